@@ -30,9 +30,9 @@ mod timelines;
 
 pub use clusters::SplitBrain;
 pub(crate) use clusters::succession;
+pub use evidence::{ArchivedChange, ArchivedTimeline};
 pub use losses::{LOSS_WARNING_PERIOD, Loss};
 pub use predecessors::Predecessors;
-pub use timelines::{ArchivedChange, ArchivedTimeline};
 
 /// The number of most recently started lineages in which a snapshot's predecessor is searched.
 const MAX_SEARCHED_LINEAGES: usize = 64;

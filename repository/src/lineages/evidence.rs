@@ -11,11 +11,11 @@
 //! | A listing, `prune` and `copy` | Count the snapshot as a base |
 //! | An alarm | Calls the loss possible |
 
+use chrono::{DateTime, Utc};
 use etcdr_schemas::lineage::{Break, LineageId, State, relate};
+use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::stream::TimelineAnswer::{self, Contains, Lacks};
 use etcdr_schemas::{RaftIndex, Revision, SnapshotId};
-
-use super::ArchivedTimeline;
 
 /// Whether a state has the history of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct Findings<'a> {
     pub same_records: Option<bool>,
     /// An earlier snapshot of the timeline.
     pub earlier: Option<&'a State>,
-    /// A later snapshot, whose save may have found the state to be lost.
+    /// A later snapshot, whose save may have lost the state, or found the timeline beyond it.
     pub later: Option<&'a State>,
     /// Whether a segment with a later revision was received before the state was read.
     pub was_overtaken: bool,
@@ -88,7 +88,64 @@ impl Placement {
     }
 }
 
+/// A change in the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchivedChange {
+    /// The timeline that contains the change.
+    pub history: HistoryId,
+    /// The revision of the change.
+    pub revision: Revision,
+    /// The time at which the change was received.
+    pub at: DateTime<Utc>,
+}
+
+impl ArchivedChange {
+    /// Returns the name that selects this change on every host and at any later time.
+    #[must_use]
+    pub fn pinned_name(&self) -> String {
+        format!("@r{}@{}", self.revision, self.history)
+    }
+}
+
+/// The start and the end of a timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchivedTimeline {
+    /// The timeline ID.
+    pub id: HistoryId,
+    /// The snapshot that the timeline started from. It may have been pruned.
+    pub base: SnapshotId,
+    /// Whether the agent that started the timeline found that etcd does not continue the previous
+    /// one.
+    pub is_apart: bool,
+    /// The last change, if there is one.
+    pub last_change: Option<ArchivedChange>,
+    /// The revision after which the changes are from a member that the others outvoted.
+    pub last_valid_revision: Revision,
+}
+
 impl ArchivedTimeline {
+    /// Describes a timeline. `last_change` is the revision and the time of its last change.
+    #[must_use]
+    pub fn new(
+        id: HistoryId,
+        base: SnapshotId,
+        is_apart: bool,
+        last_change: Option<(Revision, DateTime<Utc>)>,
+    ) -> Self {
+        let last_change = last_change
+            .filter(|(revision, _)| *revision > base.revision())
+            .map(|(revision, at)| ArchivedChange { history: id, revision, at });
+        Self { id, base, is_apart, last_change, last_valid_revision: Revision(i64::MAX) }
+    }
+
+    /// Returns the revision of the last change, or else of the base snapshot.
+    #[must_use]
+    pub fn end(&self) -> Revision {
+        self.last_change.map_or(self.base.revision(), |change| change.revision)
+    }
+
     /// Decides whether `state` has the history of this timeline up to revision `up_to`.
     #[must_use]
     pub fn place(&self, state: &State, up_to: Revision, findings: Findings<'_>) -> Placement {
@@ -101,6 +158,11 @@ impl ArchivedTimeline {
         let is_apart = break_since(self.base, state).is_some()
             || findings.earlier.is_some_and(|earlier| leaves_timeline(earlier, state))
             || findings.later.is_some_and(|later| self.went_on_without(state, later));
+        // Times are the weakest evidence, because a clock can be wrong.
+        let is_vouched_for = findings.later.is_some_and(|later| {
+            state.record().zip(later.record()).is_some_and(|(own, later)| own.id == later.id)
+                && self.answer(later, Contains) >= Some(state.revision)
+        });
         let table = [
             (Reason::ClusterId, refutes(state.cluster_id != Some(self.id.cluster_id))),
             (Reason::OwnBase, proves(is_snapshot(state, self.base) && up_to == state.revision)),
@@ -110,7 +172,10 @@ impl ArchivedTimeline {
             // A manifest repeats this from earlier snapshots, which may only have been behind.
             (Reason::RecordedAnswer, refutes(lacked.is_some_and(|lacked| lacked <= up_to))),
             (Reason::Lineage, refutes(is_apart)),
-            (Reason::Behind, refutes(findings.was_overtaken || lacked.is_some())),
+            (
+                Reason::Behind,
+                refutes(findings.was_overtaken && !is_vouched_for || lacked.is_some()),
+            ),
         ];
         match table.into_iter().find_map(|(reason, is_on_it)| Some((reason, is_on_it?))) {
             Some((reason, true)) => Placement::Proved(reason),
@@ -176,10 +241,9 @@ pub fn leaves_timeline(base: &State, later: &State) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use chrono::DateTime;
     use etcdr_schemas::ClusterId;
     use etcdr_schemas::lineage::{Check, Fingerprint, LineageRecord};
-    use etcdr_schemas::stream::{HistoryId, TimelineCheck};
+    use etcdr_schemas::stream::TimelineCheck;
 
     use super::Placement::{Proved, Refuted, Unknown};
     use super::*;

@@ -66,15 +66,20 @@ impl Lineages {
         let branches = self.branches(serving);
 
         let to_loss = |ended: &Run| {
-            let has_end = own.clone().filter_map(|it| self.has_end_of(it, ended)).max();
-            if ended.reached() <= Revision::FIRST || has_end == Some(true) {
+            let later = self.accidents_between(&branches, ended, serving)?;
+            let mut has_end = own.clone().map(|it| self.has_end_of(it, ended)).peekable();
+            // What an earlier snapshot lacked may have returned across a break that no save saw.
+            let differs = has_end.peek() == Some(&Some(false));
+            if ended.reached() <= Revision::FIRST || has_end.any(|it| it == Some(true)) {
                 return None;
             }
-            let later = self.accidents_between(&branches, ended, serving)?;
+            let is_proved = serving.lacks_end_of(ended, differs);
             let (origin, is_active) = match later.first() {
                 Some(next) => (next.origin?, self.is_alarm_active(&branches, ended, next, now)),
                 None if ended.start() > id.time() => return None,
-                None => (ended.fork_from(serving)?, self.is_fork_active(ended, serving, now)),
+                None => {
+                    (ended.fork_from(serving, is_proved)?, self.is_fork_active(ended, serving, now))
+                }
             };
             let between = later.split_last().map(|(_, between)| count_snapshots(between));
             let is_recent = between.is_some_and(|it| it.saturating_add(own_count) <= WINDOW as u64);
@@ -86,7 +91,7 @@ impl Lineages {
                 cluster_id: ended.tip().candidate.cluster_id,
                 is_behind: is_recent && id.revision() < last.revision(),
                 is_active,
-                is_proved: has_end == Some(false),
+                is_proved,
             })
         };
         // Each loss, and whether the lineage that it ended had started without data.
@@ -109,8 +114,8 @@ impl Lineages {
         losses.into_iter().map(|(loss, _)| loss).collect()
     }
 
-    /// Returns the recent lineages that have an ancestor in common with `own`, in the order in which
-    /// they started. A replacement is another cluster under the same name.
+    /// Returns the recent lineages that have an ancestor in common with `own`, in the order in
+    /// which they started. A replacement is another cluster under the same name.
     fn branches(&self, own: &Run) -> Vec<&Run> {
         let ancestry = |run| {
             let is_related =
@@ -144,34 +149,38 @@ impl Lineages {
         later.iter().all(|run| self.is_accident(run)).then_some(later)
     }
 
-    /// Returns whether `member` has the last backed-up data of the lineage `ended`, if that is known.
+    /// Returns whether `member` has the end of the lineage `ended`, if a save compared them.
     fn has_end_of(&self, member: &Member, ended: &Run) -> Option<bool> {
         let (last, end) = (ended.last_member()?, ended.reached());
-        let on_timeline = if let Some(timeline) = ended.last_timeline() {
-            member.has_end(timeline)
-        } else {
-            let timelines = self.runs.iter().flat_map(|run| &run.timelines);
-            let through = timelines.filter(|it| last.place(it, end).is_proved());
-            through.filter_map(|it| member.place(it, end).has_same_data()).max()
+        let timelines = self.runs.iter().flat_map(|run| &run.timelines);
+        let last_timeline = ended.last_timeline();
+        let with_end = timelines.filter(|it| match last_timeline {
+            Some(own) => own.id == it.id,
+            None => last.place(it, end).is_proved(),
+        });
+        let has_end = |it: &Member| {
+            with_end.clone().filter_map(|own| it.place(own, end).has_same_data()).max()
         };
 
         let mut checks = member.state.record().into_iter().flat_map(|record| &record.checks);
         let verdict = checks.find(|it| it.snapshot == last.candidate.id).map(|it| it.verdict);
-        if on_timeline == Some(true) || verdict.is_some_and(|it| it.shared_until >= Some(end)) {
+        if has_end(member) == Some(true) || verdict.is_some_and(|it| it.shared_until >= Some(end)) {
             return Some(true);
         }
         let leads_to_end =
-            ended.last_timeline().is_none_or(|it| last.place(it, last.state.revision).is_proved());
+            last_timeline.is_none_or(|it| last.place(it, last.state.revision).is_proved());
         let differs = leads_to_end
             && verdict.is_some_and(|it| {
                 it.is_break() && matches!(it.evidence, Evidence::Records | Evidence::KubernetesUid)
             });
-        let ended_at = ended.last_change().map_or(ended.end(), |it| it.at.max(ended.end()));
-        let is_behind =
-            member.state.revision < end && member.time().timestamp() >= ended_at.timestamp();
-        let is_only_bumped =
-            ended.origin.as_ref().is_some_and(is_bumped) && !ended.has_own_writes();
-        (!is_only_bumped && (on_timeline.is_some() || differs || is_behind)).then_some(false)
+        // A manifest repeats the answers of its lineage, which may only have been behind.
+        let mut members = self.runs.iter().flat_map(|run| &run.members);
+        let was_behind = |it: &Member| {
+            it.state.revision < end && it.name() == member.name() && has_end(it).is_some()
+        };
+        let is_comparable = member.state.compact_revision < Some(end);
+        (differs || is_comparable && has_end(member).is_some() && !members.any(was_behind))
+            .then_some(false)
     }
 
     /// Returns `true` if the break between `ended` and `next` is still reported.
@@ -251,6 +260,18 @@ impl Run {
         self.reached() > restored.unwrap_or(first.revision)
     }
 
+    /// Returns `true` if this lineage provably lacks a write of `ended`, given whether their data
+    /// `differs`. One that was only behind may have got its disk back, which leaves no break.
+    fn lacks_end_of(&self, ended: &Self, differs: bool) -> bool {
+        let is_only_bumped =
+            ended.origin.as_ref().is_some_and(is_bumped) && !ended.has_own_writes();
+        // A side that changed later may be the one that is serving by now.
+        let ended_at = ended.last_change().map_or(ended.end(), |it| it.at.max(ended.end()));
+        (differs || self.reached() < ended.reached())
+            && !is_only_bumped
+            && ended_at.timestamp() <= self.end().timestamp()
+    }
+
     fn last_member(&self) -> Option<&Member> {
         self.members.iter().rfind(|it| Some(it.candidate.id) == self.last_healthy)
     }
@@ -261,9 +282,9 @@ impl Run {
     }
 
     /// Returns the fork, if this lineage had its own writes, and `serving` went on after it.
-    fn fork_from(&self, serving: &Self) -> Option<Break> {
+    fn fork_from(&self, serving: &Self, is_lacked: bool) -> Option<Break> {
         let mut origin = self.origin?;
-        let has_writes = self.has_own_writes();
+        let has_writes = is_lacked || self.has_own_writes();
         let was_in_use = self.end() - origin.seen_at > MAX_EMPTY_START;
         let is_copy = match origin.kind {
             BreakKind::Fork => true,

@@ -13,7 +13,7 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::evidence::{Findings, Placement, Reason, break_since};
+use super::evidence::{ArchivedChange, ArchivedTimeline, Findings, Placement, Reason, break_since};
 use super::{Lineages, Member, Run, SnapshotStates, is_bumped};
 use crate::newest::Candidate;
 
@@ -24,65 +24,6 @@ const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
 /// If a lineage still changes this long after the next one was first backed up, two copies of one
 /// cluster are running.
 const CONCURRENT_COPY_THRESHOLD: TimeDelta = TimeDelta::seconds(5);
-
-/// The start and the end of a timeline.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ArchivedTimeline {
-    /// The timeline ID.
-    pub id: HistoryId,
-    /// The snapshot that the timeline started from. It may have been pruned.
-    pub base: SnapshotId,
-    /// Whether the agent that started the timeline found that etcd does not continue the previous
-    /// one.
-    pub is_apart: bool,
-    /// The last change, if there is one.
-    pub last_change: Option<ArchivedChange>,
-    /// The revision after which the changes are from a member that the others outvoted.
-    pub last_valid_revision: Revision,
-}
-
-impl ArchivedTimeline {
-    /// Describes a timeline. `last_change` is the revision and the time of its last change.
-    #[must_use]
-    pub fn new(
-        id: HistoryId,
-        base: SnapshotId,
-        is_apart: bool,
-        last_change: Option<(Revision, DateTime<Utc>)>,
-    ) -> Self {
-        let last_change = last_change
-            .filter(|(revision, _)| *revision > base.revision())
-            .map(|(revision, at)| ArchivedChange { history: id, revision, at });
-        Self { id, base, is_apart, last_change, last_valid_revision: Revision(i64::MAX) }
-    }
-
-    /// Returns the revision of the last change, or else of the base snapshot.
-    #[must_use]
-    pub fn end(&self) -> Revision {
-        self.last_change.map_or(self.base.revision(), |change| change.revision)
-    }
-}
-
-/// A change in the archive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ArchivedChange {
-    /// The timeline that contains the change.
-    pub history: HistoryId,
-    /// The revision of the change.
-    pub revision: Revision,
-    /// The time at which the change was received.
-    pub at: DateTime<Utc>,
-}
-
-impl ArchivedChange {
-    /// Returns the name that selects this change on every host and at any later time.
-    #[must_use]
-    pub fn pinned_name(&self) -> String {
-        format!("@r{}@{}", self.revision, self.history)
-    }
-}
 
 impl Lineages {
     /// Groups `candidates` like [`Lineages::new`], with `timelines` in place of those in `states`.
@@ -129,7 +70,10 @@ impl Lineages {
         next: Option<&ArchivedTimeline>,
     ) -> Option<(usize, usize)> {
         let members = self.runs.iter().enumerate().flat_map(|(index, run)| {
-            run.members.iter().enumerate().map(move |(position, it)| ((index, position), run, it))
+            let lacked =
+                run.members.iter().filter_map(|it| timeline.answer(&it.state, Lacks)).min();
+            let members = run.members.iter().enumerate();
+            members.map(move |(position, it)| ((index, position), (run, lacked), it))
         });
         let base = timeline.base;
         let is_within = |id: SnapshotId| {
@@ -137,11 +81,15 @@ impl Lineages {
                 && id.revision() >= base.revision()
                 && next.is_none_or(|next| id.time() < next.base.time())
         };
-        let rank = |run: &Run, member: &Member| {
+        let rank = |(run, lacked): (&Run, Option<Revision>), member: &Member| {
             let contained = timeline.answer(&member.state, Contains);
+            // Both sides of a split have the changes before it.
+            let is_past_split = contained >= lacked.min(Some(member.state.revision));
             match member.place(timeline, base.revision()) {
                 Placement::Proved(Reason::OwnBase) => Some(Some(base.revision())),
-                Placement::Proved(_) if run.has_followed(timeline, member) => Some(contained),
+                Placement::Proved(_) if is_past_split && run.has_followed(timeline, member) => {
+                    Some(contained)
+                }
                 Placement::Refuted(_) => None,
                 _ => (is_within(member.candidate.id) && break_since(base, &member.state).is_none())
                     .then_some(None),
@@ -159,6 +107,7 @@ impl Lineages {
         else {
             return;
         };
+        let next = next.filter(|next| self.index_of(&next.base).is_none_or(|it| it == index));
         let Some(run) = self.runs.get_mut(index) else { return };
         let Some((position, seen_at)) = run.find_far_side(timeline, own, next) else { return };
         let (Some(previous), Some(first)) =
@@ -283,15 +232,14 @@ impl Run {
         own: usize,
         next: Option<&ArchivedTimeline>,
     ) -> Option<(usize, DateTime<Utc>)> {
+        let with_end = self.members.iter().rposition(|it| it.has_end(timeline) == Some(true));
+        let own = own.max(with_end.unwrap_or(own));
         let following = || self.members.iter().enumerate().skip(own + 1);
-        if self.members.iter().skip(own).any(|it| it.has_end(timeline) == Some(true)) {
-            return None;
-        }
 
         let lacking = following().find(|(_, it)| it.has_end(timeline) == Some(false));
         let by_answer = lacking.map(|(position, it)| (position, it.time()));
         // Without an answer, the agent that started the next timeline is the only witness.
-        let by_record = next.filter(|next| next.is_apart).and_then(|next| {
+        let by_record = next.filter(|next| next.is_apart && with_end.is_none()).and_then(|next| {
             let is_later = |it: &Member| it.candidate.id.time() >= next.base.time();
             let (position, _) = following()
                 .find(|(_, it)| it.candidate.id == next.base)

@@ -20,8 +20,8 @@ const MAX_MANIFEST_READS: usize = 16;
 /// The maximum number of snapshots outside a timeline's time window that are compared with it.
 const MAX_BASES_AFTER_WINDOW: usize = 4;
 
-/// The snapshots whose IDs fit a timeline, by ascending revision. Restores, listings and `prune` all
-/// choose their bases from them. Times only limit the search.
+/// The snapshots whose IDs fit a timeline, by ascending revision. Restores, listings and `prune`
+/// all choose their bases from them. Times only limit the search.
 pub(in crate::archive) struct Candidates {
     pub(in crate::archive) in_window: Vec<SnapshotId>,
     /// A few that are tried if no other remains. They are dated after the next timeline started,
@@ -47,8 +47,8 @@ impl Candidates {
     }
 }
 
-/// Returns the first of `candidates` whose placement by the manifests `is_enough`. Tries only a few,
-/// and the timeline's first snapshot even if many imported ones precede it.
+/// Returns the first of `candidates` whose placement by the manifests `is_enough`. Tries only a
+/// few, and the timeline's first snapshot even if many imported ones precede it.
 pub(super) fn first_base<'a>(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
@@ -84,8 +84,8 @@ pub(in crate::archive) fn find_base_snapshot(
     while let Some(id) = first_base(cache, timeline, &mut remaining, Placement::is_possible)? {
         match timeline.place_by_records(cache, &id, id.revision())? {
             Placement::Proved(_) => return found(id, true),
-            Placement::Refuted(_) => continue,
-            Placement::Unknown => {}
+            Placement::Unknown if !timeline.had_passed(cache, &id)? => {}
+            _ => continue,
         }
         // Only a compaction removes the last record. If the comparison failed for another reason,
         // such as a corrupt object, an earlier base is no safer.

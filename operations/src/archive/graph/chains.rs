@@ -8,7 +8,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 
 use super::coverage::{Edge, candidate_segments, select_chain};
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of segments before a snapshot that are searched for one that spans it.
 const MAX_SPANNED_SEGMENTS: usize = 16;

@@ -52,14 +52,12 @@ impl Timeline {
         {
             let up_to = up_to.min(self.last_valid_revision);
             findings.same_records = compare_with_snapshot(cache, self, id, up_to)?;
-            findings.was_overtaken =
-                findings.same_records.is_none() && self.had_passed(cache, id)?;
         }
         Ok(self.archived(None).place(state, up_to, findings))
     }
 
-    /// Returns `true` if the segment headers show that the timeline had passed a snapshot's revision
-    /// before the snapshot was taken, as after a restore that no agent had noticed yet.
+    /// Returns `true` if the segment headers show that the timeline had passed a snapshot's
+    /// revision before it was taken, as after a restore that no agent had noticed yet.
     pub(super) fn had_passed(
         &self,
         cache: &ClusterBackupCache,
@@ -69,6 +67,12 @@ impl Timeline {
         let segments = cache.segments_around(self.id, next..=next)?;
         let Some(segment) = segments.iter().rfind(|it| it.first <= next) else { return Ok(false) };
         let head = cache.segment_header(segment)?.as_ref();
-        Ok(head.is_ok_and(|head| head.last >= next && head.to < id.time()))
+        let was_overtaken = head.is_ok_and(|head| head.last >= next && head.to < id.time());
+        if was_overtaken && let Some(state) = cache.state(id)? {
+            let later = cache.state(cache.snapshots()?.ids.first().unwrap_or(id))?;
+            let findings = Findings { was_overtaken, later, ..Findings::default() };
+            return Ok(!self.archived(None).place(state, id.revision(), findings).is_possible());
+        }
+        Ok(was_overtaken)
     }
 }

@@ -2,7 +2,6 @@
 
 use etcdr_repository::lineages::evidence::break_since;
 use etcdr_repository::{Loss, SnapshotName};
-use etcdr_schemas::lineage::State;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::recovery_point::{FoundMoment, LastChange, MomentName, OtherSide};

@@ -3,13 +3,13 @@
 //! An agent keeps writing to its timeline until it notices a newer one, and the two sides of a
 //! split each write to their own. The newest timeline therefore need not have the last change.
 
-use etcdr_repository::lineages::evidence::{Findings, Placement, break_since, leaves_timeline};
+use etcdr_repository::lineages::evidence::{Findings, Placement, leaves_timeline};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::TimelineAnswer::Lacks;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
-use super::records::compare_timelines;
+use super::records::{compare_timelines, compare_with_snapshot};
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -73,16 +73,15 @@ fn passes_through(
         return Ok(false);
     }
 
-    let placement = match reached.timeline.filter(|_| reached.revision > base.revision) {
-        Some(own) => {
-            let same_records = compare_timelines(cache, [timeline, own], reached.revision)?;
-            archived.place(base, reached.revision, Findings { same_records, ..Findings::default() })
-        }
-        // Every timeline continues an empty cluster.
-        None if base.revision <= Revision::FIRST => return Ok(true),
-        None => timeline.place_by_records(cache, &reached.base, reached.revision)?,
-    };
     let contains_base = timeline.place(base, base.revision).is_proved();
+    let same_records = match reached.timeline.filter(|_| reached.revision > base.revision) {
+        Some(own) => compare_timelines(cache, [timeline, own], reached.revision)?,
+        // Every timeline continues an empty cluster.
+        None if contains_base || base.revision <= Revision::FIRST => Some(true),
+        None => compare_with_snapshot(cache, timeline, &reached.base, reached.revision)?,
+    };
+    let findings = Findings { same_records, ..Findings::default() };
+    let placement = archived.place(base, reached.revision, findings);
     Ok(placement.is_proved() || placement == Placement::Unknown && (contains_base || is_continued))
 }
 

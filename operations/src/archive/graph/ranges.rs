@@ -26,7 +26,7 @@ const MAX_SEGMENT_READS: usize = 16;
 pub(in crate::archive) struct RestorableRange {
     pub(in crate::archive) base: SnapshotId,
     pub(in crate::archive) last: Revision,
-    /// The time at which `last` was received, or `None` if the range is only a snapshot.
+    /// The time at which `last` was received, or `None` if times select only the snapshot.
     pub(in crate::archive) last_at: Option<DateTime<Utc>>,
     /// The last time that is known to select `last`.
     pub(in crate::archive) until: DateTime<Utc>,
@@ -45,8 +45,10 @@ impl RestorableRange {
         };
         // Nothing changed until the next timeline started at the same revision.
         let next = timeline.continuation_snapshot.filter(|next| next.revision() == last);
-        let until = until.max(next.unwrap_or(base).time()).max(base.time());
-        Self { base, last, last_at, until }
+        let until = next.map_or(until, |next| until.max(next.time()));
+        // A clock that was behind can date all changes before their base, so no time selects them.
+        let last_at = last_at.filter(|_| until >= base.time() || last == base.revision());
+        Self { base, last, last_at, until: until.max(base.time()) }
     }
 }
 

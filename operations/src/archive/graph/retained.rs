@@ -73,8 +73,8 @@ struct TimelineBases {
     end: Revision,
     /// The base snapshots, sorted by revision.
     bases: Vec<BaseSnapshot>,
-    /// Whether a snapshot that was taken during the timeline lacks some of its changes.
-    is_contradicted: bool,
+    /// The last snapshot that was taken during the timeline and lacks some of its changes.
+    contradicted_by: Option<SnapshotId>,
     /// The snapshot that is kept with all changes after it, if no later timeline has the end.
     end_base: Option<SnapshotId>,
     /// The revision after which no change expires.
@@ -190,6 +190,11 @@ impl<'a> RetainedPlans<'a> {
             if is_last || !ranges.is_empty() {
                 required.push(self.first_usable(own, own.bases.iter().rev())?);
             }
+            // The saves of an older version do not repeat the only evidence that the end is lost.
+            if own.end_base.is_some() && !self.precedes_divergence(index) {
+                let newest = self.snapshots.inventory.objects.ids.first();
+                required.push(own.contradicted_by.filter(|id| Some(id) != newest));
+            }
             Ok(required.into_iter().chain([own.end_base]).flatten().collect::<Vec<_>>())
         });
 
@@ -216,8 +221,10 @@ impl<'a> RetainedPlans<'a> {
             snapshots.extend(self.first_usable(own, bases)?);
         }
         snapshots.extend(self.timelines.iter().filter_map(|timeline| timeline.end_base));
-        let newest = self.timelines.last().and_then(|it| it.bases.iter().rfind(|it| it.is_usable));
-        snapshots.extend(newest.map(|base| base.id));
+        let newest = self.timelines.last().into_iter().flat_map(|it| it.bases.iter().rev());
+        let mut usable = newest.filter(|base| base.is_usable);
+        let proved = usable.clone().find(|base| base.is_proved);
+        snapshots.extend(usable.next().into_iter().chain(proved).map(|base| base.id));
         Ok(self.with_replacements(snapshots))
     }
 
@@ -244,13 +251,14 @@ impl<'a> RetainedPlans<'a> {
             let is_last = end.as_ref().is_some_and(|(_, it)| it.is_none()) || is_furthest(own);
             let is_lost = is_last && end.as_ref().is_some_and(|(end, _)| end.is_lost);
 
-            let end_base = if is_lost || own.is_contradicted || self.precedes_divergence(index) {
-                self.last_certain_base(own)?
-            } else if is_last {
-                self.first_usable(own, own.bases.iter().rev())?
-            } else {
-                None
-            };
+            let end_base =
+                if is_lost || own.contradicted_by.is_some() || self.precedes_divergence(index) {
+                    self.last_certain_base(own)?
+                } else if is_last {
+                    self.first_usable(own, own.bases.iter().rev())?
+                } else {
+                    None
+                };
             let mut kept_after = end_base.map(|id| id.revision());
             if let Some((_, limit)) = end {
                 *limit = limit.or(kept_after);
@@ -388,15 +396,20 @@ impl TimelineBases {
         // For each lineage, the revision up to which its saves found the timeline's records. The
         // archive of a busy cluster trails each snapshot, so only the next one can prove it.
         let mut witnessed = BTreeMap::new();
-        let mut is_contradicted = false;
         for (id, (_, state)) in &saved {
             let until = archived
                 .answer(state, Contains)
                 .map(|it| if it < end { it } else { id.revision() });
             let known: &mut Option<_> = witnessed.entry(lineages.index_of(id)).or_default();
             *known = until.max(*known);
-            is_contradicted |= timeline.is_in_window(id) && archived.answer(state, Lacks).is_some();
         }
+        // An agent may have gone on after the next timeline started.
+        let ended_at = archived.last_change.map(|it| it.at);
+        let overlaps = timeline.next_base_snapshot.is_some_and(|next| Some(next.time()) < ended_at);
+        let lacking =
+            saved.iter().filter(|(_, (_, state))| archived.answer(state, Lacks).is_some());
+        let contradicted_by =
+            lacking.map(|(id, _)| *id).rfind(|id| overlaps || timeline.is_in_window(id));
 
         let findings =
             Findings { earlier: inventory.states.get(&archived.base), ..Findings::default() };
@@ -436,7 +449,7 @@ impl TimelineBases {
             })
         };
         let bases = placed.into_iter().filter_map(to_base).collect();
-        Self { timeline, end, bases, is_contradicted, end_base: None, kept_after: LAST_REVISION }
+        Self { timeline, end, bases, contradicted_by, end_base: None, kept_after: LAST_REVISION }
     }
 }
 

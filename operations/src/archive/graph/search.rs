@@ -31,7 +31,6 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 

@@ -283,7 +283,56 @@ fn upkeep_keeps_the_only_base_of_retained_or_lost_changes() {
                 &[Reconnect(0), Upload(0), WaitDays(10), Save(1), CopyRecent],
             ],
         ),
+        (
+            "a later one is not proved",
+            &[
+                &[Run(0), Split, Write(1, 3), Save(1), Write(0, 8), Run(0)],
+                &[WaitDays(10), CopyRecent, Run(1)],
+            ],
+        ),
     ]);
+}
+
+#[test]
+fn end_that_a_save_found_missing_outlasts_repeated_prunes() {
+    let expiry = [Save(1), Prune(1), WaitDays(10), Save(1), Prune(1)];
+    let lost = [Run(0), Write(0, 3), Run(0), Stop(0), Break(RevertDisk), Save(0), SwitchVersion(1)];
+    let overlapping = [
+        &[Run(0), Write(0, 3), CompactKeeping(1, 2), CopyDisk, Split, Run(0), Write(1, 20)][..],
+        &[Run(1), Split, Write(0, 5), Run(0)],
+    ];
+    for (start, end) in [([&lost[..], &[Write(0, 8)]].concat(), 4), (overlapping.concat(), 9)] {
+        let mut world = World::new();
+        start.iter().chain(&expiry).for_each(|step| world.apply(*step));
+        let restored = restore_printed(&world.store, &format!("@r{end}@0000000000000001-0000"));
+        assert!(restored.is_ok(), "{start:?}");
+    }
+}
+
+#[test]
+fn loss_is_proved_only_by_the_newest_snapshot() {
+    let start =
+        [HotKeys, Write(0, 20), CopyDisk, Write(0, 20), Save(0), Break(RevertDisk), Save(0)];
+    let cases: [(&str, &[Step], bool); 4] = [
+        ("still behind", &[Write(0, 5), Compact(0)], true),
+        ("other records", &[Write(0, 30)], true),
+        ("nothing to compare", &[Write(0, 30), Compact(0)], false),
+        ("the disk is back", &[Break(DiskComesBack), Write(0, 10), Compact(0)], false),
+    ];
+    for (name, later, expected) in cases {
+        let alarms = alarms(&tell(&[&start, later, &[Save(0)]]).store);
+        assert_eq!(alarms.iter().map(|it| it.is_proved).collect::<Vec<_>>(), [expected], "{name}");
+    }
+}
+
+#[test]
+fn wrong_clock_neither_refutes_a_confirmed_base_nor_lists_a_false_time() {
+    let behind = [Run(0), SetClock(0, -120), Write(0, 1)];
+    let pruned = [
+        &[Save(1), Run(0), Write(0, 20), Run(0), Write(1, 2), Run(1)][..],
+        &[WaitDays(10), Write(0, 3), Save(0), Prune(2)],
+    ];
+    tell_each(&[("the time", &[&behind, &[Run(0)]]), ("the base", &[&behind, &pruned.concat()])]);
 }
 
 #[test]
@@ -292,7 +341,11 @@ fn old_data_that_replaces_a_later_lineage_raises_an_alarm() {
     let restored = [Break(RestoreNow), Write(0, 1), Run(0), Break(StockRestore), Run(0)];
     let late =
         [Write(0, 5), Break(LosslessRestore), Run(1), Break(RevertDisk), WaitDays(2), Save(0)];
-    for story in [&restored[..], &late] {
+    let passed = [
+        &more(1)[..],
+        &[Break(LosslessRestore), Run(1), WaitDays(10), Break(RevertDisk), Write(0, 20), Save(0)],
+    ];
+    for story in [&restored[..], &late, &passed.concat()] {
         assert_eq!(alarms(&tell(&[&start, story]).store).len(), 1, "{story:?}");
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
-use etcdr_schemas::stream::{HistoryId, Position, SegmentKind, StreamHash};
+use etcdr_schemas::stream::{HistoryId, Position, SegmentKind};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
 };
@@ -23,8 +23,6 @@ use crate::Error;
 use crate::archive::graph::base_snapshots::Candidates;
 use crate::archive::graph::recovery_point::MomentName;
 use crate::archive::graph::timeline_records::describe_unverified_record;
-use crate::archive::graph::timelines::Timeline;
-use crate::archive::reading::records::read_timeline_record;
 use crate::setup::trust::memory::changes::MissingChanges;
 
 mod bodies;

@@ -4,7 +4,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_repository::{Identities, Listing, Loss, Repository};
+use etcdr_repository::{Listing, Loss, Repository};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Manifest;
 

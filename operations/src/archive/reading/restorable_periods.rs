@@ -7,7 +7,7 @@ use std::ops::Range;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::lineages::evidence::leaves_timeline;
-use etcdr_repository::{Error as RepositoryError, HoldState, Identities, Listing, Repository};
+use etcdr_repository::{Error as RepositoryError, HoldState, Listing, Repository};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{
     DrillHistory, DrilledSnapshot, PeriodKind, SnapshotSummary, TimelinePeriod,

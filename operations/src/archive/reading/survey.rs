@@ -13,11 +13,9 @@ use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use crate::archive::graph::coverage::{Edge, select_chain};
 use crate::archive::graph::revision_times::start_of_period;
 use crate::archive::graph::timeline_end::find_timeline_end;
-use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_or_rebuild_record};
+use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
-use crate::backup_cache::{
-    BackupCacheLoader, CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable,
-};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
@@ -89,10 +87,13 @@ pub(super) async fn survey_since(
 
 impl BackupCacheLoader<'_> {
     /// Returns the timelines with the segments that `list` selects.
-    pub(super) async fn survey(
+    pub(super) async fn survey<F>(
         &mut self,
-        list: impl Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
-    ) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+        list: F,
+    ) -> Result<Vec<SurveyedHistory>, RepositoryError>
+    where
+        F: Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
+    {
         let read = self.load_until_decided(|cache| {
             UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
                 let segments = with_headers(cache, &list(cache, *id)?)?;

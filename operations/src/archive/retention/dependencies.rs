@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_repository::{Error as RepositoryError, Identities, Repository};
+use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::archive::graph::retained::RetainedPlans;

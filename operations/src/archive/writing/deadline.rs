@@ -7,12 +7,9 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::{ClusterId, Revision};
 use tokio::time::Instant;
 
-use super::archiver::newest_timeline;
 use crate::Error;
 use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timelines::Timeline;
-use crate::archive::reading::records::read_timeline_record;
-use crate::backup::member_records::read_last_segments;
 use crate::backup_cache::BackupCacheLoader;
 use crate::setup::settings::Settings;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use etcdr_node::Client;
+use etcdr_repository::ListedSegment;
 use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
-use etcdr_repository::{ListedSegment, Repository};
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::manifest::Manifest;
@@ -15,10 +15,8 @@ use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::archive::graph::recovery_point::FoundMoment;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::Timeline;
-use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::policy::HashTiming;
 use crate::backup::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,

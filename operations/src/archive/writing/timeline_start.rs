@@ -1,12 +1,11 @@
 //! Starts a new timeline from a new snapshot, and detects a timeline that has lost its snapshots.
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Identities, Repository};
-use etcdr_schemas::lineage::State;
+use etcdr_repository::Repository;
 use etcdr_schemas::stream::{
     HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentKind, StreamHash,
 };
-use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, Revision};
 use futures_util::future::join;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
@@ -21,7 +20,6 @@ use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_or_rebuild_record,
 };
 use crate::archive::graph::timelines::Timeline;
-use crate::archive::reading::finder::Finder;
 use crate::archive::reading::records::read_timeline_record;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
 use crate::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
@@ -179,7 +177,6 @@ impl<'a> Archiver<'a> {
         reason: &Error,
     ) -> Result<ActiveTimeline<'a>, Error> {
         let ArchiveSession { repository, client, member_status } = session;
-        let has_diverged = matches!(reason, Error::Parted { .. });
         let was_outvoted = matches!(reason, Error::Outvoted { .. });
         let why = if let Error::NoBase { why } = reason { why.clone() } else { reason.to_string() };
         let cluster = &self.settings.config.cluster;
@@ -229,7 +226,7 @@ impl<'a> Archiver<'a> {
         };
 
         // A new cluster ID indicates a restore, and a lower revision indicates a rollback.
-        let mut apart = has_diverged || newest.is_none() || reached > now;
+        let mut apart = matches!(reason, Error::Parted { .. }) || newest.is_none() || reached > now;
         if let Some(previous) = newest.filter(|_| !apart && !was_outvoted) {
             let check = BackupCacheLoader::decide(repository, cluster, |it| {
                 follows_break(it, previous, &base)

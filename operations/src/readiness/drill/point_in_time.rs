@@ -15,7 +15,7 @@ use super::abort::ScenarioAbort;
 use super::runner::ScenarioRunner;
 use super::{expected, names};
 use crate::archive::finder::Finder;
-use crate::archive::{self, Error, FoundMoment, WrittenMoment};
+use crate::archive::{Error, FoundMoment, WrittenMoment};
 use crate::recovery::restore::{self, BuildOptions, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored};

@@ -2,14 +2,17 @@
 //! counts only those.
 
 use std::slice;
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Finder, MomentName};
+use etcdr_operations::resolve::{BuildOptions, Query};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::timeline::read_backups;
 use etcdr_repository::Identities;
-use etcdr_schemas::Revision;
-use etcdr_schemas::report::{PeriodKind, TimelinePeriod};
+use etcdr_restore_engine::outfile::OutFile;
+use etcdr_schemas::report::{History, PeriodKind, TimelinePeriod};
+use etcdr_schemas::{NoProgress, Progress, Revision};
 
 use super::world::Step::{Archive, BeginTimeline, Delete, Import, Overwrite, Save};
 use super::world::{Step, TestRepository, at_second, live, now};
@@ -119,5 +122,25 @@ async fn potential_data_loss_ends_with_the_last_listed_period() {
         let times = archive::archived_times(repository, cluster, &snapshots).await.unwrap();
         let last = periods_of_changes(&times.periods).pop();
         assert_eq!(last.map(|(_, last, _, to)| (last, to)), expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn base_that_nothing_proves_is_reported_in_a_note() {
+    let later = [Save(OLD, 25, 30, 30), Delete("/manifests/", 20)];
+    let uncompared = [Delete("/live/", 21), Delete("/live/", 26)];
+    for (deleted, has_note) in [(&[][..], false), (&uncompared, true)] {
+        let world = TestRepository::build(&[&one_timeline()[..], &later, deleted].concat()).await;
+        let identities = Identities::none();
+        let finder = Finder::new(&world.repository, &world.cluster, &identities, now());
+        let dir = tempfile::tempdir().unwrap();
+        let file = || Ok(OutFile::create(&dir.path().join("db"))?);
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+        let options = BuildOptions { history: History::All, file: &file, progress: &progress };
+
+        let (name, mut notices) = ("now".parse().unwrap(), Vec::new());
+        Query::new(&name, false).build(&finder, options, &mut notices).await.unwrap();
+        let text = format!("{notices:?}");
+        assert_eq!(text.contains("No record of that snapshot"), has_note, "{text}");
     }
 }

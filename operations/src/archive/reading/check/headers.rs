@@ -1,15 +1,14 @@
 //! Reads the timeline records and segment headers for a verification, and tells the objects that
 //! are damaged from those that cannot be read at present.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
+use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, SnapshotId};
-use futures_util::future::join_all;
 
 use super::{UNCHECKED, damaged_header_finding, header_findings};
 use crate::archive::graph::forks;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error, Identities, Ledger, ListedSegment, Listing, Repository};
+use etcdr_repository::{Error, Ledger, ListedSegment, Listing, Repository};
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
