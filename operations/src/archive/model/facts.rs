@@ -30,8 +30,6 @@ pub(super) struct Facts {
     overlooked: Vec<Data>,
     /// The names of the points that a save could prove the cluster to have, by the cluster's run.
     contained: BTreeSet<(usize, String)>,
-    /// The timelines that have a segment to which a snapshot leads.
-    reachable: BTreeSet<HistoryId>,
     seen_snapshots: BTreeSet<SnapshotId>,
 }
 
@@ -54,7 +52,6 @@ impl Facts {
         self.has_survivor = sides.iter().all(|side| side.run == self.last_saved_run);
 
         self.furthest.clear();
-        self.reachable.clear();
         for snapshot in store.snapshots() {
             self.note_reachable(snapshot.etcd.run, &snapshot.etcd.data);
         }
@@ -70,7 +67,6 @@ impl Facts {
                 };
                 if chain.iter().any(|it| continues(&it.end)) || store.snapshots().any(is_base) {
                     self.note_reachable(segment.run, &segment.end);
-                    self.reachable.insert(history);
                     chain.push(segment);
                 }
             }
@@ -145,10 +141,6 @@ impl Facts {
     /// Returns `true` if a save could prove that the cluster of this run has the point `name`.
     pub(super) fn is_proved_contained(&self, name: &str, run: usize) -> bool {
         self.contained.contains(&(run, name.to_owned()))
-    }
-
-    pub(super) fn is_reachable(&self, history: HistoryId) -> bool {
-        self.reachable.contains(&history)
     }
 
     /// Returns the state of the newest backup, unless a split makes that a matter of chance.

@@ -29,7 +29,7 @@ use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 const NO_POSITION: &str = "undecidable: a segment of an older version has no position";
 const OLD_WRITER: &str = "undecidable: an older version did not record what it saw";
 const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
-const EXPIRED_BASE: &str = "undecidable: changes older than `stream.keep` have lost their own base";
+const UNCOMPARED_BASE: &str = "undecidable: a listing cannot compare the base of expired changes";
 const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none followed it";
 
 // The cases that the product decides without evidence that may exist.
@@ -129,10 +129,6 @@ impl Trial {
             Ok(restored) => Ok(Ok(restored)),
             Err(Failure::Refused(why)) => Ok(Err(why)),
             Err(Failure::Spliced(history, details)) => {
-                // A fork is replayed on the segments of its timeline.
-                let record = self.world.store.records().get(&history).filter(|_| history.is_fork());
-                let history =
-                    record.and_then(|it| it.after.as_ref()).map_or(history, |it| it.history);
                 let is_by_revision = self.facts.timelines_by_revision.contains(&history);
                 let fault = Fault { rule: "1: every plan yields a state that existed", details };
                 self.excuse(Err(fault), &[(is_by_revision, NO_POSITION)])?;
@@ -204,8 +200,7 @@ impl Trial {
         if let Ok(data) = &restored
             && let Some(meaning) = self.meanings.insert(point, data.clone())
         {
-            let is_same = meaning.includes(data) && data.includes(&meaning);
-            let verdict = require(is_same, "1: a pinned name keeps its meaning", || {
+            let verdict = require(meaning == *data, "1: a pinned name keeps its meaning", || {
                 format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0)
             });
             let is_by_revision = self.facts.timelines_by_revision.contains(&point.0);
@@ -251,7 +246,8 @@ impl Trial {
                         let is_by_revision = self.facts.timelines_by_revision.contains(history);
                         let is_foreign =
                             is_foreign_to_expired(&self.world.store, *history, range.base);
-                        let excuses = [(is_by_revision, NO_POSITION), (is_foreign, EXPIRED_BASE)];
+                        let excuses =
+                            [(is_by_revision, NO_POSITION), (is_foreign, UNCOMPARED_BASE)];
                         self.excuse(verdict, &excuses)?;
                         last = None;
                     }
@@ -284,11 +280,7 @@ impl Trial {
         let selected = self.existed(restore_point(&self.world.store, name, scope))?;
         let selected = selected.map(|restored| restored.data);
 
-        // A range that lasts no time shows it with its first revision too.
-        let first = self.world.store.snapshot(&range.base).map(|it| &it.etcd.data);
-        let first = first.filter(|_| range.until == range.base.time());
-        let is_shown = |data: &Data| data == last || Some(data) == first;
-        let holds = selected.as_ref().map_or_else(String::is_empty, is_shown);
+        let holds = selected.as_ref().map_or_else(String::is_empty, |data| data == last);
         let verdict = require(holds, "2: a listed time selects the revision shown with it", || {
             format!("{name} gives {selected:?}, but {history} shows {range:?}")
         });
@@ -304,7 +296,7 @@ impl Trial {
             (self.facts.timelines_by_revision.contains(&history), NO_POSITION),
             (is_ended_by_old_version, OLD_WRITER),
             (is_unseen, UNSEEN_BREAK),
-            (is_foreign_to_expired(&self.world.store, history, range.base), EXPIRED_BASE),
+            (is_foreign_to_expired(&self.world.store, history, range.base), UNCOMPARED_BASE),
         ];
         self.excuse(verdict, &excuses)
     }
@@ -447,11 +439,7 @@ impl Trial {
     fn check_alarms(&mut self, now: Option<&Restored>) -> Verdict {
         let store = &self.world.store;
         let Ok(latest) = store.latest(&SnapshotName::latest()) else { return Ok(()) };
-        let Snapshot { etcd: latest, host, state, .. } = store.snapshot(&latest).unwrap();
-        let lineage = |state: &State| state.record().map(|record| record.id);
-        let is_unseen = store
-            .snapshots()
-            .any(|it| lineage(&it.state) == lineage(state) && it.etcd.run != latest.run);
+        let Snapshot { etcd: latest, host, .. } = store.snapshot(&latest).unwrap();
         let (latest, is_old) = (latest.clone(), host.is_old);
         let names = |losses: Vec<Loss>| losses.iter().map(Loss::pinned_name).collect::<Vec<_>>();
         let proved = names(alarms(store).into_iter().filter(|loss| loss.is_proved).collect());
@@ -480,16 +468,7 @@ impl Trial {
                 Err(why) => {
                     let verdict =
                         require(why.is_empty(), "4: advice works", || format!("{name}: {why}"));
-                    let store = &self.world.store;
-                    let has_no_base = history.is_some_and(|history| {
-                        let mut ids = store.snapshots().map(|it| it.manifest.id);
-                        ids.any(|id| is_foreign_to_expired(store, history, id))
-                            && !self.facts.is_reachable(history)
-                    });
-                    self.excuse(
-                        verdict,
-                        &[(is_by_revision, NO_POSITION), (has_no_base, EXPIRED_BASE)],
-                    )?;
+                    self.excuse(verdict, &[(is_by_revision, NO_POSITION)])?;
                     continue;
                 }
             };
@@ -501,12 +480,7 @@ impl Trial {
                 format!("{name} is {advised:?}, which {serving:?} includes")
             });
             let store = &self.world.store;
-            let excuses = [
-                (is_unseen, UNSEEN_BREAK),
-                (is_by_revision, NO_POSITION),
-                (is_old, OLD_WRITER),
-                (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
-            ];
+            let excuses = [(is_old, OLD_WRITER), (has_misdated_snapshot(store), MISDATED_SNAPSHOT)];
             self.excuse(verdict, &excuses)?;
         }
         Ok(())
