@@ -25,7 +25,7 @@ pub(super) mod forks;
 pub(super) mod losses;
 mod overlaps;
 pub(super) mod ranges;
-mod records;
+pub(super) mod records;
 pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;

@@ -95,8 +95,8 @@ pub(super) fn can_read(
 }
 
 /// Returns the snapshot `id`, or a copy with the same data if only that can be decrypted. A key
-/// rotation can leave both.
-pub(in crate::archive) fn decryptable_copy(
+/// rotation can leave both. Without a key to try, the re-encrypted one is returned.
+pub(crate) fn decryptable_copy(
     cache: &ClusterBackupCache,
     id: SnapshotId,
 ) -> Result<SnapshotId, UncachedObjects> {
@@ -109,14 +109,19 @@ pub(in crate::archive) fn decryptable_copy(
         let opened = cache.snapshot_record_digests(loaded, Vec::new());
         opened.map(|it| !it.as_ref().is_err_and(|error| error.exit_code() == ExitCode::Key))
     };
-    for twin in twins.take(MAX_COPIES).filter(|_| cache.has_decryption_key) {
+    for twin in twins.take(MAX_COPIES) {
         if let (Ok(own), Ok(copy)) = (cache.manifest(&id)?, cache.manifest(twin)?)
             && copy.manifest.image.plain_sha256 == own.manifest.image.plain_sha256
             && copy.manifest.replaces.or(own.manifest.replaces).is_some()
-            && !opens(own)?
-            && opens(copy)?
         {
-            return Ok(*twin);
+            let is_better = if cache.has_decryption_key {
+                !opens(own)? && opens(copy)?
+            } else {
+                copy.manifest.replaces == Some(id)
+            };
+            if is_better {
+                return Ok(*twin);
+            }
         }
     }
     Ok(id)

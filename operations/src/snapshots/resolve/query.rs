@@ -9,7 +9,9 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
 use crate::Error;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, SearchScope};
+use crate::archive::{
+    BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, SearchScope, decryptable_copy,
+};
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 use crate::support::byte_size::ByteSize;
@@ -46,6 +48,16 @@ pub struct StoredSnapshot {
 impl StoredSnapshot {
     pub(super) fn cluster_id(&self) -> Option<ClusterId> {
         self.manifest.as_ref()?.cluster_id
+    }
+
+    /// Switches to the [`decryptable_copy`]. The code that reads the snapshot reports any error.
+    async fn prefer_decryptable_copy(&mut self, finder: &Finder<'_>) {
+        let mut loader = finder.start_search().with_listing(&self.listing);
+        if let Ok(id) = loader.load_until_decided(|cache| decryptable_copy(cache, self.id)).await
+            && let Ok(Ok(loaded)) = loader.cache.manifest(&id)
+        {
+            (self.id, self.manifest) = (id, Some(Box::new(loaded.manifest.clone())));
+        }
     }
 }
 
@@ -177,7 +189,10 @@ impl<'a> Query<'a> {
             )));
         }
 
-        let snapshot = find_snapshot(finder, name, notices).await?;
+        let mut snapshot = find_snapshot(finder, name, notices).await?;
+        if name.is_relative() {
+            snapshot.prefer_decryptable_copy(finder).await;
+        }
         let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
 
         let anomalies =

@@ -35,8 +35,10 @@ fn new_key_restores_from_a_replica_that_has_both_copies() {
     rotate_key(&mut backup);
     backup.run(&copy).assert_ok();
 
-    for name in saved.iter().map(String::as_str).chain(["now"]) {
-        backup.run(&["snapshot", "get", name, "/a", "--repository", &replica]).assert_ok();
+    for name in saved.iter().map(String::as_str).chain(["now", "latest"]) {
+        let get = ["snapshot", "get", name, "/a", "--repository", &replica];
+        backup.run(&get).assert_ok();
+        backup.run(&[&get[..], &["--snapshot-only"]].concat()).assert_ok();
     }
 }
 
