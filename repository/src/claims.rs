@@ -127,7 +127,7 @@ impl Repository {
         now: DateTime<Utc>,
     ) -> Result<Vec<(Slot, Claim)>> {
         let prefix = layout::schedule_claims(lineage, schedule);
-        let after = layout::claims(lineage, schedule, now - RECENT_RUN_PERIOD);
+        let after = layout::start_of(layout::claims(lineage, schedule, now - RECENT_RUN_PERIOD));
         let ticks = with_retries(&self.retry_policy, || async {
             let mut ticks = BTreeSet::new();
             let visit = |entry: ObjectMeta| {

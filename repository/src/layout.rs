@@ -49,6 +49,13 @@ pub(crate) fn images(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/{IMAGES_DIRECTORY}"))
 }
 
+/// Returns the key after which a listing must start to include all of `directory`.
+///
+/// The directory's own name sorts before its keys too, but SeaweedFS then skips the directory.
+pub(crate) fn start_of(directory: Path) -> Path {
+    directory.join("!")
+}
+
 /// Returns the final key of a snapshot's data. The extension shows its compression and encryption.
 #[must_use]
 pub fn image(cluster: &ClusterName, id: &SnapshotId, codec: &Codec) -> Path {

@@ -26,7 +26,8 @@ pub(crate) enum KeyPosition {
 
 impl Repository {
     /// Calls `visit` with the objects under `prefix` whose keys are greater than `after`, in no
-    /// guaranteed order. The caller must retry a failed scan.
+    /// guaranteed order. The caller must retry a failed scan. `after` must not name a directory;
+    /// see [`crate::layout::start_of`].
     ///
     /// A sorted listing is stopped soon after the range has ended, and the result is then `true`.
     /// Any other listing is read to its end.

@@ -356,8 +356,15 @@ impl Contents {
         entries
     }
 
+    fn has_directory(&self, name: &str) -> bool {
+        let prefix = format!("{name}/");
+        !self.entries(&prefix, &prefix, 1).is_empty()
+    }
+
     fn list(&self, prefix: &str, after: &str, is_delimited: bool, generated: &mut usize) -> Reply {
         let mut after = if self.is_unsorted { prefix } else { after.max(prefix) }.to_owned();
+        // Like SeaweedFS, skip a directory that the offset names.
+        after.push_str(if self.has_directory(&after) { "/~" } else { "" });
         let limit = if self.is_unsorted { usize::MAX } else { KEYS_PER_PAGE };
         let mut rows = Vec::new();
         let mut directories = String::new();

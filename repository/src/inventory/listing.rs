@@ -256,7 +256,8 @@ async fn list_cluster_objects(
             repository.scan(directory, None, &mut visit).await?;
         }
     } else {
-        let start = (scope == ListingScope::Snapshots).then(|| layout::images(cluster));
+        let start =
+            (scope == ListingScope::Snapshots).then(|| layout::start_of(layout::images(cluster)));
         let has_stopped_early = repository.scan(&prefix, start, &mut visit).await?;
         if has_stopped_early && scope == ListingScope::WithoutArchive {
             repository.scan(&prefix, Some(layout::end_of_archive(cluster)), &mut visit).await?;
