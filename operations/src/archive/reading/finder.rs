@@ -34,7 +34,7 @@ pub struct Finder<'a> {
 
 /// A cache of the objects that a finder has read, shared by consecutive queries.
 pub(super) struct ArchiveSearchSession<'a> {
-    cache_loader: BackupCacheLoader<'a>,
+    pub(super) cache_loader: BackupCacheLoader<'a>,
     pub(crate) cache: ClusterBackupCache,
     local_state: Option<&'a Memory>,
 }
@@ -184,12 +184,13 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        self.archived_until_in(None).await
+        let result = Self::archived_until_in(&mut self.start_search(), None).await;
+        result.map_err(Error::unwrap_shared_object_error)
     }
 
-    /// Like [`Finder::archived_until`], but can be limited to one etcd cluster.
-    pub(crate) async fn archived_until_in(
-        &self,
+    /// Like [`Finder::archived_until`], but in a given session, and optionally for one cluster ID.
+    pub(super) async fn archived_until_in(
+        search: &mut ArchiveSearchSession<'_>,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<LastChange>, Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
@@ -201,7 +202,7 @@ impl<'a> Finder<'a> {
             }
             Ok(None)
         };
-        self.run_cache_query(find_last).await
+        search.run_cache_query(find_last).await
     }
 
     /// Returns the last change of the given timeline.
