@@ -44,6 +44,7 @@ pub use reading::key_history::{HistoryQuestion, key_history, key_history_without
 pub(crate) use reading::lineages::{
     read_loss_before, read_timelines, read_timelines_and_missing_changes,
 };
+pub(crate) use reading::overview::read_loss_and_last_change;
 pub(crate) use reading::records::read_timeline_record;
 pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,

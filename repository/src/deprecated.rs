@@ -344,3 +344,15 @@ impl<'a> RecentSnapshots<'a> {
         self.load_until_usable().await
     }
 }
+
+impl Repository {
+    /// Superseded by [`Self::cluster_overview`].
+    #[deprecated(note = "use `cluster_overview`")]
+    pub async fn overview_noting_prune(
+        &self,
+        cluster: &ClusterName,
+    ) -> Result<(crate::Overview, bool)> {
+        let listed = self.cluster_overview(cluster).await?;
+        Ok((listed.overview, listed.has_prune_record))
+    }
+}

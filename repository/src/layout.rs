@@ -725,6 +725,20 @@ pub(crate) fn parse_segment_of(id: HistoryId, key: &Path) -> Option<Revision> {
     parse_stream_segment(key)
 }
 
+/// Parses the timeline and the kind from a key under [`segments_prefix`].
+pub(crate) fn parse_segment_directory(
+    cluster: &ClusterName,
+    key: &Path,
+) -> Option<(HistoryId, SegmentKind)> {
+    let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/deltas/")?;
+    let (kind, rest) = match rest.split_once('/')? {
+        ("live", rest) => (SegmentKind::Live, rest),
+        ("packs", rest) => (SegmentKind::Pack, rest),
+        _ => return None,
+    };
+    Some((rest.split_once('/')?.0.parse().ok()?, kind))
+}
+
 /// Parses a segment's first revision from its key.
 #[must_use]
 pub fn parse_stream_segment(key: &Path) -> Option<Revision> {

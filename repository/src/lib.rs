@@ -163,7 +163,7 @@ pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates, SplitBrain};
 pub use names::{Resolved, SnapshotName};
 pub use newest::{Candidate, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};
-pub use overview::Overview;
+pub use overview::{ArchiveTails, ClusterOverview, Overview};
 pub use ownership::write_as_directory_owner;
 pub use publish::{Committed, Discard};
 pub use reports::StoredReport;

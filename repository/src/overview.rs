@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::stream::SegmentKind;
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
 use object_store::ObjectMeta;
 
+use crate::bridge::flatten_join_result;
 use crate::cache::Stamp;
 use crate::catalog::{Listing, ManifestStamps};
 use crate::error::Result;
@@ -19,6 +19,11 @@ use crate::repository::Repository;
 use crate::scan::KeyPosition;
 use crate::segments::ListedSegment;
 use crate::store::retry::with_retries;
+use crate::store::window::AbortGuard;
+
+mod tails;
+
+pub use tails::ArchiveTails;
 
 /// The maximum number of objects of each kind that an overview retains.
 const MAX_OBJECTS_PER_KIND: usize = 4 * WINDOW;
@@ -42,43 +47,67 @@ pub struct Overview {
     pub segments: Vec<ListedSegment>,
 }
 
+/// All that one listing of a cluster's objects shows.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ClusterOverview {
+    /// The totals and the newest objects.
+    pub overview: Overview,
+    /// Whether [`Repository::last_prune`] has a record to read.
+    pub has_prune_record: bool,
+    /// The timelines and their last segments.
+    pub archive: ArchiveTails,
+}
+
 impl Repository {
     /// Builds an overview of a cluster from a single listing of its objects.
     ///
     /// # Errors
     /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
-        Ok(self.overview_noting_prune(cluster).await?.0)
+        Ok(self.cluster_overview(cluster).await?.overview)
     }
 
-    /// Like [`Self::overview`], and also returns whether [`Self::last_prune`] has a record to read.
+    /// Like [`Self::overview`], with the parts of the listing that save further requests.
     ///
     /// # Errors
     /// Returns [`crate::Error::Store`] if the listing fails.
-    pub async fn overview_noting_prune(&self, cluster: &ClusterName) -> Result<(Overview, bool)> {
-        let prefix = layout::cluster(cluster);
+    pub async fn cluster_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
+        let repository = self.clone();
+        let cluster = cluster.clone();
+        // Parsing listings is most of the work for many clusters, and tasks use all cores.
+        let task = tokio::spawn(async move {
+            with_retries(&repository.retry_policy, || repository.list_overview(&cluster)).await
+        });
+        let _guard = AbortGuard::new(task.abort_handle());
+        flatten_join_result(task.await)
+    }
+
+    async fn list_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
         let prune_record = layout::last_prune(cluster);
-        with_retries(&self.retry_policy, || async {
-            let mut overview = Overview::default();
-            let mut has_prune_record = false;
-            let visit = |entry: ObjectMeta| {
-                has_prune_record |= entry.location == prune_record;
-                overview.add_object(cluster, entry);
-                Ok(KeyPosition::Within)
-            };
-            self.scan(&prefix, None, visit).await?;
-            overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();
-            Ok((overview, has_prune_record))
-        })
-        .await
+        let mut listed = ClusterOverview::default();
+        let visit = |entry: ObjectMeta| {
+            listed.has_prune_record |= entry.location == prune_record;
+            listed.overview.bytes = listed.overview.bytes.saturating_add(entry.size);
+            match layout::classify(cluster, &entry.location) {
+                KeyKind::Reserved => listed.archive.add_object(cluster, entry),
+                kind => listed.overview.add_object(kind, entry),
+            }
+            Ok(KeyPosition::Within)
+        };
+        self.scan(&layout::cluster(cluster), None, visit).await?;
+
+        let overview = &mut listed.overview;
+        overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();
+        overview.segments = listed.archive.newest_of_each_kind();
+        Ok(listed)
     }
 }
 
 impl Overview {
-    fn add_object(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
-        self.bytes = self.bytes.saturating_add(entry.size);
+    fn add_object(&mut self, kind: KeyKind, entry: ObjectMeta) {
         let modified = entry.last_modified;
-        match layout::classify(cluster, &entry.location) {
+        match kind {
             KeyKind::Manifest(id) => {
                 self.snapshots += 1;
                 insert_evicting_oldest(&mut self.listing.stored_at, id, modified);
@@ -96,7 +125,6 @@ impl Overview {
             }
             KeyKind::DrillReport(id) => insert_evicting_oldest(&mut self.drills, id, modified),
             KeyKind::AuditReport(name) => insert_evicting_oldest(&mut self.audits, name, modified),
-            KeyKind::Reserved => self.add_segment(cluster, entry),
             _ => {}
         }
     }
@@ -105,23 +133,6 @@ impl Overview {
         let mut stamps = self.listing.shown.get(&id).copied().unwrap_or_default();
         update(&mut stamps);
         insert_evicting_oldest(&mut self.listing.shown, id, stamps);
-    }
-
-    fn add_segment(&mut self, cluster: &ClusterName, entry: ObjectMeta) {
-        let ObjectMeta { location: key, last_modified: modified, size, .. } = entry;
-        let Some(first) = layout::parse_stream_segment(&key) else { return };
-
-        let is_pack = key.prefix_matches(&layout::segments_prefix(cluster, SegmentKind::Pack));
-        let kind = if is_pack { SegmentKind::Pack } else { SegmentKind::Live };
-        let segment = ListedSegment { kind, first, size, modified, key, contents: None };
-
-        match self.segments.iter_mut().find(|newest| newest.kind == kind) {
-            Some(newest) if (newest.modified, newest.first) < (modified, first) => {
-                *newest = segment;
-            }
-            Some(_) => {}
-            None => self.segments.push(segment),
-        }
     }
 }
 

@@ -561,7 +561,7 @@ fn has_intact_body(head: &SegmentHead, bytes: &[u8], body_offset: usize) -> bool
 // Timeline records, which define where each timeline starts (docs/format.md, "Timelines").
 
 /// The maximum number of timelines listed for a cluster.
-const MAX_LISTED_TIMELINES: usize = 1000;
+pub(crate) const MAX_LISTED_TIMELINES: usize = 1000;
 
 impl Repository {
     /// Lists a cluster's timelines in ascending order, including those that have segments but no

@@ -15,6 +15,7 @@ pub(super) mod joins;
 pub(super) mod key_history;
 pub(super) mod lineages;
 pub(super) mod metadata;
+pub(super) mod overview;
 pub(super) mod records;
 pub(super) mod restorable_periods;
 pub(super) mod survey;

@@ -30,6 +30,8 @@ pub(crate) struct BackupCacheLoader<'a> {
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
     pub(crate) identities: &'a Identities,
+    /// The number of objects to read concurrently.
+    pub(crate) concurrency: usize,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
     last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
@@ -41,7 +43,13 @@ impl<'a> BackupCacheLoader<'a> {
         cluster: &'a ClusterName,
         identities: &'a Identities,
     ) -> Self {
-        Self { repository, cluster, identities, last_opened_segment: Mutex::default() }
+        Self {
+            repository,
+            cluster,
+            identities,
+            concurrency: MAX_CONCURRENT_READS,
+            last_opened_segment: Mutex::default(),
+        }
     }
 
     /// Creates an empty cache for this reader's cluster.
@@ -122,7 +130,7 @@ impl<'a> BackupCacheLoader<'a> {
             _ => 0,
         };
         let reserved: usize = objects.iter().map(own_requests).sum();
-        let concurrency = MAX_CONCURRENT_READS.saturating_sub(reserved).max(1);
+        let concurrency = self.concurrency.saturating_sub(reserved).max(1);
 
         let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
         let mut reads = stream::iter(reads).buffered(concurrency);

@@ -8,7 +8,7 @@
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::ListedSegment;
+use etcdr_repository::{ArchiveTails, ListedSegment};
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -59,6 +59,18 @@ enum UnavailableSegments {
 }
 
 impl ClusterBackupCache {
+    /// Adds the listings that `archive` has, so that only earlier segments are listed again.
+    pub(crate) fn add_tails(&mut self, archive: ArchiveTails) {
+        self.timeline_ids = archive.timelines();
+        for &history in self.timeline_ids.iter().flatten() {
+            for kind in [SegmentKind::Pack, SegmentKind::Live] {
+                let (start, listed) = archive.tail(history, kind);
+                let starts = start..=Revision(i64::MAX);
+                self.segments.push((SegmentQuery { history, kind, starts, limit: None }, listed));
+            }
+        }
+    }
+
     /// Returns the segments that may contain any of these revisions, preceded by a few earlier
     /// ones. They are sorted by first revision, with a merged segment before a short one.
     pub(crate) fn segments_around(

@@ -9,7 +9,7 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Manifest;
 
 use crate::archive::graph::ends;
-use crate::backup_cache::{BackupCacheLoader, ObjectContent};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, ObjectContent};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::MissingChanges;
 
@@ -54,15 +54,25 @@ pub(crate) async fn read_loss_before(
     let no_identities = Identities::none();
     let reader = BackupCacheLoader::new(repository, &manifest.cluster, &no_identities);
     let mut cache = reader.cache_with(listing, now);
+    load_loss_before(&reader, &mut cache, may_have_archive, manifest).await
+}
+
+/// Like [`read_loss_before`], with a cache that may already have some of the objects.
+pub(super) async fn load_loss_before(
+    reader: &BackupCacheLoader<'_>,
+    cache: &mut ClusterBackupCache,
+    may_have_archive: bool,
+    manifest: &Manifest,
+) -> Option<Loss> {
     let decide =
         |cache: &_| ends::losses_before(cache, manifest).map(|losses| losses.first().copied());
     if may_have_archive {
-        match Box::pin(reader.load_until_decided(&mut cache, decide)).await {
+        match Box::pin(reader.load_until_decided(cache, decide)).await {
             Ok(loss) => return loss,
             Err(error) => tracing::warn!(%error, "cannot read the change archive"),
         }
     }
 
     cache.add(ObjectContent::TimelineListing(Vec::new()));
-    Box::pin(reader.load_until_decided(&mut cache, decide)).await.ok().flatten()
+    Box::pin(reader.load_until_decided(cache, decide)).await.ok().flatten()
 }

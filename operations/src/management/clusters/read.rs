@@ -6,16 +6,17 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
-    Candidate, Identities, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
+    Candidate, ClusterOverview, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
 };
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
     ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind, Progress,
 };
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
-use crate::archive::{Finder, read_loss_before};
+use crate::archive::read_loss_and_last_change;
 use crate::management::data_loss::Backups;
 use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
@@ -105,11 +106,10 @@ async fn read_cluster_status(
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
     let mut upkeep = Upkeep::default();
     let read = async {
-        let (overview, has_prune_record) =
-            reader.repository.overview_noting_prune(&status.cluster).await?;
-        let checks = reader.read_results(&status.cluster, &overview, 1).await?;
+        let listed = reader.repository.cluster_overview(&status.cluster).await?;
+        let checks = reader.read_results(&status.cluster, &listed.overview, 1).await?;
         checks.apply_to_status(&mut status);
-        let prune = if has_prune_record {
+        let prune = if listed.has_prune_record {
             read_last_prune(reader.repository, &status.cluster, reader.now).await?
         } else {
             None
@@ -117,7 +117,7 @@ async fn read_cluster_status(
         upkeep = checks.to_upkeep(prune);
         match files {
             Some(files) => read_external_snapshots(files, &checks, &mut status).await,
-            None => read_snapshots(reader, &overview, &checks, &mut status).await,
+            None => read_snapshots(reader, listed, &checks, &mut status).await,
         }
     };
 
@@ -192,10 +192,11 @@ async fn check_freshness(
 /// Fills in `status` from a cluster's newest manifests and change archive.
 async fn read_snapshots(
     reader: DrillAndAuditReader<'_>,
-    overview: &Overview,
+    listed: ClusterOverview,
     checks: &DrillAndAuditResults,
     status: &mut ClusterStatus,
 ) -> Result<(), Error> {
+    let overview = &listed.overview;
     status.snapshots = overview.snapshots;
     status.bytes = overview.bytes;
     let cluster = status.cluster.clone();
@@ -210,11 +211,17 @@ async fn read_snapshots(
     let mut manifests = Vec::new();
     let mut faults = Vec::new();
     let mut has_restorable = false;
+    let first = window.iter().take(MIN_MANIFESTS_TO_READ).map(|id| recent.load_snapshot(id));
+    let mut first = try_join_all(first).await?.into_iter();
     for (index, id) in window.iter().enumerate() {
         if revisions_increase && has_restorable && index >= MIN_MANIFESTS_TO_READ {
             break;
         }
-        let Some(mut snapshot) = recent.load_snapshot(id).await? else { continue };
+        let snapshot = match first.next() {
+            Some(snapshot) => snapshot,
+            None => recent.load_snapshot(id).await?,
+        };
+        let Some(mut snapshot) = snapshot else { continue };
         if let Some(fault) = unrestorable_reason(&snapshot, overview) {
             faults.push(format!("{id}: {fault}"));
             continue;
@@ -225,13 +232,14 @@ async fn read_snapshots(
         has_restorable |=
             snapshot.candidate.proof.is_healthy() && snapshot.candidate.taken.time().is_some();
         usable.push(snapshot.candidate);
-        manifests.extend(snapshot.loaded.map(|loaded| loaded.manifest));
+        manifests.extend(snapshot.loaded);
     }
     report_unreadable_snapshots(status, &faults);
 
     let entry = window.first().and_then(|id| overview.listing.shown.get(id));
     status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
-    let clusters = Lineages::new(&usable, &manifests.iter().collect()).clusters(&usable);
+    let states = manifests.iter().map(|loaded| &loaded.manifest).collect();
+    let clusters = Lineages::new(&usable, &states).clusters(&usable);
     if let Some(ids) = clusters.ambiguous() {
         let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
         status.add(
@@ -244,22 +252,16 @@ async fn read_snapshots(
     status.newest = Some(newest.id.to_string());
     status.taken_at = newest.taken.time();
     status.newest_bytes = Some(newest.stored_size);
-    let listed = (&overview.listing, !overview.segments.is_empty());
-    if let Some(manifest) = manifests.iter().find(|manifest| manifest.id == newest.id)
-        && let Some(loss) = read_loss_before(reader.repository, listed, manifest, reader.now).await
-        && loss.is_active
-    {
-        status.add(ProblemKind::Stale, loss.to_string());
-    }
-
     let sizes = list_earlier_sizes(overview, &usable, newest);
     check_snapshot_shrinkage(status, newest.stored_size, sizes.into_iter());
 
-    if !overview.segments.is_empty() && newest.cluster_id.is_some() {
-        // A fault of the change archive must not hide the snapshots.
-        let no_identities = Identities::none();
-        let finder = Finder::new(reader.repository, &cluster, &no_identities, reader.now);
-        let last = Box::pin(finder.archived_until_in(newest.cluster_id)).await.unwrap_or_default();
+    if let Some(loaded) = manifests.iter().find(|loaded| loaded.manifest.id == newest.id) {
+        let DrillAndAuditReader { repository, now, .. } = reader;
+        let read = read_loss_and_last_change(repository, listed, &manifests, &loaded.manifest, now);
+        let (loss, last) = Box::pin(read).await;
+        if let Some(loss) = loss.filter(|loss| loss.is_active) {
+            status.add(ProblemKind::Stale, loss.to_string());
+        }
         status.archived_until = last.map(|last| last.at);
     }
     Ok(())

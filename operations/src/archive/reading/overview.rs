@@ -1,0 +1,54 @@
+//! Reads the state of a change archive for a caller that has already listed the whole cluster.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{ClusterOverview, Identities, LoadedManifest, Loss, Repository};
+use etcdr_schemas::manifest::Manifest;
+
+use super::finder::{Finder, LastChange};
+use super::lineages::load_loss_before;
+use crate::backup_cache::ObjectContent;
+
+/// The maximum number of objects to read concurrently. It is low, because many clusters are read at
+/// once.
+const MAX_CONCURRENT_READS: usize = 4;
+
+/// Returns the loss that precedes the snapshot `newest`, and the last change of its etcd cluster
+/// that can be restored. Neither `listed` nor `manifests` is read again.
+///
+/// Errors are ignored, because a fault of the change archive must not hide the snapshots.
+pub(crate) async fn read_loss_and_last_change(
+    repository: &Repository,
+    listed: ClusterOverview,
+    manifests: &[LoadedManifest],
+    newest: &Manifest,
+    now: DateTime<Utc>,
+) -> (Option<Loss>, Option<LastChange>) {
+    let ClusterOverview { overview, archive, .. } = listed;
+    let has_archive = !overview.segments.is_empty();
+    let has_older_snapshots = overview.snapshots > overview.listing.ids.len() as u64;
+
+    let no_identities = Identities::none();
+    let finder = Finder::new(repository, &newest.cluster, &no_identities, now);
+    let mut search = finder.start_search();
+    search.cache_loader.concurrency = MAX_CONCURRENT_READS;
+    search.cache.add(ObjectContent::SnapshotListing(Arc::new(overview.listing)));
+    search.cache.add_tails(archive);
+    for loaded in manifests {
+        search.cache.add(ObjectContent::Manifest(loaded.manifest.id, Box::new(Ok(loaded.clone()))));
+    }
+
+    let loss = load_loss_before(&search.cache_loader, &mut search.cache, has_archive, newest).await;
+    if !has_archive || newest.cluster_id.is_none() {
+        return (loss, None);
+    }
+
+    let mut last = Box::pin(Finder::archived_until_in(&mut search, newest.cluster_id)).await;
+    if matches!(last, Ok(None)) && has_older_snapshots {
+        // The only base snapshot may be one that the overview has left out.
+        search.cache.forget_listings();
+        last = Box::pin(Finder::archived_until_in(&mut search, newest.cluster_id)).await;
+    }
+    (loss, last.unwrap_or_default())
+}
