@@ -237,6 +237,13 @@ impl Repository {
         self.download_window.bytes().max(MIN_READ_AHEAD_BYTES)
     }
 
+    /// Returns the number of requests so far that the storage backend has throttled or failed with
+    /// a server error. A caller that sees it rise should send fewer requests at a time.
+    #[must_use]
+    pub fn throttled_requests(&self) -> u64 {
+        self.retry_policy.throttled_requests()
+    }
+
     /// Looks up chunks of snapshot data and opened segments in `cache` before downloading them, and
     /// stores them there afterwards.
     ///

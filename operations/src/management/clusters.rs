@@ -34,6 +34,9 @@ pub use secondaries::add_secondaries;
 
 /// The maximum number of repositories that are read concurrently.
 const MAX_CONCURRENT_REPOSITORIES: usize = 4;
+/// The maximum number of clusters that are read concurrently, in all repositories together. Each
+/// holds a page of its listing in memory, or uses up to four connections.
+const MAX_CONCURRENT_CLUSTERS: usize = 64;
 /// The minimum number of clusters for which a cached survey is reused.
 const MIN_CLUSTERS_TO_CACHE: usize = 50;
 /// The time for which a cached survey may be reused.
@@ -82,12 +85,18 @@ pub fn repositories(settings: &Settings) -> Vec<Settings> {
 ///
 /// If `cached` is set, a recent survey of a large repository is reused.
 pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>) -> Vec<Survey> {
-    let surveys: Vec<_> =
-        repositories.iter().map(|settings| read_repository_status(settings, cached, now)).collect();
+    let share = MAX_CONCURRENT_CLUSTERS / repositories.len().clamp(1, MAX_CONCURRENT_REPOSITORIES);
+    let read = |settings| read_repository_status(settings, cached, share, now);
+    let surveys: Vec<_> = repositories.iter().map(read).collect();
     stream::iter(surveys).buffered(MAX_CONCURRENT_REPOSITORIES).collect().await
 }
 
-async fn read_repository_status(settings: &Settings, cached: bool, now: DateTime<Utc>) -> Survey {
+async fn read_repository_status(
+    settings: &Settings,
+    cached: bool,
+    concurrency: usize,
+    now: DateTime<Utc>,
+) -> Survey {
     let Config { repository, drills, .. } = &settings.config;
     let file = status_cache_path(settings);
     let cached_survey = file
@@ -107,7 +116,7 @@ async fn read_repository_status(settings: &Settings, cached: bool, now: DateTime
         return survey;
     }
 
-    match read::read_cluster_statuses(settings, now).await {
+    match read::read_cluster_statuses(settings, concurrency, now).await {
         Ok((listed, notes)) => {
             survey.upkeep =
                 listed.iter().map(|(status, upkeep)| (status.cluster.clone(), *upkeep)).collect();

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -42,6 +42,8 @@ pub struct RetryPolicy {
     pub(crate) slow_request_watch: StoreWatch,
     /// Whether the backend has ever responded. Clones share this flag.
     store_has_responded: Arc<AtomicBool>,
+    /// The number of requests whose first attempt was throttled. Clones share the count.
+    throttled_requests: Arc<AtomicU64>,
 }
 
 impl RetryPolicy {
@@ -58,6 +60,7 @@ impl RetryPolicy {
             request_timeout,
             slow_request_watch,
             store_has_responded: Arc::default(),
+            throttled_requests: Arc::default(),
         }
     }
 
@@ -74,6 +77,10 @@ impl RetryPolicy {
     /// Returns the timeout for a single attempt.
     pub(crate) const fn request_timeout(&self) -> Duration {
         self.request_timeout
+    }
+
+    pub(crate) fn throttled_requests(&self) -> u64 {
+        self.throttled_requests.load(Ordering::Relaxed)
     }
 
     /// Returns the time for which `error` is retried, which is zero for a permanent error.
@@ -122,6 +129,12 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
         };
 
         tries += 1;
+        // A proxy, or a response without a body, reports throttling as a plain server error.
+        let fault = error.store_fault();
+        if tries == 1 && matches!(fault, Some(StoreFault::Slow | StoreFault::Unavailable)) {
+            retry_policy.throttled_requests.fetch_add(1, Ordering::Relaxed);
+        }
+
         let delay = retry_policy.backoff.pause(tries, random_jitter());
         if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error) {
             return Err(stop_retrying(retry_policy, pending, error));
@@ -504,6 +517,15 @@ mod tests {
         };
         with_retries(&default_policy(), operation).await.unwrap_err();
         assert_eq!(tries.into_inner(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_request_counts_once() {
+        for (text, count) in [("<Code>SlowDown</Code>", 1), ("<Code>AccessDenied</Code>", 0)] {
+            let policy = default_policy();
+            with_retries(&policy, || async { Err::<(), _>(store_error(text)) }).await.unwrap_err();
+            assert_eq!(policy.throttled_requests(), count, "{text}");
+        }
     }
 
     #[tokio::test]

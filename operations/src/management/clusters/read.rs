@@ -12,8 +12,8 @@ use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
     ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind, Progress,
 };
+use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::archive::read_loss_and_last_change;
@@ -24,9 +24,11 @@ use crate::snapshots::files::{
     ClusterFiles, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
 };
+use crate::support::fan_out::fan_out;
 
-/// The maximum number of clusters that are read concurrently.
-const MAX_CONCURRENT_CLUSTERS: usize = 16;
+/// The maximum number of clusters whose external snapshots are read concurrently. Each may have to
+/// unpack a file.
+const MAX_CONCURRENT_EXTERNAL_CLUSTERS: usize = 16;
 /// The maximum number of clusters that are read from one repository.
 const MAX_CLUSTERS: usize = 20_000;
 /// The minimum number of manifests to read. It takes three to detect two etcd clusters that
@@ -36,8 +38,10 @@ const MIN_MANIFESTS_TO_READ: usize = 3;
 const MAX_COMPARED_SNAPSHOT_SIZES: usize = 7;
 
 /// Returns the status and upkeep of every cluster in a repository, and notes on what was skipped.
+/// Reads up to `concurrency` clusters at a time.
 pub(super) async fn read_cluster_statuses(
     settings: &Settings,
+    concurrency: usize,
     now: DateTime<Utc>,
 ) -> Result<(Vec<(ClusterStatus, Upkeep)>, Vec<Notice>), Error> {
     let files = if settings.config.repository.has_files() {
@@ -82,9 +86,10 @@ pub(super) async fn read_cluster_statuses(
         download_budget: budget,
     });
 
-    let statuses =
-        stream::iter(clusters).map(|cluster| read_cluster_status(reader, files, cluster));
-    Ok((statuses.buffered(MAX_CONCURRENT_CLUSTERS).try_collect().await?, notes))
+    let concurrency = if files.is_some() { MAX_CONCURRENT_EXTERNAL_CLUSTERS } else { concurrency };
+    let read = |cluster| read_cluster_status(reader, files, cluster);
+    let statuses = fan_out(clusters, concurrency, || repository.throttled_requests(), read);
+    Ok((statuses.try_collect().await?, notes))
 }
 
 /// A reader of external snapshots, with one download budget for all clusters of a repository.

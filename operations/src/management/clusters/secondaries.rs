@@ -5,12 +5,13 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::Candidate;
 use etcdr_schemas::report::ClusterStatus;
 use etcdr_schemas::{HasNotices as _, NoticeKind};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 
 use super::Survey;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
 use crate::snapshots::replicas::newest_restorable;
+use crate::support::fan_out::fan_out;
 
 /// The maximum number of clusters that are looked up concurrently in one repository.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
@@ -30,8 +31,10 @@ pub async fn add_secondaries(primary: &mut Survey, settings: &Settings, now: Dat
 
     let names = &names;
     let replies = query_secondaries(&settings, |repository| async move {
-        let lookups = names.iter().map(|name| newest_restorable(&repository, name, None, now));
-        stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect::<Vec<_>>().await
+        let look_up = |name| newest_restorable(&repository, name, None, now);
+        let throttled = || repository.throttled_requests();
+        let lookups = fan_out(names.iter().collect(), MAX_CONCURRENT_LOOKUPS, throttled, look_up);
+        lookups.try_collect::<Vec<_>>().await
     });
     for (repository, reply) in replies.await {
         let snapshots = match reply {
