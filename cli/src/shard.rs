@@ -19,7 +19,7 @@ const JOB_INDEX_VAR: &str = "JOB_COMPLETION_INDEX";
 /// The flags that select all clusters in a repository, or one shard of them.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ClusterFlags {
-    /// Process every cluster in the repository, one at a time
+    /// Process every cluster in the repository
     #[arg(long)]
     pub(crate) all_clusters: bool,
 

@@ -1,5 +1,6 @@
 //! `etcdr audit`: checks the integrity of the backups of one cluster or all clusters.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,12 @@ use etcdr_operations::trust::TrustedRecipients;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
-    AuditOrder, AuditOutcome, AuditSample, AuditSet, AuditState, AuditWithArchive, Level,
+    ArchiveAudit, AuditOrder, AuditOutcome, AuditSample, AuditSet, AuditState, AuditWithArchive,
+    Finding, Level,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
+use futures_util::StreamExt as _;
 
 use super::verify::LevelArg;
 use crate::failure::Result;
@@ -214,7 +217,7 @@ impl Args {
         };
         let mut budget = self.size_and_time_budget();
         if self.clusters.all_clusters {
-            return self.audit_all_clusters(global, &repository, &mut budget, auditor).await;
+            return self.audit_all_clusters(global, &repository, budget, auditor).await;
         }
 
         let now = context::now();
@@ -224,7 +227,7 @@ impl Args {
             None => global.cluster.clone(),
         };
         let request = self.build_request(global, cluster, trusted).await?;
-        let report = auditor.audit(&repository, &request, &mut budget).await?;
+        let report = auditor.print_result(auditor.audit(&repository, &request, &mut budget).await?);
 
         let code = exit_code::of_audit(&report.report, auditor.stop_flag.is_raised());
 
@@ -247,13 +250,12 @@ impl Args {
         Ok(code)
     }
 
-    /// Audits each selected cluster in turn. A cluster that cannot be audited does not stop the
-    /// others.
+    /// Audits each selected cluster. A cluster that cannot be audited does not stop the others.
     async fn audit_all_clusters(
         &self,
         global: &Global,
         repository: &Repository,
-        budget: &mut Budget,
+        budget: Budget,
         auditor: Auditor<'_>,
     ) -> Result<ExitCode> {
         let unknown_keys = if self.clusters.is_first_shard() {
@@ -269,34 +271,29 @@ impl Args {
         let mut audits = Vec::new();
         let now = context::now();
         let trusted = TrustedRecipients::load(&global.settings, repository, now).await?;
-        for cluster in
-            self.clusters.list_clusters(global, auditor.external_snapshots.as_ref()).await?
-        {
-            let mut request = self.build_request(global, cluster.clone(), trusted.clone()).await?;
-            match self.find_recent_report(global, repository, &request).await {
-                Some(last) if last.report.state == AuditState::Complete => {
+        let clusters =
+            self.clusters.list_clusters(global, auditor.external_snapshots.as_ref()).await?;
+        let budget = Cell::new(budget);
+        let audit = |cluster| {
+            self.audit_or_reuse(global, repository, (cluster, &trusted), &budget, &auditor)
+        };
+        let level = self.level.map(Level::from);
+        let mut results = Box::pin(audit::for_each_cluster(repository, clusters, level, audit));
+        while let Some(result) = results.next().await {
+            match result? {
+                ClusterAudit::Reused(last) => {
                     if !global.quiet {
                         output::print_stderr(format!(
-                            "{cluster}: skipped, reusing the recent audit {}",
-                            last.report.audit
+                            "{}: skipped, reusing the recent audit {}",
+                            last.report.cluster, last.report.audit
                         ));
                     }
                     render::print_findings(&last.report);
                     audits.push(last);
                     continue;
                 }
-                Some(last) => {
-                    request.resume = true;
-                    request.selection.level = Some(last.report.settings.level);
-                }
-                None => {}
-            }
-
-            match auditor.audit(repository, &request, budget).await {
-                Ok(report) => audits.push(report),
-                Err(Error::AuditInterrupted) => return Err(Interrupted.into()),
-                Err(error) => findings
-                    .push(kinds::CLUSTER_UNCHECKED.at(cluster.to_string(), error.to_string())),
+                ClusterAudit::Finished(audited) => audits.push(auditor.print_result(audited)),
+                ClusterAudit::Failed(finding) => findings.push(finding),
             }
             if auditor.stop_flag.is_raised() {
                 break;
@@ -318,6 +315,36 @@ impl Args {
             render::render_reports(set, !self.no_report)
         })?;
         Ok(code)
+    }
+
+    /// Audits one of several clusters, unless it has a recent report.
+    async fn audit_or_reuse(
+        &self,
+        global: &Global,
+        repository: &Repository,
+        (cluster, trusted): (ClusterName, &TrustedRecipients),
+        budget: &Cell<Budget>,
+        auditor: &Auditor<'_>,
+    ) -> Result<ClusterAudit> {
+        let mut request = self.build_request(global, cluster, trusted.clone()).await?;
+        if let Some(last) = self.find_recent_report(global, repository, &request).await {
+            if last.report.state == AuditState::Complete {
+                return Ok(ClusterAudit::Reused(last));
+            }
+            request.resume = true;
+            request.selection.level = Some(last.report.settings.level);
+        }
+
+        let mut remaining = budget.get();
+        let result = auditor.audit(repository, &request, &mut remaining).await;
+        budget.set(remaining);
+        match result {
+            Ok(audited) => Ok(ClusterAudit::Finished(audited)),
+            Err(Error::AuditInterrupted) => Err(Interrupted.into()),
+            Err(error) => Ok(ClusterAudit::Failed(
+                kinds::CLUSTER_UNCHECKED.at(request.cluster.to_string(), error.to_string()),
+            )),
+        }
     }
 
     /// Returns a recent report that covers `request`, so that a restarted shard can reuse or resume
@@ -396,6 +423,15 @@ impl Args {
     }
 }
 
+/// The result for one of several clusters, which has not been printed yet.
+enum ClusterAudit {
+    Reused(AuditWithArchive),
+    Finished(FinishedAudit),
+    Failed(Finding),
+}
+
+type FinishedAudit = (Audited, Option<ArchiveAudit>);
+
 /// The state that is shared by the audits of all clusters in one run.
 struct Auditor<'a> {
     /// The external snapshots to audit, or `None` for a native repository.
@@ -408,29 +444,31 @@ struct Auditor<'a> {
 }
 
 impl Auditor<'_> {
-    /// Audits one cluster and prints its findings to stderr.
+    /// Audits one cluster.
     async fn audit(
         &self,
         repository: &Repository,
         request: &AuditRequest,
         budget: &mut Budget,
-    ) -> Result<AuditWithArchive, Error> {
+    ) -> Result<FinishedAudit, Error> {
         let stop = &mut self.stop.clone();
         let progress = &self.progress;
         let clock = &context::now;
 
-        let (audited, archive) =
-            match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
-                Some(files) => (
-                    audit::run_on_files(files, repository, request, budget, clock, stop).await?,
-                    None,
-                ),
-                None => {
-                    let period = self.reverify;
-                    audit::run_shared(repository, request, period, budget, clock, stop, progress)
-                        .await?
-                }
-            };
+        match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
+            Some(files) => Ok((
+                audit::run_on_files(files, repository, request, budget, clock, stop).await?,
+                None,
+            )),
+            None => {
+                let period = self.reverify;
+                audit::run_shared(repository, request, period, budget, clock, stop, progress).await
+            }
+        }
+    }
+
+    /// Prints the findings of an audit to stderr, and returns its report.
+    fn print_result(&self, (audited, archive): FinishedAudit) -> AuditWithArchive {
         let Audited { report, resumed, key } = audited;
 
         if resumed && !self.quiet {
@@ -443,6 +481,6 @@ impl Auditor<'_> {
         if let Some(key) = key.filter(|_| !self.quiet) {
             output::print_stderr(format!("report: {key}"));
         }
-        Ok(AuditWithArchive::new(report, archive))
+        AuditWithArchive::new(report, archive)
     }
 }

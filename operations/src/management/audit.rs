@@ -25,9 +25,10 @@ use etcdr_repository::{
     VerificationStatus, layout,
 };
 use etcdr_schemas::report::{
-    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding,
+    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding, Level,
 };
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
+use futures_util::Stream;
 use tokio::sync::watch;
 
 use crate::Clock;
@@ -37,6 +38,7 @@ use crate::management::reports;
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::replicas::SecondarySnapshots;
+use crate::support::fan_out::fan_out;
 use baseline::PreparedAudit;
 use checkpoints::AuditCheckpointWriter;
 use segments::SegmentVerifier;
@@ -75,6 +77,9 @@ mod verifier;
 /// The longest wait for the audit of another host, and the interval at which its reports are read.
 const OTHER_AUDIT_TIMEOUT: Duration = Duration::hours(1);
 const OTHER_AUDIT_POLL_INTERVAL: StdDuration = StdDuration::from_secs(10);
+
+/// The maximum number of clusters that are audited concurrently. Each uses up to 16 connections.
+const MAX_CONCURRENT_AUDITS: usize = 16;
 
 /// The parameters of an audit.
 #[derive(Debug)]
@@ -247,6 +252,20 @@ pub async fn run_shared(
     let (report, key) =
         write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
     Ok((Audited { report: report.report, resumed: sequence > 0, key }, report.archive))
+}
+
+/// Calls `audit` for each of `clusters`, and yields the results in that order.
+///
+/// Audits at level `manifest` run concurrently, because they mostly wait for small requests and use
+/// no bytes of a [`Budget`]. At any other level, each starts after the previous result was taken.
+pub fn for_each_cluster<F: Future>(
+    repository: &Repository,
+    clusters: Vec<ClusterName>,
+    level: Option<Level>,
+    audit: impl Fn(ClusterName) -> F,
+) -> impl Stream<Item = F::Output> {
+    let concurrency = if level == Some(Level::Manifest) { MAX_CONCURRENT_AUDITS } else { 1 };
+    fan_out(clusters, concurrency, || repository.throttled_requests(), audit)
 }
 
 /// Prepares the audit. A new shared audit first waits for a running one, whose results it needs,
