@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
 use crate::store::retry::RetryPolicy;
-use crate::store::upload::{self, UploadPartSize};
+use crate::store::upload::{self, UploadPartReceiver, UploadPartWriter};
 use opened::{OpenedSnapshotData, StoredSnapshotObject};
 use random::RandomImage;
 use seal::{
@@ -111,7 +111,7 @@ impl<T: Tap> ImageUpload<T> {
         key: Path,
         options: SealOptions,
         tap: T,
-        part_size: UploadPartSize,
+        (writer, parts): (UploadPartWriter, UploadPartReceiver),
         retry_policy: RetryPolicy,
     ) -> Result<Self> {
         let handle = Handle::current();
@@ -134,7 +134,6 @@ impl<T: Tap> ImageUpload<T> {
             encryptor: encryptor.join().await?,
         };
 
-        let (writer, parts) = upload::upload_part_channel(part_size);
         let spool = options.spool;
         let spool =
             bridge::spawn_blocking(&handle, move || Ok(spool.and_then(|spool| spool.open())));

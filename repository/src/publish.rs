@@ -21,7 +21,6 @@ use crate::lineages::succession;
 use crate::newest::{self, Candidate, Succession};
 use crate::repository::Repository;
 use crate::sign::{SignatureSubject, SigningKey};
-use crate::store::upload::UploadPartSize;
 
 /// The result of committing a snapshot.
 #[derive(Debug)]
@@ -70,14 +69,13 @@ impl Repository {
         tap: T,
     ) -> Result<ImageUpload<T>> {
         let key = layout::staging(cluster, started_at, nonce);
-        let part_size = UploadPartSize::for_location(&self.location);
         ImageUpload::begin(
             self.store.clone(),
             cluster.clone(),
             key,
             options,
             tap,
-            part_size,
+            self.upload_part_channel(),
             self.retry_policy.clone(),
         )
         .await

@@ -23,6 +23,9 @@ use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
 use crate::store::unfinished::IncompleteUploadBackend;
+use crate::store::upload::{
+    UploadPartReceiver, UploadPartSize, UploadPartWriter, upload_part_channel,
+};
 use crate::store::window::DownloadWindow;
 use crate::store::{self, OpenedStore, Store};
 
@@ -216,9 +219,10 @@ impl Repository {
     }
 
     /// Downloads with as many concurrent requests as the link can carry, for a user who is waiting.
-    /// Each open snapshot then keeps up to 48 MiB of downloaded data in memory.
+    /// Each open snapshot then keeps up to 48 MiB of downloaded data in memory. Uploads adapt in
+    /// the same way, with up to 40 MiB.
     ///
-    /// Without this setting, a download uses at most four requests, which leaves room for etcd's
+    /// Without this setting, a transfer uses at most four requests, which leaves room for etcd's
     /// own traffic. A local repository ignores the setting.
     #[must_use]
     pub fn with_fast_downloads(mut self) -> Self {
@@ -226,6 +230,12 @@ impl Repository {
             self.download_window = DownloadWindow::adaptive(self.retry_policy.request_timeout());
         }
         self
+    }
+
+    /// Creates the two halves of an upload to this repository.
+    pub(crate) fn upload_part_channel(&self) -> (UploadPartWriter, UploadPartReceiver) {
+        let (writer, parts) = upload_part_channel(UploadPartSize::for_location(&self.location));
+        (writer, parts.with_window_like(&self.download_window))
     }
 
     /// Returns the number of bytes that a caller may download ahead of their use.

@@ -31,7 +31,6 @@ use crate::keys::{Identities, Recipients};
 use crate::layout;
 use crate::repository::Repository;
 use crate::store::upload;
-use crate::store::upload::UploadPartSize;
 
 /// The inputs for writing snapshot data with a new age header.
 struct HeaderReplacement {
@@ -102,8 +101,7 @@ impl Repository {
     ) -> Result<StoredObjectChecksums> {
         let HeaderReplacement { new_header, mut old_header_len, old_object } = input;
         let handle = Handle::current();
-        let (writer, parts) =
-            upload::upload_part_channel(UploadPartSize::for_location(&self.location));
+        let (writer, parts) = self.upload_part_channel();
         let upload =
             upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);

@@ -23,7 +23,7 @@ use crate::error::{Error, Result, StoreFault};
 use crate::layout;
 use crate::repository::Repository;
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
-use crate::store::upload::{self, CommitOnCloseWriter as _, UploadPartSize};
+use crate::store::upload::{self, CommitOnCloseWriter as _};
 
 /// A snapshot in the source repository, with the exact manifest and signature bytes to copy.
 #[derive(Debug, Clone)]
@@ -202,8 +202,7 @@ impl Repository {
             source.open_object(key.clone(), size).await.map_err(TransferError::Source)?;
 
         let handle = Handle::current();
-        let (mut writer, parts) =
-            upload::upload_part_channel(UploadPartSize::for_location(&self.location));
+        let (mut writer, parts) = self.upload_part_channel();
         let upload =
             upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);

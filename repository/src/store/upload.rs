@@ -1,6 +1,6 @@
 //! Multipart uploads with bounded memory: a blocking writer fills parts, and a task sends them.
 //!
-//! At most [`MAX_BUFFERED_PARTS`] parts exist at a time, including the one being filled. The object
+//! Only [`MIN_BUFFERED_PARTS`] parts exist at a time, or as many as fit in the window. The object
 //! appears only after the writer has been closed. If the source, a stage or the caller stops early,
 //! it drops its end of the channel. The task then aborts the upload, so that no billable parts are
 //! left behind.
@@ -27,9 +27,11 @@ use crate::store::retry::{
     RetryPolicy, random_jitter, with_retries, with_timeout, with_total_timeout,
     with_transfer_retries,
 };
+use crate::store::window::{DownloadWindow, MAX_WINDOW_REQUESTS};
 
-/// The maximum number of parts in memory: one being filled, and the others being uploaded.
-const MAX_BUFFERED_PARTS: usize = 3;
+/// The number of parts in memory, unless the window allows more: one being filled, and the others
+/// being uploaded.
+const MIN_BUFFERED_PARTS: usize = 3;
 
 /// The timeout for a single request to abort an upload.
 const ABORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,6 +82,9 @@ pub(crate) struct UploadPartWriter {
 pub(crate) struct UploadPartReceiver {
     parts: mpsc::Receiver<UploadPartBody>,
     buffer_permits: blocking_mpsc::SyncSender<()>,
+    /// The number of permits that are unused, or whose parts have not been stored yet.
+    issued_permits: usize,
+    window: DownloadWindow,
 }
 
 /// Creates the two connected halves of an upload.
@@ -87,13 +92,16 @@ pub(crate) fn upload_part_channel(
     part_size: UploadPartSize,
 ) -> (UploadPartWriter, UploadPartReceiver) {
     let (parts, part_receiver) = mpsc::channel(1);
-    let (permit_sender, buffer_permits) = blocking_mpsc::sync_channel(MAX_BUFFERED_PARTS);
-    for _ in 0..MAX_BUFFERED_PARTS {
-        // Sending cannot fail, because the channel has capacity for every permit.
-        let _ = permit_sender.try_send(());
-    }
+    let (permit_sender, buffer_permits) = blocking_mpsc::sync_channel(MAX_WINDOW_REQUESTS);
+    let mut receiver = UploadPartReceiver {
+        parts: part_receiver,
+        buffer_permits: permit_sender,
+        issued_permits: 0,
+        window: DownloadWindow::default(),
+    };
+    receiver.issue_permits(MIN_BUFFERED_PARTS);
 
-    let buffer_pool = BufferPool::new(MAX_BUFFERED_PARTS);
+    let buffer_pool = BufferPool::new(MIN_BUFFERED_PARTS);
     let writer = UploadPartWriter {
         parts,
         buffer_permits,
@@ -103,7 +111,28 @@ pub(crate) fn upload_part_channel(
         sent_bytes: 0,
         buffer_pool,
     };
-    (writer, UploadPartReceiver { parts: part_receiver, buffer_permits: permit_sender })
+    (writer, receiver)
+}
+
+impl UploadPartReceiver {
+    /// Sends as many parts at a time as the link can carry, if `downloads` adapts too.
+    pub(crate) fn with_window_like(self, downloads: &DownloadWindow) -> Self {
+        Self { window: downloads.for_upload(), ..self }
+    }
+
+    /// Lets the writer fill further parts, after one of `bytes` took `elapsed` to store.
+    fn record_stored_part(&mut self, bytes: u64, elapsed: Duration) {
+        self.window.record_download(bytes, elapsed);
+        self.issued_permits = self.issued_permits.saturating_sub(1);
+        self.issue_permits(self.window.request_count(bytes).max(MIN_BUFFERED_PARTS));
+    }
+
+    fn issue_permits(&mut self, total: usize) {
+        // Sending fails if the writer has finished, and then needs no permit.
+        while self.issued_permits < total && self.buffer_permits.try_send(()).is_ok() {
+            self.issued_permits += 1;
+        }
+    }
 }
 
 #[cfg(test)]
@@ -290,7 +319,7 @@ struct PartSource {
 struct RunningUpload {
     key: Path,
     handle: Box<dyn MultipartUpload>,
-    in_flight: JoinSet<Result<()>>,
+    in_flight: JoinSet<Result<(u64, Duration)>>,
 }
 
 impl RunningUpload {
@@ -329,10 +358,9 @@ impl RunningUpload {
                     }
                 }
                 Some(part_result) = self.in_flight.join_next() => {
-                    flatten_join_result(part_result)?;
+                    let (bytes, elapsed) = flatten_join_result(part_result)?;
                     source.unconfirmed.clear();
-                    // The permit is not needed if the writer has already finished.
-                    let _ = source.incoming.buffer_permits.try_send(());
+                    source.incoming.record_stored_part(bytes, elapsed);
                 }
                 else => return Ok(()),
             }
@@ -383,21 +411,18 @@ impl RunningUpload {
 }
 
 /// Uploads one part. The backend's client does the retries, because only the client can resend a
-/// part under the same part number.
+/// part under the same part number. Returns `size` and the time that all attempts took.
 async fn send_part(
     part: UploadPart,
     key: Path,
     retry_policy: RetryPolicy,
     size: u64,
-) -> Result<()> {
+) -> Result<(u64, Duration)> {
     let mut pending = retry_policy.slow_request_watch.start_request(size);
-    let result = pending
-        .await_reporting_delays(with_total_timeout(&retry_policy, "upload", &key, part))
-        .await;
-    if result.is_ok() {
-        pending.finish();
-    }
-    result
+    pending.await_reporting_delays(with_total_timeout(&retry_policy, "upload", &key, part)).await?;
+    let elapsed = pending.elapsed();
+    pending.finish();
+    Ok((size, elapsed))
 }
 
 /// Aborts a failed upload and deletes its object key.
@@ -470,7 +495,45 @@ impl UploadPartSize {
 
 #[cfg(test)]
 mod tests {
+    use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn more_parts_are_in_flight_only_on_request_and_on_a_fast_link() {
+        let adaptive = DownloadWindow::adaptive(Duration::from_secs(120));
+        let body = Bytes::from(vec![0; 5 << 20]);
+        for (window, seconds, expected) in
+            [(&DownloadWindow::default(), 1, 3), (&adaptive, 1, 8), (&adaptive, 9, 3)]
+        {
+            let wait_put_per_call = Duration::from_secs(seconds);
+            let config = ThrottleConfig { wait_put_per_call, ..ThrottleConfig::default() };
+            let store = Arc::new(ThrottledStore::new(InMemory::new(), config));
+            let (writer, parts) = upload_part_channel(UploadPartSize::REMOTE);
+            let policy = RetryPolicy::new(Duration::ZERO, Duration::ZERO);
+            tokio::spawn(upload_parts(store, "k".into(), parts.with_window_like(window), policy));
+
+            for expected in [3, expected, expected] {
+                assert_eq!(writer.buffer_permits.try_iter().count(), expected, "{seconds} s");
+                for _ in 0..expected {
+                    writer.parts.send(UploadPartBody::Intermediate(body.clone())).await.unwrap();
+                }
+                tokio::time::sleep(2 * wait_put_per_call).await;
+            }
+        }
+    }
+
+    #[test]
+    fn throttled_parts_shrink_the_window() {
+        let (writer, parts) = upload_part_channel(UploadPartSize::REMOTE);
+        let mut parts = parts.with_window_like(&DownloadWindow::adaptive(Duration::from_secs(120)));
+        let permits = [1, 9, 9, 9, 9, 9, 9].map(|seconds| {
+            parts.record_stored_part(5 << 20, Duration::from_secs(seconds));
+            writer.buffer_permits.try_iter().count()
+        });
+        assert_eq!(permits, [9, 0, 0, 0, 0, 0, 1]);
+    }
 
     #[test]
     fn largest_s3_object_fits_in_ten_thousand_parts() {

@@ -23,7 +23,7 @@ use crate::error::Result;
 pub(crate) const MAX_WINDOW_BYTES: u64 = 40 << 20;
 
 /// The maximum number of concurrent requests of one sequential read, however small they are.
-const MAX_WINDOW_REQUESTS: usize = 16;
+pub(super) const MAX_WINDOW_REQUESTS: usize = 16;
 
 /// The maximum time that the transfer of a whole window may take. It is less than the time after
 /// which the download of a chunk is reported as slow.
@@ -53,6 +53,13 @@ impl DownloadWindow {
     pub(crate) fn adaptive(request_timeout: Duration) -> Self {
         let duration = MAX_WINDOW_DURATION.min(request_timeout / TIMEOUT_MARGIN);
         Self(Some(Arc::new(MeasuredWindow { duration, bytes: AtomicU64::new(0) })))
+    }
+
+    /// Returns an empty window of the same kind for an upload, because the two directions of a link
+    /// can have different rates.
+    pub(crate) fn for_upload(&self) -> Self {
+        let empty = |duration| Arc::new(MeasuredWindow { duration, bytes: AtomicU64::new(0) });
+        Self(self.0.as_ref().map(|window| empty(window.duration)))
     }
 
     pub(crate) const fn is_adaptive(&self) -> bool {
