@@ -536,6 +536,40 @@ pub async fn file(
     Ok(verification.report)
 }
 
+/// Verifies a plain snapshot file at level `structure` while it is being written.
+///
+/// The file must be complete when `chunks` ends. It is read only if that one pass cannot show that
+/// the database is intact.
+pub(crate) async fn arriving_file(
+    path: &Path,
+    chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+    progress: &Arc<dyn Progress>,
+) -> Result<VerifyReport, Error> {
+    let path = path.to_owned();
+    let progress = Arc::clone(progress);
+    let verify = move || {
+        let subject = path.display().to_string();
+        let mut verification = SnapshotVerification::new(subject.clone(), Level::Structure.into());
+        let (content, outline) = engine::content_and_outline(chunks, None, &*progress)?;
+        verification.record_level(Level::Content, content.findings);
+
+        if verification.should_run_level(Level::Structure) {
+            let verdict = match outline.structure() {
+                Some(structure) => Ok(DatabaseVerdict { structure, semantic: None }),
+                None => check_database(
+                    LocalFile::open(&path)?,
+                    &verification.options(),
+                    None,
+                    &*progress,
+                ),
+            };
+            verification.record_database_levels(verdict, &subject)?;
+        }
+        Ok(verification.report)
+    };
+    spawn_blocking(verify).await?
+}
+
 /// Verifies the database that was built for a point in time. The replay has verified its content.
 pub(crate) async fn built_database(
     built: &BuiltMoment,
@@ -665,5 +699,33 @@ impl SnapshotVerification {
         }
         self.record_level(level, vec![kind.at(place, error.to_string())]);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn arriving_file_is_read_only_to_explain_a_corrupt_structure() {
+        let intact = include_bytes!("../../../restore-engine/tests/data/history-3.5.30.db");
+        let mut corrupt = intact.to_vec();
+        let end = intact.len() - Sha256Digest::LEN;
+        corrupt[2 * 4096..end].fill(0);
+        let with_checksum =
+            [&corrupt[..end], Sha256Digest::of(&corrupt[..end]).as_bytes()].concat();
+
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("written"), &with_checksum).unwrap();
+        let progress: Arc<dyn Progress> = Arc::new(NoProgress);
+        for (name, bytes, passed) in [
+            ("missing", intact.to_vec(), &[Level::Content, Level::Structure][..]),
+            ("missing", corrupt, &[]),
+            ("written", with_checksum, &[Level::Content]),
+        ] {
+            let chunks = [Ok(bytes.into())].into_iter();
+            let report = arriving_file(&dir.path().join(name), chunks, &progress).await.unwrap();
+            assert_eq!((report.ok, &report.passed[..]), (passed.len() == 2, passed));
+        }
     }
 }

@@ -5,14 +5,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use etcdr_node::{Client, Error as NodeError};
-use etcdr_repository::unpack;
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{Level, Severity};
+use etcdr_schemas::report::Severity;
 use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::super::abort::ScenarioAbort;
@@ -32,6 +33,9 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_QUORUM_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum time that a snapshot stream may deliver no data.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The amount of a snapshot that is written and verified at once. Each batch wakes three threads,
+/// which is too costly for etcd's messages of 32 KiB.
+const SNAPSHOT_BATCH_BYTES: usize = 512 << 10;
 
 impl ScenarioRunner<'_> {
     /// Runs the checks that modify the cluster.
@@ -198,7 +202,13 @@ impl ScenarioRunner<'_> {
             let _ = client.writer().put(UNDECODABLE_VALUE_KEY, "no object", 0).await;
         }
 
-        if let Err(error) = save_snapshot(live, &path).await {
+        let (batches, mut received) = mpsc::channel(2);
+        let chunks = std::iter::from_fn(move || received.blocking_recv().map(Ok));
+        let (saved, verified) = tokio::join!(
+            save_snapshot(live, &path, batches, self.has_defect(Defect::SnapshotByte)),
+            verify::arriving_file(&path, chunks, self.progress()),
+        );
+        if let Err(error) = saved {
             return Err(match error {
                 SnapshotSaveError::Etcd(error) => {
                     live.error_to_abort(names::SNAPSHOT, EXPECTED, &error).await
@@ -212,20 +222,8 @@ impl ScenarioRunner<'_> {
             });
         }
 
-        if self.has_defect(Defect::SnapshotByte) {
-            self.run_blocking({
-                let path = path.clone();
-                move || flip_middle_byte(&path)
-            })
-            .await?;
-        }
-
-        let abort = |error: &dyn etcdr_schemas::Diagnose| {
-            ScenarioAbort::from_error(names::SNAPSHOT, EXPECTED, error)
-        };
-        let chunks = unpack::open(&path).map_err(|error| abort(&error))?;
-        let verified = verify::file(&path, chunks, Level::Structure, self.progress()).await;
-        let verified = verified.map_err(|error| abort(&error))?;
+        let verified = verified
+            .map_err(|error| ScenarioAbort::from_error(names::SNAPSHOT, EXPECTED, &error))?;
         let damage = verified.findings.iter().find(|finding| finding.severity >= Severity::Damage);
         let found = damage.map_or("a valid snapshot".to_owned(), |damage| damage.message.clone());
         self.checks.record(names::SNAPSHOT, verified.ok, EXPECTED, found);
@@ -293,34 +291,38 @@ enum SnapshotSaveError {
     LocalFile(std::io::Error),
 }
 
-/// Writes a snapshot of the first member to a file.
-async fn save_snapshot(live: &RunningCluster<'_>, path: &Path) -> Result<(), SnapshotSaveError> {
+/// Writes a snapshot of the first member to a file, and sends the same bytes to `batches`. With
+/// `is_corrupted`, it flips one bit of the middle byte.
+async fn save_snapshot(
+    live: &RunningCluster<'_>,
+    path: &Path,
+    batches: mpsc::Sender<Bytes>,
+    is_corrupted: bool,
+) -> Result<(), SnapshotSaveError> {
     let client = live.cluster.client(0).await.map_err(SnapshotSaveError::Etcd)?;
     let mut stream =
         client.snapshot(SNAPSHOT_STALL_TIMEOUT).await.map_err(SnapshotSaveError::Etcd)?;
     let mut file = tokio::fs::File::create(path).await.map_err(SnapshotSaveError::LocalFile)?;
-    while let Some(chunk) = stream.next().await {
-        file.write_all(&chunk.map_err(SnapshotSaveError::Etcd)?)
-            .await
-            .map_err(SnapshotSaveError::LocalFile)?;
+
+    let mut flip_offset = usize::try_from(stream.total() / 2).ok().filter(|_| is_corrupted);
+    loop {
+        let mut batch = Vec::with_capacity(SNAPSHOT_BATCH_BYTES);
+        while batch.len() < SNAPSHOT_BATCH_BYTES
+            && let Some(chunk) = stream.next().await
+        {
+            batch.extend_from_slice(&chunk.map_err(SnapshotSaveError::Etcd)?);
+        }
+        if batch.is_empty() {
+            return file.flush().await.map_err(SnapshotSaveError::LocalFile);
+        }
+
+        if let Some(byte) = flip_offset.and_then(|offset| batch.get_mut(offset)) {
+            *byte ^= 1;
+        }
+        flip_offset = flip_offset.and_then(|offset| offset.checked_sub(batch.len()));
+
+        file.write_all(&batch).await.map_err(SnapshotSaveError::LocalFile)?;
+        // The verification stops early if it finds corruption, and reports that itself.
+        let _ = batches.send(batch.into()).await;
     }
-    file.flush().await.map_err(SnapshotSaveError::LocalFile)
-}
-
-/// Corrupts a file by flipping one bit of its middle byte.
-fn flip_middle_byte(path: &Path) -> etcdr_restore_engine::Result<()> {
-    use std::os::unix::fs::FileExt as _;
-    let flipped = std::fs::OpenOptions::new().read(true).write(true).open(path).and_then(|file| {
-        let mut byte = [0];
-        let middle = file.metadata()?.len() / 2;
-        file.read_exact_at(&mut byte, middle)?;
-        file.write_all_at(&[byte[0] ^ 1], middle)
-    });
-
-    let to_engine_error = |source| etcdr_restore_engine::Error::Local {
-        action: "change",
-        path: path.to_owned(),
-        source,
-    };
-    flipped.map_err(to_engine_error)
 }
