@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::backup::BackupFixture;
 use crate::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
 use crate::fleet::{Agent, wait_until};
-use crate::memory_bucket::{self, MemoryBucket, Object, Series};
+use crate::memory_bucket::{self, Clones, MemoryBucket, Object, Series};
 use crate::versions;
 
 /// The seconds from one short segment to the next. Each has one revision.
@@ -113,6 +113,29 @@ impl AgedRepository {
     /// # Panics
     /// Panics if the agent's objects are not as expected.
     pub fn set_age(&self, segments: usize) {
+        self.generate_past(segments, |age| {
+            age.is_multiple_of(if age < SEGMENTS_PER_DAY { 180 } else { SEGMENTS_PER_DAY })
+        });
+    }
+
+    /// Resets the bucket to `count` equal clusters with `hours` hourly snapshots each. With
+    /// `has_archive`, each snapshot is followed by twelve merged segments.
+    pub fn set_clusters(&self, count: usize, hours: usize, has_archive: bool) {
+        let per_hour = SEGMENTS_PER_DAY / 24;
+        self.generate_past(hours * per_hour, |age| age.is_multiple_of(per_hour));
+
+        let mut contents = self.bucket.contents();
+        contents.objects.retain(|key, _| {
+            let is_real = key.contains('/') && self.original.contains_key(key);
+            !is_real || has_archive && key.contains("/histories/")
+        });
+        let omitted = if has_archive { "/live/" } else { "/deltas/" };
+        contents.series.retain(|series| !(series.entry)(0).0.contains(omitted));
+        contents.clones = Clones::new(count);
+    }
+
+    /// Generates `segments` short segments, and a snapshot at each age that `has_snapshot` selects.
+    fn generate_past(&self, segments: usize, has_snapshot: impl Fn(usize) -> bool) {
         let find = |directory: &str| {
             let (key, object) =
                 self.original.iter().find(|it| it.0.contains(directory)).expect("it");
@@ -130,10 +153,7 @@ impl AgedRepository {
 
         let mut objects = self.original.clone();
         objects.get_mut(&manifest_key).expect("a manifest").bytes = manifest.to_string().into();
-        let is_saved = |age: &usize| {
-            *age == segments
-                || age.is_multiple_of(if *age < SEGMENTS_PER_DAY { 180 } else { SEGMENTS_PER_DAY })
-        };
+        let is_saved = |age: &usize| *age == segments || has_snapshot(*age);
         for age in (SEGMENTS_PER_MERGE..=segments).step_by(SEGMENTS_PER_MERGE).filter(is_saved) {
             let (revision, time) = past.change(segments - age);
             let id = SnapshotId::new(time, Revision(revision), 0);

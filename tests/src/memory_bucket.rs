@@ -18,6 +18,10 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::runtime::Runtime;
 
+mod clones;
+
+pub use clones::Clones;
+
 /// The URL of the repository in the bucket.
 pub const URL: &str = "s3://bucket";
 
@@ -97,7 +101,7 @@ pub struct Contents {
     pub log: Vec<LoggedRequest>,
     /// The time that each request takes.
     pub delay: Duration,
-    /// The rate at which each connection downloads, or `None` for no limit.
+    /// The rate at which each connection transfers, or `None` for no limit.
     pub bytes_per_second: Option<u32>,
     /// The total size of the response bodies so far, even if a client did not read them to the end.
     sent_bytes: u64,
@@ -105,6 +109,12 @@ pub struct Contents {
     pub refusal: Option<Refusal>,
     /// Whether listings ignore their offset, have one page, and are in descending order.
     pub is_unsorted: bool,
+    /// The names under which the cluster `default` appears instead of its own.
+    pub clones: Clones,
+    /// The parts of the multipart uploads, by key and part number.
+    parts: BTreeMap<String, BTreeMap<u32, Bytes>>,
+    /// A prefix, and a text. Requests under the prefix wait until a request has contained the text.
+    pub held_until: Option<(&'static str, &'static str)>,
 }
 
 impl fmt::Debug for Contents {
@@ -193,18 +203,25 @@ async fn serve(
     request: Request<Incoming>,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let lock = || contents.lock().unwrap_or_else(PoisonError::into_inner);
+    let start = Instant::now();
     let (parts, body) = request.into_parts();
     let Ok(body) = body.collect().await else {
         return Ok(send(error(400, "IncompleteBody"), None));
     };
 
-    let delay = lock().delay;
+    let body = body.to_bytes();
+    while lock().holds(&parts) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    let upload = lock().bytes_per_second.map(|rate| Duration::from_secs(body.len() as u64) / rate);
+    let delay = lock().delay + upload.unwrap_or_default().saturating_sub(start.elapsed());
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
 
     let mut contents = lock();
-    let reply = contents.answer(&parts, &body.to_bytes());
+    let reply = contents.answer(&parts, &body);
     if parts.method == Method::HEAD {
         return Ok(send(reply, None));
     }
@@ -238,6 +255,13 @@ fn reply(status: u16, body: impl Into<Bytes>) -> Reply {
     Response::builder().status(status).body(body.into()).expect("a response")
 }
 
+fn reply_with_tag(tag: &str) -> Reply {
+    let mut response =
+        reply(200, format!("<CopyObjectResult><ETag>{tag}</ETag></CopyObjectResult>"));
+    response.headers_mut().insert("etag", tag.parse().expect("a header"));
+    response
+}
+
 fn error(status: u16, code: &str) -> Reply {
     reply(status, format!("<Error><Code>{code}</Code><Message>by the test</Message></Error>"))
 }
@@ -264,7 +288,8 @@ impl Contents {
             let index = series.find(key)?;
             Some(Object { bytes: (series.bytes)(index), modified: (series.entry)(index).1 })
         };
-        self.objects.get(key).cloned().or_else(|| self.series.iter().find_map(generate))
+        let own = self.objects.get(key).cloned().or_else(|| self.series.iter().find_map(generate));
+        own.or_else(|| self.get_cloned(key))
     }
 
     /// Deletes an object, whether it is stored or generated.
@@ -275,6 +300,13 @@ impl Contents {
                 series.exists[index] = false;
             }
         }
+    }
+
+    fn holds(&self, request: &Parts) -> bool {
+        self.held_until.is_some_and(|(prefix, text)| {
+            request.uri.path().trim_start_matches("/bucket/").starts_with(prefix)
+                && !self.log.iter().any(|logged| logged.target.contains(text))
+        })
     }
 
     fn refuse(&mut self, operation: &str, key: &str) -> Option<(u16, &'static str)> {
@@ -301,6 +333,9 @@ impl Contents {
             (None, "LIST") if query.contains_key("uploads") => {
                 reply(200, "<ListMultipartUploadsResult></ListMultipartUploadsResult>")
             }
+            (None, "LIST") if self.clones.count > 0 => {
+                self.list_clones(parameter("prefix"), after, query.contains_key("delimiter"))
+            }
             (None, "LIST") => self.list(
                 parameter("prefix"),
                 after,
@@ -308,6 +343,12 @@ impl Contents {
                 &mut generated,
             ),
             (None, "BATCH") => self.delete_batch(&String::from_utf8_lossy(body)),
+            (None, "POST") if query.contains_key("uploads") => {
+                reply(200, "<Result><UploadId>1</UploadId></Result>")
+            }
+            (None, _) if query.contains_key("uploadId") => {
+                self.continue_upload(key, parameter("partNumber").parse().ok(), request, body)
+            }
             (None, "DELETE") => {
                 self.delete(key);
                 reply(204, "")
@@ -404,6 +445,39 @@ impl Contents {
         reply(200, format!("<ListBucketResult>{directories}{}</ListBucketResult>", rows.concat()))
     }
 
+    /// Stores a part of a multipart upload, or completes or aborts the upload.
+    fn continue_upload(
+        &mut self,
+        key: &str,
+        part: Option<u32>,
+        request: &Parts,
+        body: &Bytes,
+    ) -> Reply {
+        if let Some(part) = part {
+            let Some(bytes) = self.written_bytes(request, body) else {
+                return error(404, "NoSuchKey");
+            };
+            self.parts.entry(key.to_owned()).or_default().insert(part, bytes);
+            return reply_with_tag("\"part\"");
+        }
+
+        let parts: Vec<_> = self.parts.remove(key).unwrap_or_default().into_values().collect();
+        match parts.as_slice() {
+            _ if request.method == Method::DELETE => reply(204, ""),
+            [] => error(404, "NoSuchUpload"),
+            [only] => self.put(key, request, only),
+            parts => self.put(key, request, &parts.concat().into()),
+        }
+    }
+
+    /// Returns the body of a write, or the source of a copy if it exists.
+    fn written_bytes(&self, request: &Parts, body: &Bytes) -> Option<Bytes> {
+        let Some(source) = request.headers.get("x-amz-copy-source") else {
+            return Some(body.clone());
+        };
+        Some(self.get(source.to_str().ok()?.trim_start_matches("bucket/"))?.bytes)
+    }
+
     fn delete_batch(&mut self, request: &str) -> Reply {
         let mut results = String::new();
         for (key, _) in request.split("<Key>").filter_map(|rest| rest.split_once("</Key>")) {
@@ -432,19 +506,12 @@ impl Contents {
             return error(412, "PreconditionFailed");
         }
 
-        let source = header("x-amz-copy-source").map(|it| it.trim_start_matches("bucket/"));
-        let Some(bytes) = source.map_or(Some(body.clone()), |source| Some(self.get(source)?.bytes))
-        else {
+        let Some(bytes) = self.written_bytes(request, body) else {
             return error(404, "NoSuchKey");
         };
         let modified = Utc::now();
         self.objects.insert(key.to_owned(), Object { bytes, modified });
-
-        let tag = entity_tag(modified);
-        let mut response =
-            reply(200, format!("<CopyObjectResult><ETag>{tag}</ETag></CopyObjectResult>"));
-        response.headers_mut().insert("etag", tag.parse().expect("a header"));
-        response
+        reply_with_tag(&entity_tag(modified))
     }
 
     fn read(&self, key: &str, request: &Parts) -> Reply {

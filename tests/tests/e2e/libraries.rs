@@ -1,6 +1,7 @@
 //! Tests that call the library crates directly, most of them against real etcd.
 
 mod hashkv;
+mod listings;
 mod node;
 mod opening_examples;
 mod operations;

@@ -24,6 +24,7 @@ mod inspect;
 mod key;
 mod libraries;
 mod lineages;
+mod many_clusters;
 mod node;
 mod open;
 mod packaging;

@@ -1,0 +1,71 @@
+//! `--all-clusters` needs few requests, waits for no single cluster, and keeps its order.
+
+use std::collections::BTreeSet;
+
+use etcdr_tests::aged::AgedRepository;
+use etcdr_tests::memory_bucket::Clones;
+use serde_json::Value;
+
+const STATUS: [&str; 4] = ["status", "--all-clusters", "--refresh", "-o=json"];
+const AUDIT: [&str; 4] = ["audit", "--all-clusters", "--level=manifest", "-o=json"];
+
+fn archived_until(aged: &AgedRepository) -> Value {
+    aged.backup.run(&STATUS).json()["clusters"][0]["archived_until"].clone()
+}
+
+#[test]
+fn status_lists_a_cluster_once_and_still_finds_a_gap() {
+    let aged = AgedRepository::start();
+    aged.set_clusters(1, 163, true);
+    let end_of = |index| serde_json::json!((aged.bucket.contents().series[0].entry)(index).1);
+
+    assert_eq!(archived_until(&aged), end_of(1955));
+    let mut log = aged.bucket.take_log();
+    log.retain(|request| request.target.starts_with("c000000/"));
+    let targets: BTreeSet<_> = log.iter().map(|request| &request.target).collect();
+    let pages = log.iter().filter(|request| request.operation == "LIST").count();
+    // Three manifests, the timeline's record, its base's manifest and signature, and 13 headers.
+    assert_eq!((pages, log.len(), targets.len()), (3, 22, 22), "{targets:#?}");
+
+    aged.bucket.contents().series[0].exists[1950] = false;
+    aged.bucket.contents().clones = Clones::new(1);
+    assert_eq!(archived_until(&aged), end_of(1949));
+
+    // The only snapshot precedes the segments that the listing retains.
+    aged.set_clusters(1, 90, true);
+    let mut manifests = aged.bucket.contents().keys_containing("/manifests/");
+    manifests.sort();
+    manifests[1..].iter().for_each(|key| aged.bucket.contents().delete(key));
+    assert_eq!(archived_until(&aged), end_of(1079));
+}
+
+#[test]
+fn first_cluster_can_finish_last_and_is_still_reported_first() {
+    let aged = AgedRepository::start();
+    for (args, field) in [(STATUS, "clusters"), (AUDIT, "audits")] {
+        aged.set_clusters(70, 1, false);
+        aged.bucket.contents().held_until = Some(("c000000/", "c000069/manifests/"));
+
+        let output = aged.backup.run(&args);
+
+        let report = output.json();
+        let rows = report[field].as_array().unwrap().iter();
+        let reported: Vec<_> = rows.map(|row| row["cluster"].as_str().unwrap()).collect();
+        assert_eq!(reported, aged.bucket.contents().clones.names(), "{output:?}");
+        assert!(matches!(output.code, 0 | 3), "{output:?}");
+        assert!(output.stderr.lines().filter(|line| line.contains("/reports/audits/")).is_sorted());
+    }
+}
+
+#[test]
+fn deeper_audits_share_one_budget() {
+    let aged = AgedRepository::start();
+    aged.set_clusters(4, 1, false);
+    let size = aged.backup.run(&STATUS).json()["clusters"][0]["newest_bytes"].as_u64().unwrap();
+
+    let limit = format!("--max-bytes={}", 2 * size);
+    let report = aged.backup.run(&["audit", "--all-clusters", &limit, "-o=json"]).json();
+
+    let read = [0, 1, 2, 3].map(|index| report["audits"][index]["totals"]["bytes_read"].clone());
+    assert_eq!(read, [size, size, 0, 0]);
+}
