@@ -64,7 +64,7 @@ pub(crate) fn run() -> anyhow::Result<Value> {
 }
 
 /// Measures a command as a new host runs it.
-fn run_command(aged: &AgedRepository, line: &'static str) -> Value {
+pub(crate) fn run_command(aged: &AgedRepository, line: &'static str) -> Value {
     let home = tempfile::tempdir().unwrap();
     let mut command = aged.backup.command(&line.split(' ').collect::<Vec<_>>());
     command.env("HOME", home.path()).current_dir(home.path());

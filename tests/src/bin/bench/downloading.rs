@@ -17,8 +17,10 @@ use serde_json::{Value, json};
 use crate::measure::{Samples, check_goals, measure};
 use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, streaming};
 
-const BUCKET_DELAY: Duration = Duration::from_millis(50);
-const CONNECTION_BYTES_PER_SECOND: u32 = 50_000_000;
+pub(crate) const BUCKET_DELAY: Duration = Duration::from_millis(50);
+pub(crate) const CONNECTION_BYTES_PER_SECOND: u32 = 50_000_000;
+/// The name of the plain snapshot for rclone.
+pub(crate) const PLAIN_OBJECT: &str = ":s3:bucket/plain.db";
 /// The Kubernetes API server compacts every five minutes.
 const COMPACTION_INTERVAL_SECONDS: usize = 300;
 const COMPACTIONS_PER_HOUR: usize = 12;
@@ -70,7 +72,7 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
     let mut now = Restores::new("restore now --kubernetes");
     let target = dir.join("restored");
     for _ in 0..settings.rounds {
-        rclone.push(measure(rclone_download(&bucket).arg(&plain_file))?);
+        rclone.push(measure(rclone_copy(&bucket).arg(PLAIN_OBJECT).arg(&plain_file))?);
         let mut restore = Command::new(settings.tool("etcdutl"));
         restore.args(["snapshot", "restore"]).arg(&plain_file).arg("--data-dir").arg(&target);
         etcdutl.push(measure(&mut restore)?);
@@ -112,14 +114,14 @@ async fn archive_an_hour(
     Ok(revision.0)
 }
 
-/// Returns a command that downloads the plain snapshot. Its last argument is missing.
-fn rclone_download(bucket: &MemoryBucket) -> Command {
+/// Returns a command that copies a file. Its source and destination are missing.
+pub(crate) fn rclone_copy(bucket: &MemoryBucket) -> Command {
     let mut rclone = process::command("rclone");
     for (name, value) in bucket.env() {
         rclone.env(name.replace("AWS_ENDPOINT_URL", "RCLONE_S3_ENDPOINT"), value);
     }
     rclone.args(["--config=/dev/null", "--s3-provider=Other", "--s3-env-auth"]);
-    rclone.args(["copyto", ":s3:bucket/plain.db"]);
+    rclone.args(["--s3-no-check-bucket", "copyto"]);
     rclone
 }
 

@@ -11,6 +11,7 @@
 mod aging;
 mod baseline;
 mod checking;
+mod clusters;
 mod costs;
 mod downloading;
 mod harm;
@@ -22,6 +23,7 @@ mod rejoining;
 mod replaying;
 mod requests;
 mod salvaging;
+mod saving;
 mod standbys;
 mod streaming;
 mod undeleting;
@@ -102,7 +104,7 @@ async fn main() -> anyhow::Result<()> {
         scaling = run_scaling_benchmarks(&settings)?;
     }
 
-    let results = json!({
+    let mut results = json!({
         "sizes": sizes,
         "rebuilding": rebuilding,
         "downloading": downloading,
@@ -111,10 +113,13 @@ async fn main() -> anyhow::Result<()> {
         "rejoining": rejoining,
         "scaling": scaling,
     });
+    for name in ["saving", "clusters"].into_iter().filter(|_| only.is_none()) {
+        results[name] = run_separate_benchmark(&settings, name).await?.into();
+    }
     write_results(&settings, "bench.json", &results)
 }
 
-/// Runs a benchmark that is not part of the default run. Returns `None` for any other name.
+/// Runs a benchmark that does not depend on `ETCDR_BENCH_MB`. Returns `None` for any other name.
 async fn run_separate_benchmark(
     settings: &Settings,
     name: &str,
@@ -127,9 +132,11 @@ async fn run_separate_benchmark(
             let megabytes = std::env::var("ETCDR_BENCH_SALVAGE_MB").unwrap_or("1400".to_owned());
             salvaging::run(settings, megabytes.parse()?).await?
         }
+        "saving" => saving::run(settings).await?,
         "undeleting" => undeleting::run(settings).await?,
         // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
         "aging" => tokio::task::spawn_blocking(aging::run).await??,
+        "clusters" => tokio::task::spawn_blocking(clusters::run).await??,
         "standbys" => tokio::task::spawn_blocking(standbys::run).await??,
         _ => return Ok(None),
     }))
@@ -366,14 +373,24 @@ async fn start_etcd(binary: &EtcdBinary, data_dir: &Path) -> anyhow::Result<Loca
     Ok(LocalCluster::start(binary, &members, &ClusterOptions::default()).await?)
 }
 
+fn configured_compression() -> anyhow::Result<Compression> {
+    match std::env::var("ETCDR_BENCH_COMPRESSION").as_deref() {
+        Ok("4") | Err(_) => Ok(Compression::FourToOne),
+        Ok("1") => Ok(Compression::None),
+        Ok(other) => anyhow::bail!("cannot use ETCDR_BENCH_COMPRESSION={other}: it must be 4 or 1"),
+    }
+}
+
 /// Turns an empty etcd into a used database of about `megabytes`, and returns its generator.
 async fn fill_with_used_data(endpoint: &str, megabytes: u64) -> anyhow::Result<UsedDatabase> {
-    let compression = match std::env::var("ETCDR_BENCH_COMPRESSION").as_deref() {
-        Ok("4") | Err(_) => Compression::FourToOne,
-        Ok("1") => Compression::None,
-        Ok(other) => anyhow::bail!("cannot use ETCDR_BENCH_COMPRESSION={other}: it must be 4 or 1"),
-    };
+    fill_with_compression(endpoint, megabytes, configured_compression()?).await
+}
 
+async fn fill_with_compression(
+    endpoint: &str,
+    megabytes: u64,
+    compression: Compression,
+) -> anyhow::Result<UsedDatabase> {
     let start = Instant::now();
     let client = used::connect(endpoint).await;
     let used = UsedDatabase::create(&client, 1, megabytes << 20, compression).await;
@@ -396,6 +413,16 @@ impl UsedEtcd {
         megabytes: u64,
         flags: &[&str],
     ) -> anyhow::Result<Self> {
+        Self::start_with(settings, dir, megabytes, flags, configured_compression()?).await
+    }
+
+    async fn start_with(
+        settings: &Settings,
+        dir: &Path,
+        megabytes: u64,
+        flags: &[&str],
+        compression: Compression,
+    ) -> anyhow::Result<Self> {
         let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
         let data_dir = dir.join("source");
         let extra_args = flags.iter().map(ToString::to_string).collect();
@@ -404,7 +431,7 @@ impl UsedEtcd {
             LocalCluster::start(&binary, &[MemberSpec::new("m", &data_dir)], &options).await?;
         let endpoint = cluster.endpoints().first().context("no endpoint")?.clone();
 
-        let used = fill_with_used_data(&endpoint, megabytes).await?;
+        let used = fill_with_compression(&endpoint, megabytes, compression).await?;
         let passes = used::assert_scattered(&data_dir.join("member/snap/db")).passes();
         println!("etcd {}; a read in revision order takes {passes} passes", binary.version());
         Ok(Self { cluster, endpoint, used })

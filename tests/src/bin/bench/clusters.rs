@@ -1,0 +1,42 @@
+//! Measures `--all-clusters` in a distant bucket (`ETCDR_BENCH_ONLY=clusters`).
+
+use anyhow::Context as _;
+use etcdr_tests::aged::AgedRepository;
+use serde_json::{Value, json};
+
+use crate::aging::run_command;
+use crate::downloading::BUCKET_DELAY;
+use crate::measure::check_goals;
+
+const CLUSTERS: usize = 1000;
+const STATUS: &str = "status --all-clusters";
+const AUDIT: &str = "audit --all-clusters --level=manifest";
+/// An audit of a shard that does not have the first cluster.
+const EMPTY_AUDIT: &str = "audit --all-clusters --level=manifest --shard=0/1000";
+
+pub(crate) fn run() -> anyhow::Result<Value> {
+    let aged = AgedRepository::start();
+    aged.bucket.contents().delay = BUCKET_DELAY;
+    let measure = |line, clusters, snapshots, has_archive| {
+        println!("\n== {clusters} clusters of {snapshots} snapshots, in a bucket 50 ms away ==");
+        aged.set_clusters(clusters, snapshots, has_archive);
+        run_command(&aged, line)
+    };
+    let new = measure(STATUS, CLUSTERS, 3, false);
+    let old = measure(STATUS, CLUSTERS, 163, true);
+    let none = measure(EMPTY_AUDIT, 1, 3, false);
+    let [one, all] = [1, CLUSTERS].map(|clusters| measure(AUDIT, clusters, 3, false));
+
+    let get = |result: &Value, name: &str| result[name].as_f64().context("a command failed");
+    // The start of the command is not repeated for each cluster.
+    let in_turn = (get(&one, "seconds")? - get(&none, "seconds")?) * CLUSTERS as f64;
+    let ratios = check_goals(&[
+        ("status, s", get(&new, "seconds")?, "<= 5"),
+        ("status with archives, s", get(&old, "seconds")?, "<= 30"),
+        ("status with archives, requests", get(&old, "requests")?, "<= 12000"),
+        ("status with archives, MiB", get(&old, "peak_mib")?, "<= 256"),
+        ("audit / one cluster at a time", get(&all, "seconds")? / in_turn, "<= 0.125"),
+        ("audit, MiB", get(&all, "peak_mib")?, "<= 256"),
+    ]);
+    Ok(json!({ "samples": [new, old, none, one, all], "ratios": ratios }))
+}
