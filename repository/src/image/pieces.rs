@@ -8,11 +8,12 @@ use std::fmt::Write as _;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::{Image, PieceList};
-use etcdr_schemas::{RunningSha256, Sha256Digest};
 
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
+use crate::image::hashing::Hasher;
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 const DATA_CHUNK_BYTES: u32 = 4 << 20;
@@ -233,7 +234,7 @@ impl ChunkChecksumList {
             let (piece_bytes, remaining) = rest.split_at(size.min(rest.len()));
             let expected =
                 *self.digests.get(self.layout.digest_index(&piece)).ok_or_else(missing)?;
-            let found = Sha256Digest::of(piece_bytes);
+            let found = Hasher::digest_of(piece_bytes);
             if expected != found {
                 return Err(Error::DigestMismatch {
                     key: key.to_owned(),
@@ -255,7 +256,7 @@ pub(crate) struct ChunkHasher {
     /// The bytes received while the age header is incomplete, or `None` after the header.
     partial_age_header: Option<Vec<u8>>,
     layout: ChunkLayout,
-    current_hasher: RunningSha256,
+    current_hasher: Hasher,
     current_chunk_bytes: u32,
     digests: Vec<Sha256Digest>,
 }
@@ -270,7 +271,7 @@ impl ChunkHasher {
                 chunk_size: DATA_CHUNK_BYTES,
                 stored_size: 0,
             },
-            current_hasher: RunningSha256::new(),
+            current_hasher: Hasher::default(),
             current_chunk_bytes: 0,
             digests: Vec::new(),
         }

@@ -1,7 +1,8 @@
 //! The pipeline that compresses, encrypts and hashes (*seals*) snapshot data for upload.
 //!
 //! ```text
-//! frames -> [tap] -> [zstd xN] -> [seek table, age, sha256, parts] -> upload
+//! frames -> [tap] -> [zstd xN] -> [seek table, age, chunk checksums, parts] -> upload
+//!                                               \-> [sha256]
 //! ```
 //! Each bracket is a thread, so that the caller's hashing, compression and encryption overlap. The
 //! end of the stream is an explicit message, never a closed channel. No stage can therefore mistake
@@ -21,6 +22,7 @@ use crate::bridge::{self, BlockingTask};
 use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
 use crate::image::age_file::AgeHeaderError;
+use crate::image::hashing::BackgroundHasher;
 use crate::image::index::KeyIndexWriter;
 use crate::image::pieces::{ChunkChecksumList, ChunkHasher};
 use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
@@ -338,7 +340,7 @@ fn age_header_error(error: AgeHeaderError) -> Error {
 /// A writer that computes the size, SHA-256 and chunk checksums of the data passing through it.
 pub(crate) struct HashingWriter<S> {
     inner: S,
-    hasher: RunningSha256,
+    hasher: BackgroundHasher,
     chunk_hasher: ChunkHasher,
     size: u64,
 }
@@ -348,7 +350,7 @@ impl<S: CommitOnCloseWriter> HashingWriter<S> {
     pub(crate) fn new(inner: S, encrypted: bool) -> Self {
         Self {
             inner,
-            hasher: RunningSha256::new(),
+            hasher: BackgroundHasher::start(),
             chunk_hasher: ChunkHasher::new(encrypted),
             size: 0,
         }
@@ -357,7 +359,7 @@ impl<S: CommitOnCloseWriter> HashingWriter<S> {
     /// Closes the inner sink, and returns the size and checksums of the written data.
     pub(crate) fn close(self) -> Result<StoredObjectChecksums> {
         let stored_size = self.size;
-        let stored_sha256 = self.hasher.finish();
+        let stored_sha256 = self.hasher.finish()?;
         let chunk_checksums = self.chunk_hasher.finish().map_err(age_header_error)?;
         self.inner.close()?;
         Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums })
@@ -368,7 +370,7 @@ impl<S: Write> Write for HashingWriter<S> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(data)?;
         let data = data.get(..written).unwrap_or(data);
-        self.hasher.update(data);
+        self.hasher.update(data).map_err(Error::into_io)?;
         self.chunk_hasher.update(data).map_err(|error| age_header_error(error).into_io())?;
         self.size = self.size.saturating_add(written as u64);
         Ok(written)
