@@ -49,6 +49,13 @@ pub(crate) fn images(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/{IMAGES_DIRECTORY}"))
 }
 
+/// Returns the key after which a listing must start to include all of `directory`.
+///
+/// The directory's own name sorts before its keys too, but SeaweedFS then skips the directory.
+pub(crate) fn start_of(directory: Path) -> Path {
+    directory.join("!")
+}
+
 /// Returns the final key of a snapshot's data. The extension shows its compression and encryption.
 #[must_use]
 pub fn image(cluster: &ClusterName, id: &SnapshotId, codec: &Codec) -> Path {
@@ -716,6 +723,20 @@ pub(crate) fn parse_segment_of(id: HistoryId, key: &Path) -> Option<Revision> {
         return parse_stream_segment(&Path::from(key.filename()?.strip_prefix(FORK_MARKER)?));
     }
     parse_stream_segment(key)
+}
+
+/// Parses the timeline and the kind from a key under [`segments_prefix`].
+pub(crate) fn parse_segment_directory(
+    cluster: &ClusterName,
+    key: &Path,
+) -> Option<(HistoryId, SegmentKind)> {
+    let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/deltas/")?;
+    let (kind, rest) = match rest.split_once('/')? {
+        ("live", rest) => (SegmentKind::Live, rest),
+        ("packs", rest) => (SegmentKind::Pack, rest),
+        _ => return None,
+    };
+    Some((rest.split_once('/')?.0.parse().ok()?, kind))
 }
 
 /// Parses a segment's first revision from its key.

@@ -35,6 +35,8 @@ pub(crate) struct ObjectSource<'a> {
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
     identities: Identities,
+    /// The number of objects to read concurrently.
+    pub(crate) concurrency: usize,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
     last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
@@ -50,7 +52,13 @@ impl<'a> BackupCacheLoader<'a> {
         let (identities, last_opened_segment) = Default::default();
         Self {
             cache: ClusterBackupCache::new(cluster.clone(), repository.id().to_owned(), now, false),
-            source: ObjectSource { repository, cluster, identities, last_opened_segment },
+            source: ObjectSource {
+                repository,
+                cluster,
+                identities,
+                concurrency: MAX_CONCURRENT_READS,
+                last_opened_segment,
+            },
         }
     }
 
@@ -125,7 +133,7 @@ impl ObjectSource<'_> {
             _ => 0,
         };
         let reserved: usize = objects.iter().map(own_requests).sum();
-        let concurrency = MAX_CONCURRENT_READS.saturating_sub(reserved).max(1);
+        let concurrency = self.concurrency.saturating_sub(reserved).max(1);
 
         let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
         let mut reads = stream::iter(reads).buffered(concurrency);

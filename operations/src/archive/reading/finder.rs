@@ -185,12 +185,13 @@ impl<'a> Finder<'a> {
     /// # Errors
     /// Fails if the storage backend is unavailable.
     pub async fn archived_until(&self) -> Result<Option<LastChange>, Error> {
-        self.archived_until_in(None).await
+        let result = Self::archived_until_in(&mut self.start_search(), None).await;
+        result.map_err(Error::unwrap_shared_object_error)
     }
 
-    /// Like [`Finder::archived_until`], but can be limited to one etcd cluster.
-    pub(crate) async fn archived_until_in(
-        &self,
+    /// Like [`Finder::archived_until`], but with a given cache, and optionally for one cluster ID.
+    pub(super) async fn archived_until_in(
+        loader: &mut BackupCacheLoader<'_>,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<LastChange>, Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
@@ -204,7 +205,7 @@ impl<'a> Finder<'a> {
             }
             Ok(None)
         };
-        self.run_cache_query(find_last).await
+        loader.search(find_last).await
     }
 
     /// Returns the last change of the given timeline.

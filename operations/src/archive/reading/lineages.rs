@@ -51,6 +51,15 @@ pub(crate) async fn read_loss_before(
 ) -> Option<Loss> {
     let mut loader =
         BackupCacheLoader::new(repository, &manifest.cluster, now).with_listing(listing);
+    load_loss_before(&mut loader, may_have_archive, manifest).await
+}
+
+/// Like [`read_loss_before`], with a cache that may already have some of the objects.
+pub(super) async fn load_loss_before(
+    loader: &mut BackupCacheLoader<'_>,
+    may_have_archive: bool,
+    manifest: &Manifest,
+) -> Option<Loss> {
     let decide =
         |cache: &_| ends::losses_before(cache, manifest).map(|losses| losses.first().copied());
     if may_have_archive {
