@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use etcdr_repository::{Lineages, Loss, SnapshotName};
-use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
 use etcdr_schemas::{Revision, SnapshotId};
 

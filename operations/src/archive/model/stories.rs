@@ -6,7 +6,7 @@ use etcdr_schemas::stream::TimelineAnswer;
 
 use super::etcd::Data;
 use super::invariants::{Trial, alarms, fork_alarms, lineages};
-use super::restore::{restore_now, restore_printed};
+use super::restore::{Failure, restore_now, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
 use super::world::World;
@@ -254,6 +254,19 @@ fn base_from_another_history_is_never_replayed_on() {
             ],
         ),
     ]);
+}
+
+#[test]
+fn fork_is_not_replayed_on_what_an_older_agent_uploaded_from_the_other_side() {
+    let steps = [
+        &[SwitchVersion(0), Run(0), Split, CutOff(0), Write(0, 8), Run(0), Write(1, 5)][..],
+        &[Write(0, 1), Run(0), EndSplit(1), Run(1), CutOff(1), Write(0, 5), Run(1)],
+        &[Reconnect(0), Upload(0), Reconnect(1), Upload(1)],
+    ];
+    let mut world = World::new();
+    steps.concat().into_iter().for_each(|step| world.apply(step));
+    let [fork] = &fork_alarms(&world.store)[..] else { panic!("expected one fork") };
+    assert!(!matches!(restore_printed(&world.store, fork), Err(Failure::Spliced(..))));
 }
 
 /// A later snapshot may have users and roles that the first one lacks.

@@ -19,8 +19,8 @@ pub(crate) fn add_record(sum: RowSum, key: RowKey, message: &[u8]) -> RowSum {
 struct Replayed {
     first: Revision,
     last: Revision,
-    /// The position after `last`, if a header gives one.
-    end: Option<Position>,
+    /// The position after `last`.
+    end: Position,
     /// The checksum of the records that the next segment repeats.
     repeated_by_next: RowSum,
 }
@@ -130,7 +130,7 @@ impl SegmentJoin<'_> {
 
         if let Some(previous) = check.previous {
             let at_join = start.map(|start| start.advance(previous.last, skipped));
-            let is_match = at_join.zip(previous.end).and_then(|(own, other)| own.matches(&other));
+            let is_match = at_join.and_then(|own| own.matches(&previous.end));
             if is_match == Some(false) || repeated != previous.repeated_by_next {
                 return Err(EngineError::Stream {
                     problem: "a segment belongs to another history than the segment before it",
@@ -138,9 +138,12 @@ impl SegmentJoin<'_> {
             }
             // A later segment may return to the anchor, if an older agent wrote only this one.
             if head.first > previous.last {
-                end = end.or_else(|| Some(previous.end?.advance(last, sum)));
+                end = end.or_else(|| Some(previous.end.advance(last, sum)));
             }
         }
+        // Without a position, the records still give one to a segment that is anchored before them.
+        let before = Revision(head.first.0.saturating_sub(1));
+        let end = end.unwrap_or_else(|| Position::anchored_at(before).advance(last, sum));
         check.previous = Some(Replayed { first: head.first, last, end, repeated_by_next });
         Ok(())
     }
