@@ -309,16 +309,19 @@ fn upkeep_keeps_the_only_base_of_retained_or_lost_changes() {
 #[test]
 fn end_that_a_save_found_missing_outlasts_repeated_prunes() {
     let expiry = [Save(1), Prune(1), WaitDays(10), Save(1), Prune(1)];
-    let lost = [Run(0), Write(0, 3), Run(0), Stop(0), Break(RevertDisk), Save(0), SwitchVersion(1)];
+    let older_saver = [
+        &[Run(0), Split, Write(0, 8), Run(0), Write(1, 3), Save(1)][..],
+        &[SwitchVersion(1), Write(1, 5)],
+    ];
     let overlapping = [
         &[Run(0), Write(0, 3), CompactKeeping(1, 2), CopyDisk, Split, Run(0), Write(1, 20)][..],
         &[Run(1), Split, Write(0, 5), Run(0)],
     ];
-    for (start, end) in [([&lost[..], &[Write(0, 8)]].concat(), 4), (overlapping.concat(), 9)] {
+    for start in [older_saver.concat(), overlapping.concat()] {
         let mut world = World::new();
         start.iter().chain(&expiry).for_each(|step| world.apply(*step));
-        let restored = restore_printed(&world.store, &format!("@r{end}@0000000000000001-0000"));
-        assert!(restored.is_ok(), "{start:?}");
+        let restored = restore_printed(&world.store, "@r9@0000000000000001-0000");
+        assert_eq!(restored.unwrap().data, world.sides[0].data, "{start:?}");
     }
 }
 
