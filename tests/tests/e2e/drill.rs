@@ -3,6 +3,8 @@
 
 mod reports;
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -118,6 +120,26 @@ fn each_injected_defect_is_detected_by_its_intended_check() {
     assert!(undetected.is_empty(), "{undetected:#?}");
     assert_eq!(report["ok"], true);
     assert_nothing_left(&backup);
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn injected_defects_are_detected_if_etcd_starts_slowly() {
+    let mut backup = backup_for_drills(versions::newest());
+    let etcd = versions::newest().tool("etcd");
+    let script = format!(
+        "#!/bin/sh\ncase $* in *--data-dir*) sleep 3; esac\nexec '{}' \"$@\"\n",
+        etcd.display()
+    );
+    std::fs::write(backup.path("etcd"), script).unwrap();
+    std::fs::set_permissions(backup.path("etcd"), Permissions::from_mode(0o755)).unwrap();
+    backup.set_env("ETCD_BIN_DIR", &backup.path(""));
+
+    for defect in ["etcd-hangs", "log-damaged", "time-limit"] {
+        let report = backup.run_json(&["drill", "--break", defect]);
+        assert_eq!(report["defects"][0]["outcome"], "found", "{report:#}");
+        assert_nothing_left(&backup);
+    }
 }
 
 #[test]

@@ -132,8 +132,13 @@ impl ScenarioRunner<'_> {
         specs: &[MemberSpec],
         options: &ClusterOptions,
     ) -> Result<LocalCluster, NodeError> {
-        let mut cluster = LocalCluster::launch(binary, specs, options)?;
+        let mut options = options.clone();
         if self.has_defect(Defect::EtcdHangs) {
+            options.ready_timeout = FROZEN_MEMBER_TIMEOUT;
+        }
+        let mut cluster = LocalCluster::launch(binary, specs, &options)?;
+        // A frozen member misses its deadline even on the fastest host.
+        if matches!(self.request.defect, Some(Defect::EtcdHangs | Defect::TimeLimit)) {
             cluster.freeze_member(0)?;
         }
 
@@ -218,11 +223,7 @@ impl ScenarioRunner<'_> {
         }
 
         ClusterOptions {
-            ready_timeout: if self.has_defect(Defect::EtcdHangs) {
-                FROZEN_MEMBER_TIMEOUT
-            } else {
-                member_ready_timeout(db_size)
-            },
+            ready_timeout: member_ready_timeout(db_size),
             token: "etcdr-drill".to_owned(),
             connect,
             extra_args,

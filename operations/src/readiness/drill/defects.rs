@@ -344,7 +344,7 @@ pub(super) fn nonexistent_snapshot_name() -> Option<SnapshotName> {
     "@1970-01-01T00:00:00Z".parse().ok()
 }
 
-/// The time limit that [`Defect::TimeLimit`] applies, which is too short for etcd to start.
+/// The time limit that [`Defect::TimeLimit`] applies to the start of a frozen member.
 pub(super) const INJECTED_TIME_LIMIT: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
