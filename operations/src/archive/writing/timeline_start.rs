@@ -231,7 +231,7 @@ impl<'a> Archiver<'a> {
             let check = BackupCacheLoader::decide(repository, cluster, |it| {
                 follows_break(it, previous, &base)
             });
-            apart = reader.read_during_deferring_error(check).await.unwrap_or(false);
+            apart = reader.read_during_deferring_error(check).await?;
         }
         let agreed_until = match previous.filter(|_| was_outvoted) {
             Some(previous) => Some(self.last_agreed_revision(repository, previous).await?),
