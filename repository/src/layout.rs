@@ -425,7 +425,7 @@ pub enum KeyKind {
 
 /// Prefixes within a cluster that belong to the repository format, even for keys that [`classify`]
 /// cannot parse.
-const RESERVED_PREFIXES: [&str; 5] = ["copies/", "deltas/", "claims/", "holds/", "recovery/"];
+const RESERVED_PREFIXES: [&str; 4] = ["copies/", "claims/", "holds/", "recovery/"];
 
 /// Determines the kind of object that a key under a cluster's prefix refers to.
 #[must_use]
@@ -435,6 +435,10 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
         return KeyKind::Unknown;
     };
 
+    // Most keys belong to the change archive, so they skip the parsers below.
+    if rest.starts_with("deltas/") {
+        return KeyKind::Reserved;
+    }
     if let Some(id) = parse_manifest(cluster, key) {
         return KeyKind::Manifest(id);
     }
@@ -891,6 +895,7 @@ mod tests {
             (signature_of(&ledger_page(&cluster, id().time(), 7)), KeyKind::LedgerPage),
             (copy_record(&cluster, &"0a".repeat(16)).unwrap(), KeyKind::CopyRecord),
             (Path::from("prod-eu/copies/x"), KeyKind::Reserved),
+            (Path::from("prod-eu/deltas/x"), KeyKind::Reserved),
             (Path::from("prod-eu/holds/x"), KeyKind::Reserved),
             (Path::from("prod-eu/claims/hourly/20261122T070000Z/1.json"), KeyKind::Reserved),
         ];
