@@ -148,22 +148,6 @@ fn audit_and_prune_timers_start_valid_commands() {
     }
 }
 
-/// Requires promtool (package `prometheus`), and is skipped without it.
-#[test]
-#[ignore = "extended: slow"]
-fn alert_rules_distinguish_two_clusters() {
-    if !etcdr_tests::skip::has_optional_tool("promtool") {
-        return;
-    }
-
-    let rules_dir = example_path("prometheus");
-    let mut promtool = command("promtool");
-    promtool
-        .args(["test", "rules", "alerts.test.yaml", "watch-alerts.test.yaml", "upkeep.test.yaml"])
-        .current_dir(&rules_dir);
-    etcdr_tests::process::run_to_exit(&mut promtool, &[]).assert_ok();
-}
-
 /// Users copy this example first, so it may refer only to files that every kubeadm host has.
 #[test]
 fn minimal_example_refers_only_to_kubeadm_files() {
@@ -439,4 +423,31 @@ fn compose_example_has_three_members_with_one_agent_each() {
     assert!(dockerfile.lines().any(|line| line.starts_with("USER ") && !line.contains("root")));
     let compose_text = read_example("compose/compose.yaml");
     assert!(compose_text.contains("read_only: true"));
+}
+
+/// Evaluating days of alert rules takes so much CPU time that it can time out beside other tests.
+mod timing {
+    use super::{command, example_path};
+
+    /// Requires promtool (package `prometheus`), and is skipped without it.
+    #[test]
+    #[ignore = "extended: slow"]
+    fn alert_rules_distinguish_two_clusters() {
+        if !etcdr_tests::skip::has_optional_tool("promtool") {
+            return;
+        }
+
+        let rules_dir = example_path("prometheus");
+        let mut promtool = command("promtool");
+        promtool
+            .args([
+                "test",
+                "rules",
+                "alerts.test.yaml",
+                "watch-alerts.test.yaml",
+                "upkeep.test.yaml",
+            ])
+            .current_dir(&rules_dir);
+        etcdr_tests::process::run_to_exit(&mut promtool, &[]).assert_ok();
+    }
 }
