@@ -7,8 +7,9 @@ help:
 	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
 	@echo "make test-extended  only what test-all adds to test"
 	@echo "make test-e2e       only the end-to-end tests of test, on the newest etcd"
+	@echo "make test-again     only those that test skipped or that depend on the version"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
-	@echo "make test-long      the slowest kill, tampering, load and restore tests"
+	@echo "make test-long      the tests that take the most CPU time"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
@@ -34,6 +35,9 @@ test-all: setup
 
 test-e2e: setup
 	scripts/test e2e
+
+test-again: setup
+	scripts/test again
 
 test-versions: setup-quick
 	scripts/etcd-versions
@@ -95,4 +99,4 @@ setup: setup-quick
 		|| echo "the tests on MinIO will be skipped" >&2
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all test-e2e test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all test-e2e test-again test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

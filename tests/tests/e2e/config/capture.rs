@@ -165,7 +165,7 @@ fn check_retries(fixture: &ConfigFixture) {
 }
 
 fn check_nice(fixture: &ConfigFixture) {
-    let file = fixture.write_config(json!({"capture": {"nice": 7, "rate_limit": "4MiB"}}));
+    let file = fixture.write_config(json!({"capture": {"nice": 12, "rate_limit": "4MiB"}}));
     let mut save_process = fixture.backup.spawn(&["--config", &file, "snapshot", "save"]);
 
     let task_dir = format!("/proc/{}/task", save_process.id());
@@ -178,7 +178,7 @@ fn check_nice(fixture: &ConfigFixture) {
             .collect()
     };
 
-    let has_configured_priority = || priorities().iter().any(|nice| nice == "7");
+    let has_configured_priority = || priorities().iter().any(|nice| nice == "12");
     wait_until("a thread has the priority", has_configured_priority, || {
         format!("{:?}", priorities())
     });

@@ -22,7 +22,7 @@ fn ci_runs_the_quick_tier_before_any_other_setup() {
         "\" scripts/as-new-user make test",
         "\" make setup",
         " make lint ",
-        "\" make test-e2e",
+        "\" make test-again",
         "\" make test-extended",
     ];
     assert_eq!(steps.len(), expected.len(), "{steps:?}");
@@ -46,7 +46,7 @@ fn ci_fails_if_any_stage_fails_and_prints_the_stage_times() {
     run_to_exit(shell.args(["-ec", setup]).arg(workspace_root()).current_dir(&checkout), &[])
         .assert_ok();
 
-    for failing in ["", "test", "setup", "lint", "test-e2e", "test-extended"] {
+    for failing in ["", "test", "setup", "lint", "test-again", "test-extended"] {
         let mut gate = command(checkout.path().join(".ci/run"));
         gate.env("PATH", format!("{}/bin:/usr/bin:/bin", checkout.path().display()));
         let output = run_to_exit(gate.env("HOME", checkout.path()).env("FAILING", failing), &[]);
