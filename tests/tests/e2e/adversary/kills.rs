@@ -17,6 +17,8 @@ use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
 use etcdr_tests::{namespaces, rounds, versions};
 
+const SMALL_DISK_BYTES: usize = 300 << 20;
+
 /// A command that writes files or objects. In `args`, `{old}` stands for the oldest snapshot,
 /// `{place}` for the output directory and `{recipient}` for the public key.
 struct WritingCommand {
@@ -178,7 +180,8 @@ impl KillFixture {
 
 /// Fills the disk with the file `filler`, leaving up to 8 MiB free.
 fn fill_disk(filler: &Path, rng: &mut Rng) {
-    drop(fs::write(filler, rng.bytes(64 << 20)));
+    let error = fs::write(filler, vec![0; SMALL_DISK_BYTES]).expect_err("the disk is full");
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     let size = filler.metadata().map_or(0, |file| file.len());
     let free_bytes = rng.next_u64() % (8 << 20);
     let file = fs::File::options().write(true).open(filler).unwrap();
@@ -249,12 +252,12 @@ fn killing_any_command_on_a_full_disk_loses_nothing() {
 }
 
 fn rerun_on_small_disk(dir: &Path, count: usize, seed: u64) {
-    let script = "mount -t tmpfs -o size=300m none \"$2\" || exit 99
+    let script = "mount -t tmpfs -o size=$4 none \"$2\" || exit 99
          exec \"$1\" --exact \"$3\" --include-ignored --nocapture";
     let mut unshare = command("unshare");
     unshare.args(["-Urm", "/bin/sh", "-uc", script, "sh"]);
     unshare.arg(std::env::current_exe().unwrap()).arg(dir);
-    unshare.arg(std::thread::current().name().unwrap());
+    unshare.arg(std::thread::current().name().unwrap()).arg(SMALL_DISK_BYTES.to_string());
     unshare.env("SMALL_DISK", dir).env("ETCDR_BIN", etcdr_tests::backup::etcdr_binary());
     unshare.env("ETCDR_TEST_ROUNDS", count.to_string());
     unshare.env("ETCDR_TEST_SEED", seed.to_string());
