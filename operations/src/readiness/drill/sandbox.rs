@@ -15,6 +15,8 @@ use super::names;
 
 /// The name prefix of all sandbox directories.
 pub(super) const SANDBOX_NAME_PREFIX: &str = "etcdr-drill-";
+/// The name prefix of a directory that is still empty and not yet locked.
+const NEW_NAME_PREFIX: &str = ".etcdr-new-";
 /// The name of the file that marks a sandbox as kept for inspection.
 const KEEP_MARKER_FILE: &str = "KEPT";
 /// The maximum length of a Unix socket path, excluding the terminating NUL.
@@ -30,7 +32,7 @@ const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Sandbox {
     path: PathBuf,
     /// The lock on the directory, held until the directory has been removed.
-    _lock: File,
+    lock: File,
     keep: bool,
 }
 
@@ -60,15 +62,11 @@ impl Sandbox {
             return Err(ScenarioAbort::inconclusive(names::SANDBOX, expected, found, advice));
         }
 
-        DirBuilder::new().mode(0o700).create(&path).map_err(to_abort)?;
-        let lock = File::open(&path).map_err(to_abort)?;
-        // A concurrent cleanup may have mistaken the unlocked directory for an abandoned one.
-        match lock.try_lock() {
-            Ok(()) if path.exists() => Ok(Self { path, _lock: lock, keep: false }),
-            _ => Err(to_abort(io::Error::other(
-                "another drill removed the sandbox; run the command again",
-            ))),
-        }
+        // A concurrent `clean` would remove a directory that has a sandbox's name but no lock.
+        let new_path = root.join(format!("{NEW_NAME_PREFIX}{name}"));
+        DirBuilder::new().mode(0o700).create(&new_path).map_err(to_abort)?;
+        let lock = lock_and_rename(&new_path, &path).inspect_err(|_| remove_sandbox(&new_path));
+        Ok(Self { path, lock: lock.map_err(to_abort)?, keep: false })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -86,7 +84,20 @@ impl Drop for Sandbox {
         if !self.keep {
             remove_sandbox(&self.path);
         }
+        // Closing is not enough while a child process that is being started shares the descriptor.
+        let _ = self.lock.unlock();
     }
+}
+
+/// Locks the directory `from`, and moves it to `to`, which must not exist.
+fn lock_and_rename(from: &Path, to: &Path) -> io::Result<File> {
+    let lock = File::open(from)?;
+    lock.try_lock()?;
+    if to.try_exists()? {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    fs::rename(from, to)?;
+    Ok(lock)
 }
 
 fn describe_expected_sandbox(root: &Path) -> String {
@@ -136,22 +147,32 @@ pub async fn clean(root: &Path, include_kept: bool) -> Vec<PathBuf> {
         // `DirEntry::metadata` does not follow symbolic links.
         let is_own_dir =
             entry.metadata().is_ok_and(|meta| meta.is_dir() && Some(meta.uid()) == own_uid);
-        if !has_sandbox_name
-            || !is_own_dir
-            || (!include_kept && path.join(KEEP_MARKER_FILE).exists())
-        {
+        if !has_sandbox_name || !is_own_dir {
             continue;
         }
 
         let Ok(lock) = File::open(&path) else { continue };
-        if lock.try_lock().is_err() {
-            continue;
+        if lock_for_removal(&lock, &path, include_kept) {
+            etcdr_node::end_processes_in(&path).await;
+            remove_sandbox(&path);
+            removed.push(path);
         }
-        etcdr_node::end_processes_in(&path).await;
-        remove_sandbox(&path);
-        removed.push(path);
     }
     removed
+}
+
+/// Locks `dir`, which was opened at `path`, and returns `true` if `path` may be removed.
+///
+/// Until it releases the lock, a drill can still keep its sandbox, or remove it. The next drill of
+/// `--break all` can then reuse the name.
+fn lock_for_removal(dir: &File, path: &Path, include_kept: bool) -> bool {
+    let is_kept = || !include_kept && path.join(KEEP_MARKER_FILE).exists();
+    // The first check avoids a lock that would make a concurrent `--clean` skip a kept sandbox.
+    if is_kept() || dir.try_lock().is_err() || is_kept() {
+        return false;
+    }
+    let (Ok(locked), Ok(named)) = (dir.metadata(), path.symlink_metadata()) else { return false };
+    locked.ino() == named.ino()
 }
 
 #[cfg(test)]
@@ -189,6 +210,46 @@ mod tests {
         let path = running.path().to_owned();
         drop(running);
         assert!(!path.exists());
+    }
+
+    #[tokio::test]
+    async fn clean_removes_nothing_while_drills_start_and_end() {
+        for (reuses_name, keep) in [(false, false), (true, false), (false, true)] {
+            let root = tempfile::tempdir().unwrap();
+            let (root_path, aside) = (root.path().to_owned(), tempfile::tempdir().unwrap());
+            let drills = std::thread::spawn(move || {
+                for round in 0..2000 {
+                    let name = if reuses_name { 0 } else { round }.to_string();
+                    let mut sandbox = Sandbox::create(&root_path, &name).unwrap();
+                    let path = sandbox.path().to_owned();
+                    if keep {
+                        sandbox.keep();
+                        drop(sandbox);
+                        std::thread::yield_now();
+                        fs::rename(path, aside.path().join(name)).unwrap();
+                    }
+                }
+            });
+
+            let mut removed = Vec::new();
+            while !drills.is_finished() {
+                removed.extend(clean(root.path(), false).await);
+            }
+            assert!(removed.is_empty(), "reuses_name {reuses_name}, keep {keep}: {removed:?}");
+            drills.join().unwrap();
+        }
+    }
+
+    #[test]
+    fn lock_on_a_finished_sandbox_does_not_cover_the_next_one_of_that_name() {
+        let root = tempfile::tempdir().unwrap();
+        let first = Sandbox::create(root.path(), "1").unwrap();
+        let opened = File::open(first.path()).unwrap();
+        assert!(Sandbox::create(root.path(), "1").is_err());
+        drop(first);
+
+        let second = Sandbox::create(root.path(), "1").unwrap();
+        assert!(!lock_for_removal(&opened, second.path(), true));
     }
 
     #[test]
