@@ -58,13 +58,23 @@ impl CommandOutput {
         assert_eq!(
             self.code,
             code,
-            "`{}` ended with {}, not {code}\nstdout: {}\nstderr: {}",
+            "`{}` ended with {}, not {code}\n{}\nstdout: {}\nstderr: {}",
             self.command,
             self.code,
+            self.likely_reason(),
             self.stdout_text(),
             self.stderr
         );
         self
+    }
+
+    /// Returns the summary of a JSON report, or else the last lines of stderr. The summary of a
+    /// test run repeats only the first lines of each failure.
+    fn likely_reason(&self) -> String {
+        let report: serde_json::Value = serde_json::from_slice(&self.stdout).unwrap_or_default();
+        let lines: Vec<_> = self.stderr.lines().collect();
+        let last_lines = || lines[lines.len().saturating_sub(4)..].join("\n");
+        report["summary"].as_str().map_or_else(last_lines, str::to_owned)
     }
 
     /// Asserts that stderr contains `expected`, ignoring case and line wrapping, and returns
