@@ -58,6 +58,37 @@ fn first_cluster_can_finish_last_and_is_still_reported_first() {
 }
 
 #[test]
+fn throttling_reduces_the_concurrency_and_loses_no_cluster() {
+    let aged = AgedRepository::start();
+    for (args, field, at_first, refusal) in
+        [(STATUS, "clusters", 64, (503, "SlowDown")), (AUDIT, "audits", 16, (429, "Throttling"))]
+    {
+        aged.set_clusters(2 * at_first, 1, false);
+        let names = aged.bucket.contents().clones.names();
+        let mut not_yet_throttled: BTreeSet<_> = names.iter().cloned().collect();
+        aged.bucket.contents().refusal = Some(Box::new(move |_, target| {
+            not_yet_throttled.remove(target.split('/').next()?).then_some(refusal)
+        }));
+        drop(aged.bucket.take_log());
+
+        let output = aged.backup.run(&args);
+
+        assert!(matches!(output.code, 0 | 3), "{output:?}");
+        assert_eq!(output.json()[field].as_array().unwrap().len(), names.len());
+        let log = aged.bucket.take_log();
+        let first_to_last_request = |name: &String| {
+            let mut own = (0..log.len()).filter(|index| log[*index].target.starts_with(name));
+            own.next().unwrap()..=own.next_back().unwrap()
+        };
+        let spans: Vec<_> = names.iter().map(first_to_last_request).collect();
+        for later in &spans[at_first..] {
+            let running = spans.iter().filter(|span| span.contains(later.start())).count();
+            assert!(running < at_first * 3 / 4, "{args:?}: {running} clusters at a time");
+        }
+    }
+}
+
+#[test]
 fn deeper_audits_share_one_budget() {
     let aged = AgedRepository::start();
     aged.set_clusters(4, 1, false);
