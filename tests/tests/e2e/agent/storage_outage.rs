@@ -47,6 +47,14 @@ pub(super) fn failed_attempts(agent: &Agent) -> Vec<DateTime<Utc>> {
     lines.filter_map(|line| line.split_once("tick=\"")?.1.split_once('"')?.0.parse().ok()).collect()
 }
 
+/// Returns `true` once an attempt has failed after a failed read. If an outage begins during an
+/// attempt, the agent knows at first only that it cannot write.
+fn has_found_repository_unreadable(agent: &Agent) -> bool {
+    let log = agent.log();
+    log.split_once(wording("log.repository-unusable"))
+        .is_some_and(|(_, later)| later.contains(wording("log.lock-failed")))
+}
+
 /// Asserts that the agent is alive and reports the storage failure on `/readyz` during `period`.
 #[track_caller]
 fn assert_reports_outage(agent: &Agent, period: Duration) {
@@ -73,7 +81,9 @@ fn check_agent_during_outage(agent: &mut Agent, outage: Duration) {
     let start = Instant::now();
     let has_failed = || {
         assert_eq!(agent.http_get("/livez").0, 200, "{}", agent.log());
-        !failed_attempts(agent).is_empty()
+        let has_failed = !failed_attempts(agent).is_empty();
+        assert!(!has_failed || agent.http_get("/readyz").0 == 503, "{}", agent.log());
+        has_found_repository_unreadable(agent)
     };
     wait_until("an attempt fails", has_failed, || agent.log());
     let early_memory = agent.resident_bytes();
@@ -147,6 +157,11 @@ fn long_storage_outage_costs_only_the_runs_scheduled_during_it() {
 #[test]
 #[ignore = "extended: slow"]
 fn listing_that_began_before_an_outage_does_not_end_it() {
+    // The outage begins with any request, or in the middle of an attempt.
+    ["", "PUT default/claims/"].into_iter().for_each(check_outage_during_listing);
+}
+
+fn check_outage_during_listing(first_denied_request: &'static str) {
     let bucket = MemoryBucket::start();
     let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
     let cluster = crate::one_member_cluster(&mut backup);
@@ -156,17 +171,20 @@ fn listing_that_began_before_an_outage_does_not_end_it() {
     agent.config["repository"]["retry_for"] = "6s".into();
     agent.write_config();
 
-    // The outage starts when the listing reaches the change archive, where it keeps retrying.
+    // The outage starts after the listing reaches the change archive, where it keeps retrying.
     let denied = (403, "AccessDenied");
-    let mut is_down = false;
-    bucket.contents().refusal = Some(Box::new(move |_, key| {
-        let is_archive = key.contains("deltas");
-        is_down |= is_archive;
-        is_down.then_some(if is_archive { (503, "SlowDown") } else { denied })
+    let (mut is_listing, mut is_down) = (false, false);
+    bucket.contents().refusal = Some(Box::new(move |operation, key| {
+        if key.contains("deltas") {
+            is_listing = true;
+            return Some((503, "SlowDown"));
+        }
+        is_down |= is_listing && format!("{operation} {key}").starts_with(first_denied_request);
+        is_down.then_some(denied)
     }));
     agent.start(&backup);
     agent.wait_until_listening();
-    wait_until("an attempt fails", || !failed_attempts(&agent).is_empty(), || agent.log());
+    wait_until("an attempt fails", || has_found_repository_unreadable(&agent), || agent.log());
 
     bucket.contents().refusal = Some(Box::new(move |_, _| Some(denied)));
     let has_failed_often = || {
