@@ -511,9 +511,8 @@ pub enum Error {
     NoCondition,
     /// Some voting members have not declared that they lost their data.
     #[error(
-        "only {declared} of {voters} voting members have reported data loss; still waiting \
-         for {}{}",
-        silent.join(", "),
+        "{}{}",
+        describe_declared_losses(*declared, *voters, silent),
         survivors.iter().map(|survivor| format!("; {survivor}")).collect::<String>()
     )]
     TooFewVoters {
@@ -732,6 +731,17 @@ fn nearest_recovery_points_hint(before: Option<Revision>, after: Option<Revision
         }
         (None, None) => String::new(),
     }
+}
+
+/// Describes who has reported data loss. The voters are known only from those reports.
+fn describe_declared_losses(declared: usize, voters: usize, silent: &[String]) -> String {
+    if voters == 0 {
+        return "no member of this host's current cluster has reported data loss".to_owned();
+    }
+    format!(
+        "only {declared} of {voters} voting members have reported data loss; still waiting for {}",
+        silent.join(", ")
+    )
 }
 
 /// A byte count for messages. `u64::MAX` represents a stream of unknown size.

@@ -436,6 +436,16 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
+            Self::TooFewVoters { voters: 0, .. } => transient_diagnosis(
+                NotCovered,
+                NOTHING_CHANGED,
+                message![
+                    "Check with ",
+                    Subcommand::NodeStatus,
+                    " whether the cluster has already been recovered. A supervisor reports a loss \
+                     only if node.on_data_loss is set to recover."
+                ],
+            ),
             Self::TooFewVoters { .. } => transient_diagnosis(
                 NotCovered,
                 ETCD_NOT_STARTED,

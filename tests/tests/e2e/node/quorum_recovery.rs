@@ -98,13 +98,21 @@ fn members_that_all_lost_their_data_recover_in_any_order() {
         .assert_ok()
         .assert_stderr(wording("node.needs-confirmation"));
     assert!(preview.stdout_text().contains("a, b, c"), "{preview:?}");
+
+    // A second confirmation has no effect, either before or after its host has followed the plan.
+    nodes[1].process().signal("STOP");
     nodes[0].run_subcommand(&backup, &["recover", "--yes"]).assert_ok();
     nodes[1]
         .run_subcommand(&backup, &["recover", "--yes"])
         .assert_code(3)
         .assert_stderr(wording("node.other-plan"));
-
+    nodes[1].process().signal("CONT");
     nodes[..2].iter().for_each(|node| wait_until_serving(version, node));
+    nodes[1]
+        .run_subcommand(&backup, &["recover", "--yes"])
+        .assert_code(21)
+        .assert_stderr(wording("node.no-declared-loss"));
+
     assert_eq!(etcdctl(version, &nodes[0], &["get", "k"]).assert_ok().stdout_text(), "k\nsaved\n");
     let new_cluster_id = cluster_id(version, &nodes[0]);
     assert_ne!(old_cluster_id, new_cluster_id);
