@@ -85,7 +85,13 @@ fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
     agent.write_config();
     agent.start(&fixture.backup);
 
+    // Copies yield to saves, so on a slow host they catch up only while no snapshot is due.
+    let set_schedule = |agent: &mut Agent, cron: &str| {
+        agent.config["schedules"][0]["cron"] = cron.into();
+        agent.write_config();
+    };
     wait_until("three are copied", || fixture.copied_ids().len() >= 3, || agent.log());
+    set_schedule(&mut agent, "@daily");
     wait_until(
         "nothing waits",
         || replica_metric(&agent, "etcdr_copy_lag_seconds") == Some(0.0),
@@ -96,6 +102,7 @@ fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
 
     fixture.s3.stop();
     let count_before = fixture.backup.snapshot_ids().len();
+    set_schedule(&mut agent, "@every 3s");
     wait_until(
         "it is late",
         || late_copies_warning(&agent).is_some(),
@@ -130,6 +137,7 @@ fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
         "{text}"
     );
 
+    set_schedule(&mut agent, "@daily");
     fixture.s3.restart();
     wait_until(
         "it catches up",
