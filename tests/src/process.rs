@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 /// The maximum time to wait for a process to exit.
 pub const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
+/// The same for a process that needs up to a minute of CPU time while other tests share the CPU.
+const LONG_JOB_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The exit code and output of a finished process.
 #[derive(Clone)]
@@ -198,6 +200,18 @@ pub fn run<A: AsRef<OsStr>>(program: &Path, args: &[A]) -> CommandOutput {
 /// # Panics
 /// Panics if the command cannot be started or runs longer than [`PROCESS_TIMEOUT`].
 pub fn run_to_exit(command: &mut Command, input: &[u8]) -> CommandOutput {
+    run_with_timeout(command, input, PROCESS_TIMEOUT)
+}
+
+/// Runs a command that does the work of many, such as a build or a series of drills.
+///
+/// # Panics
+/// Panics if the command cannot be started or hangs.
+pub fn run_long_job(command: &mut Command) -> CommandOutput {
+    run_with_timeout(command, &[], LONG_JOB_TIMEOUT)
+}
+
+fn run_with_timeout(command: &mut Command, input: &[u8], timeout: Duration) -> CommandOutput {
     let command_line = format_command_line(command);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
@@ -210,7 +224,7 @@ pub fn run_to_exit(command: &mut Command, input: &[u8]) -> CommandOutput {
     let stdout = spawn_reader(child.stdout.take().expect("stdout is piped"));
     let stderr = spawn_reader(child.stderr.take().expect("stderr is piped"));
 
-    let status = wait_with_timeout(&mut child, PROCESS_TIMEOUT);
+    let status = wait_with_timeout(&mut child, timeout);
     let output = CommandOutput {
         code: status.and_then(|status| status.code()).unwrap_or(-1),
         stdout: stdout.join().unwrap_or_default(),

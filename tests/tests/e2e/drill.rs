@@ -8,10 +8,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::wait_until;
-use etcdr_tests::process::BackgroundProcess;
+use etcdr_tests::process::{BackgroundProcess, run_long_job};
 use etcdr_tests::rounds;
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
@@ -113,7 +113,9 @@ fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (BackupFixture, Cl
 fn each_injected_defect_is_detected_by_its_intended_check() {
     // Use the oldest version, so that there is a newer one to upgrade to.
     let (backup, _cluster) = populated_cluster_with_snapshots(versions::oldest());
-    let report = backup.run_json(&["drill", "--break", "all"]);
+    let mut drills = backup.command(&["drill", "--break", "all", "--output", "json"]);
+    let report = run_long_job(&mut drills).assert_ok().json();
+    assert_matches_schema(&report);
 
     let defects = report["defects"].as_array().expect("defects");
     let undetected: Vec<_> = defects.iter().filter(|defect| defect["outcome"] != "found").collect();

@@ -6,7 +6,7 @@ mod workflows;
 use std::path::{Path, PathBuf};
 
 use etcdr_tests::backup::{BackupFixture, etcdr_binary};
-use etcdr_tests::process::{CommandOutput, command, run, run_to_exit};
+use etcdr_tests::process::{CommandOutput, command, run, run_long_job, run_to_exit};
 use etcdr_tests::{skip, versions};
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ fn build_packages(backup: &BackupFixture, signed: bool) -> PathBuf {
     if signed {
         dist.env("ETCDR_DIST_KEY", backup.path("keys/signing.key"));
     }
-    run_to_exit(&mut dist, &[]).assert_ok();
+    run_long_job(&mut dist).assert_ok();
     dist_dir
 }
 
