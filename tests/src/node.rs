@@ -270,17 +270,7 @@ impl Node {
     /// Panics if the handler is not installed in time.
     #[track_caller]
     pub fn wait_for_signal_handler(&mut self) {
-        /// The bit for SIGTERM in the `SigCgt` mask of `/proc/<pid>/status`.
-        const SIGTERM_BIT: u64 = 1 << 14;
-
-        let pid = self.process().id();
-        let caught_signals = || {
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
-            u64::from_str_radix(mask.trim(), 16).ok()
-        };
-        let handles_sigterm = || caught_signals().is_some_and(|mask| mask & SIGTERM_BIT != 0);
-        wait_until("etcdr hears signals", handles_sigterm, || self.log());
+        self.process().wait_for_signal_handlers();
     }
 
     /// Stops etcdr and its etcd gracefully with SIGTERM.

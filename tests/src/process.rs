@@ -323,6 +323,27 @@ impl BackgroundProcess {
         drop(self.child.wait());
     }
 
+    /// Waits until the process handles SIGINT and SIGTERM, which terminate it until then.
+    ///
+    /// # Panics
+    /// Panics if the handlers are not installed in time.
+    #[track_caller]
+    pub fn wait_for_signal_handlers(&self) {
+        /// The bits of both signals in the `SigCgt` mask of `/proc/<pid>/status`.
+        const SIGNALS: u64 = 1 << 1 | 1 << 14;
+
+        let caught_signals = || {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).ok()?;
+            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+            u64::from_str_radix(mask.trim(), 16).ok()
+        };
+        let start = Instant::now();
+        while caught_signals().is_none_or(|mask| mask & SIGNALS != SIGNALS) {
+            assert!(start.elapsed() < PROCESS_TIMEOUT, "no signal handlers:\n{}", self.log());
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
     /// Sends the signal `name`, such as `INT`, to the process. After `STOP`, waits until the
     /// process is suspended, because its threads run until one of them has received the signal.
     pub fn signal(&self, name: &str) {

@@ -232,6 +232,7 @@ fn interrupted_restore_leaves_no_files() {
     let mut interrupted = 0;
     for delay_ms in [5, 20, 40, 60, 80, 100, 120] {
         let mut running = backup.spawn(&args);
+        running.wait_for_signal_handlers();
         std::thread::sleep(Duration::from_millis(delay_ms));
         running.signal("INT");
         match running.wait() {
@@ -239,9 +240,7 @@ fn interrupted_restore_leaves_no_files() {
                 interrupted += 1;
                 assert_nothing_restored(&backup);
             }
-            // The signal arrived before the handler was installed. Codes 0 and 3 mean that the
-            // restore finished first.
-            -1 => assert_nothing_restored(&backup),
+            // The restore finished first.
             0 | 3 => remove_tree(backup.path("restored")).unwrap(),
             code => panic!("{code}: {}", running.log()),
         }
