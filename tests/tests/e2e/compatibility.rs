@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 6] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 7] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -87,6 +87,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 6] = [
     },
     WITH_LINEAGES,
     WITH_POSITIONS,
+    COMMIT_4C0D6582,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -139,6 +140,22 @@ const WITH_POSITIONS: ArchivedRepository = ArchivedRepository {
     snapshot_count: 3,
     pruned_count: 2,
     held_id: "20261230T230453Z-r00000000000000000005-d46d1436",
+};
+
+/// A signed repository with archived changes, host files and reports. Its hashes were reported by
+/// the live member.
+const COMMIT_4C0D6582: ArchivedRepository = ArchivedRepository {
+    dir_name: "4c0d6582",
+    recovery_points: &[
+        ("20270101T104006Z-r00000000000000000003-98fa6742", 3_150_266_975),
+        ("@r4", 271_929_221),
+        ("@r6", 604_391_668),
+        ("latest", 4_062_624_193),
+        ("now", 2_301_022_427),
+    ],
+    snapshot_count: 3,
+    pruned_count: 2,
+    held_id: "20270101T104006Z-r00000000000000000003-98fa6742",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.

@@ -12,7 +12,8 @@ use etcdr_tests::fleet::wait_until;
 use serde_json::json;
 
 use super::{
-    ArchivedRepository, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS, open_archived_repository,
+    ArchivedRepository, COMMIT_4C0D6582, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS,
+    open_archived_repository,
 };
 use crate::stream::archiving_agent;
 
@@ -26,7 +27,7 @@ struct ArchivedState {
     verified: &'static [bool],
 }
 
-const ARCHIVED_STATES: [ArchivedState; 3] = [
+const ARCHIVED_STATES: [ArchivedState; 4] = [
     ArchivedState {
         repository: WITH_HOST_FILES,
         newest_id: "20261226T012751Z-r00000000000000000025-560432d7",
@@ -42,6 +43,12 @@ const ARCHIVED_STATES: [ArchivedState; 3] = [
     ArchivedState {
         repository: WITH_POSITIONS,
         newest_id: "20261230T230512Z-r00000000000000000007-62187c40",
+        last_archived: 8,
+        verified: &[true; 3],
+    },
+    ArchivedState {
+        repository: COMMIT_4C0D6582,
+        newest_id: "20270101T104016Z-r00000000000000000007-b1807e16",
         last_archived: 8,
         verified: &[true; 3],
     },
