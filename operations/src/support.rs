@@ -6,6 +6,7 @@ pub(crate) mod fan_out;
 pub(crate) mod file_flags;
 pub(crate) mod key_prefix;
 pub(crate) mod process_settings;
+pub(crate) mod response_timeout;
 pub mod schedule;
 pub mod stop;
 pub mod this_host;

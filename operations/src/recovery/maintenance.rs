@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::backup::capture::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
 use crate::backup::capture::{self, ETCD_QUERY_TIMEOUT, ReachError};
+use crate::support::response_timeout::response_timeout;
 
 pub mod plan;
 
@@ -511,7 +512,7 @@ async fn with_query_timeout<T>(
     let endpoint = client.endpoint().to_owned();
     let timeout_error =
         |_| NodeError::Timeout { endpoint, call: "health check", after: ETCD_QUERY_TIMEOUT };
-    tokio::time::timeout(ETCD_QUERY_TIMEOUT, request).await.map_err(timeout_error)?
+    response_timeout(ETCD_QUERY_TIMEOUT, request).await.map_err(timeout_error)?
 }
 
 /// Returns the last known members plus the local member, for use when the member list is

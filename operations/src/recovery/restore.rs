@@ -31,7 +31,6 @@ use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, Progress, Revision, SnapshotId,
 };
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::Clock;
 pub use crate::Error;
@@ -42,6 +41,7 @@ use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
 use crate::support::download_cache::with_short_cache;
+use crate::support::response_timeout::response_timeout;
 use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use export::export_with_bumped_revision;
@@ -140,7 +140,8 @@ async fn open_stored_snapshot(
 
     let later_changes =
         Box::pin(later_changes_notice(&archive, &manifest, last_change, &timelines));
-    let later_changes = timeout(LATER_CHANGES_TIMEOUT, later_changes).await.unwrap_or_default();
+    let later_changes =
+        response_timeout(LATER_CHANGES_TIMEOUT, later_changes).await.unwrap_or_default();
     let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
     Ok(OpenedSource { highest_seen_revision, notices, ..opened })

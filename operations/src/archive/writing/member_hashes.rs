@@ -10,7 +10,7 @@ use etcdr_node::{Client, ConnectOptions, HashKvReply};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{MemberId, Revision};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
@@ -19,6 +19,7 @@ use crate::backup::capture::{
     ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, caches_compaction_hashes, compare_hashes,
     connect_to_member, hash_at,
 };
+use crate::support::response_timeout::response_timeout;
 
 /// The minimum time between two hashes that the members must compute. It also delays the first
 /// hash, because an agent in a restart loop would otherwise block writes on every start.
@@ -166,7 +167,7 @@ async fn collect_member_hashes(
             let started_at = Instant::now();
             Some((hash_at(&client, revision).await.ok()?, started_at.elapsed()))
         };
-        match timeout(ETCD_QUERY_TIMEOUT, request).await {
+        match response_timeout(ETCD_QUERY_TIMEOUT, request).await {
             Ok(Some((reply, duration))) => {
                 slowest = slowest.max(duration);
                 answers.push(to_hash_response(&reply));

@@ -8,10 +8,11 @@ use std::time::Duration;
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use crate::Error;
+use crate::support::response_timeout::response_timeout;
 
 /// The timeout for checking that objects exist. A slower storage backend is treated as unavailable,
 /// and its objects are not considered missing.
@@ -108,9 +109,11 @@ impl ArchivePresenceCheck {
         is_writer: bool,
     ) -> Result<(), Error> {
         let checks_base = self.is_base_due();
-        let Ok(probe_result) =
-            timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, checks_base))
-                .await
+        let Ok(probe_result) = response_timeout(
+            OBJECT_LOOKUP_TIMEOUT,
+            self.required_objects_exist(repository, checks_base),
+        )
+        .await
         else {
             return Ok(());
         };
@@ -146,7 +149,8 @@ impl ArchivePresenceCheck {
     /// Checks the newest stored object with a single request, for a writer that is about to stop.
     pub(super) async fn check_newest_object(&mut self, repository: &Repository) {
         let probe_result =
-            timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, false)).await;
+            response_timeout(OBJECT_LOOKUP_TIMEOUT, self.required_objects_exist(repository, false))
+                .await;
         if self.state == ArchiveState::Present && matches!(probe_result, Ok(Ok(false))) {
             self.state = ArchiveState::ChangesLost;
         }
@@ -181,7 +185,7 @@ impl ArchivePresenceCheck {
         archiver: &Archiver<'_>,
         repository: &Repository,
     ) -> Result<bool, Error> {
-        match timeout(REPOSITORY_OPEN_TIMEOUT, archiver.settings.open()).await {
+        match response_timeout(REPOSITORY_OPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, repository) => {
                 self.state = ArchiveState::Present;
                 return Ok(true);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics};
 use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{EtcdVersion, MemberId, Revision};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::agreement::{HashResponse, MemberHash, MissingHashReason};
 use super::health::ClusterHealth;
@@ -27,6 +27,7 @@ use super::query::{
     run_optional_query_within,
 };
 use super::source::SourceMember;
+use crate::support::response_timeout::response_timeout;
 
 /// A reachable member whose hash may be requested.
 pub(crate) struct MemberToHash<'a> {
@@ -220,7 +221,7 @@ impl MemberToHash<'_> {
     /// it started, which leaves the hash in its cache.
     async fn has_finished_compacting(&self) -> bool {
         let request = Metrics::has_finished_compacting(self.options, self.metrics_url);
-        matches!(timeout(ETCD_QUERY_TIMEOUT, request).await, Ok(Ok(true)))
+        matches!(response_timeout(ETCD_QUERY_TIMEOUT, request).await, Ok(Ok(true)))
     }
 
     /// Requests the hash of the compaction at `revision`. The member responds from its cache, but

@@ -16,6 +16,7 @@ use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optio
 use super::quorum::{self, ReadOutcome, VoterResponses};
 use super::source::SourceMember;
 use super::v2_store;
+use crate::support::response_timeout::response_timeout;
 
 /// The maximum number of client URLs to try for each member.
 pub(crate) const MAX_CLIENT_URLS: usize = 8;
@@ -301,7 +302,7 @@ pub(crate) async fn probe_member(
 ) -> Result<ReachableMember, ReachError> {
     let query = |url: &String| {
         let options = options.with_endpoint(url);
-        tokio::time::timeout(time_limit, async move {
+        response_timeout(time_limit, async move {
             let reached = probe_endpoint(options).await?;
             if reached.status.member_id != member.id {
                 return Err(ReachError::Other(reached.options.endpoint, reached.status.member_id));

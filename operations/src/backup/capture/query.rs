@@ -9,6 +9,8 @@ use etcdr_node::Error as NodeError;
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::UnaskedQuestion;
 
+use crate::support::response_timeout::response_timeout;
+
 /// The timeout for one optional query. Queries of the same kind run concurrently, so together they
 /// delay a snapshot by a few seconds at most.
 pub const ETCD_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +127,7 @@ pub(crate) async fn run_optional_query_within<T>(
     timeout: Duration,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, FailedQuery> {
-    match tokio::time::timeout(timeout, request).await {
+    match response_timeout(timeout, request).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(error)) => {
             let is_rejected = is_rejected_by_server(&error);

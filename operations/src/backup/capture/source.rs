@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
 use crate::Error;
+use crate::support::response_timeout::response_timeout;
 
 /// The time to wait for the remaining endpoints after the first one has connected, so that an
 /// endpoint that is down does not delay the backup.
@@ -53,7 +54,7 @@ impl SourceMember {
         let timeout = self.options.command_timeout;
         let endpoint = self.client.endpoint().to_owned();
         let timeout_error = |_| NodeError::Timeout { endpoint, call: "Snapshot", after: timeout };
-        Ok(tokio::time::timeout(timeout, request).await.map_err(timeout_error)??)
+        Ok(response_timeout(timeout, request).await.map_err(timeout_error)??)
     }
 }
 
@@ -91,7 +92,7 @@ pub(crate) async fn choose_source_member(
             candidates.extend(result.ok());
         }
     };
-    let _ = tokio::time::timeout(REMAINING_ENDPOINTS_TIMEOUT, collect_remaining).await;
+    let _ = response_timeout(REMAINING_ENDPOINTS_TIMEOUT, collect_remaining).await;
 
     errors.sort_by_key(|(index, _)| *index);
     let first_error = errors.into_iter().next().map(|(_, error)| Error::Node(error));

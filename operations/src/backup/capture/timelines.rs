@@ -7,7 +7,6 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision};
-use tokio::time::timeout;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;
@@ -19,6 +18,7 @@ use crate::backup::member_records::{
 use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 use crate::backup::watch_gate::WatchGate;
 use crate::backup_cache::BackupCacheLoader;
+use crate::support::response_timeout::response_timeout;
 
 /// The timeout for comparing one timeline, so that no watch stays open throughout a long snapshot.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
@@ -49,7 +49,7 @@ impl ObservedTimelines {
         let output = tokio::select! {
             output = &mut work => {
                 let output = output?;
-                let _ = timeout(ETCD_QUERY_TIMEOUT, &mut observing).await;
+                let _ = response_timeout(ETCD_QUERY_TIMEOUT, &mut observing).await;
                 output
             }
             () = &mut observing => work.await?,
@@ -100,7 +100,7 @@ impl ObservedTimelines {
     ) {
         for history in timelines {
             let observing = observe_timeline(repository, cluster, gate, history);
-            match timeout(COMPARISON_TIMEOUT, observing).await {
+            match response_timeout(COMPARISON_TIMEOUT, observing).await {
                 Ok(Ok(observation)) => self.observations.extend(observation),
                 Ok(Err(error)) => tracing::debug!(%error, %history, "cannot compare the timeline"),
                 Err(_) => tracing::debug!(%history, "the comparison with the timeline timed out"),

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;
+use crate::support::response_timeout::response_timeout;
 
 /// The last minor version of etcd 3 that can serve the v2 API.
 const LAST_MINOR_WITH_V2: u16 = 5;
@@ -21,7 +22,7 @@ pub(super) async fn has_v2_keys(source: &SourceMember) -> bool {
         return false;
     }
 
-    let response = tokio::time::timeout(ETCD_QUERY_TIMEOUT, read_v2_root(&source.options)).await;
+    let response = response_timeout(ETCD_QUERY_TIMEOUT, read_v2_root(&source.options)).await;
     matches!(response, Ok(Ok(body)) if indicates_v2_usage(&body))
 }
 

@@ -17,6 +17,7 @@ use crate::backup::capture::query::{
 };
 use crate::backup::capture::source::SourceMember;
 use crate::backup::capture::{AgreementPolicy, source};
+use crate::support::response_timeout::response_timeout;
 
 /// The timeout for the first bytes of a snapshot stream. The check reads no further.
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
@@ -188,7 +189,7 @@ impl ConfigChecker<'_> {
     async fn check_metrics(&mut self) {
         let Ok(own_member) = self.settings.own_member() else { return };
         let url = self.settings.config.etcd.metrics_url.as_deref();
-        let read = tokio::time::timeout(ETCD_QUERY_TIMEOUT * 2, Metrics::read(&own_member, url));
+        let read = response_timeout(ETCD_QUERY_TIMEOUT * 2, Metrics::read(&own_member, url));
         let failure = match read.await {
             Ok(Ok(_)) => {
                 return self.record_passed(

@@ -20,6 +20,8 @@ use futures_util::future::join_all;
 #[expect(deprecated, reason = "re-exports previous names")]
 pub use crate::deprecated::{Others, Returning};
 
+use crate::support::response_timeout::response_timeout;
+
 /// The maximum time to wait for a response from one member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of endpoints or members to query.
@@ -289,7 +291,7 @@ impl OtherMembers {
             let members = client.member_list(true).await?;
             Ok::<_, NodeError>((client, status, members))
         };
-        let response = tokio::time::timeout(QUERY_TIMEOUT, query).await.map_err(timeout_error)?;
+        let response = response_timeout(QUERY_TIMEOUT, query).await.map_err(timeout_error)?;
         let (client, status, members) = response?;
 
         let queried = members.iter().take(MAX_QUERIED_MEMBERS);
@@ -387,7 +389,7 @@ impl OtherMembers {
         let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
         for url in &leader.client_urls {
             let connect = self.connect_options.with_endpoint(url);
-            let connection = tokio::time::timeout(QUERY_TIMEOUT, Client::connect(&connect)).await;
+            let connection = response_timeout(QUERY_TIMEOUT, Client::connect(&connect)).await;
             if let Ok(Ok(client)) = connection {
                 return Some(client);
             }
@@ -429,7 +431,7 @@ async fn id_if_serving(
     for url in &member.client_urls {
         let connect = connect.with_endpoint(url);
         let query = async { Client::connect(&connect).await?.status().await };
-        if let Ok(Ok(status)) = tokio::time::timeout(QUERY_TIMEOUT, query).await
+        if let Ok(Ok(status)) = response_timeout(QUERY_TIMEOUT, query).await
             && status.member_id == member.id
             && (status.leader.is_some() || Some(member.id) == own)
         {

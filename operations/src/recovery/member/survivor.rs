@@ -8,6 +8,8 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{RaftIndex, Revision, Term};
 
+use crate::support::response_timeout::response_timeout;
+
 /// The maximum time to wait for a member's status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -41,7 +43,7 @@ impl Survivor {
         for url in &member.client_urls {
             let connect = connect.with_endpoint(url);
             let request = async { Client::connect(&connect).await?.status().await };
-            if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, request).await
+            if let Ok(Ok(status)) = response_timeout(STATUS_TIMEOUT, request).await
                 && status.member_id == member.id
             {
                 return Some(Self {

@@ -8,10 +8,11 @@ use etcdr_repository::{Repository, StoreWatch};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::Settings;
 use crate::Error;
+use crate::support::response_timeout::response_timeout;
 
 /// The timeout for a whole query on one repository.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,7 +56,7 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
             let secondary =
                 Settings { watch: StoreWatch::default(), ..settings.at(&replica.name)? };
             let repository = open_with_timeout(&secondary, CONNECT_TIMEOUT).await?;
-            let result = timeout(QUERY_TIMEOUT, query(repository)).await;
+            let result = response_timeout(QUERY_TIMEOUT, query(repository)).await;
             result.unwrap_or_else(|_| Err(mark_unreachable(&secondary)))
         };
         (replica.name.clone(), reply.await)
@@ -89,7 +90,7 @@ async fn open_with_timeout(
         return Err(Error::NoResponse);
     }
 
-    match timeout(open_timeout, open_with_short_retries(settings.clone())).await {
+    match response_timeout(open_timeout, open_with_short_retries(settings.clone())).await {
         Ok(Err(error)) if !error.is_permanent() => {
             settings.unreachable.insert(name);
             Err(error)
@@ -128,7 +129,7 @@ pub(crate) async fn query_secondaries_in_background<T, F: Future<Output = Result
     let replies = settings.config.copies().map(|replica| async move {
         let reply =
             async { query(open_with_short_retries(settings.at(&replica.name)?).await?).await };
-        match timeout(QUERY_TIMEOUT, reply).await.unwrap_or(Err(Error::NoResponse)) {
+        match response_timeout(QUERY_TIMEOUT, reply).await.unwrap_or(Err(Error::NoResponse)) {
             Ok(result) => Some((replica.name.clone(), result)),
             Err(error) => {
                 tracing::info!(repository = replica.name, %error, "cannot query the repository");
@@ -137,4 +138,41 @@ pub(crate) async fn query_secondaries_in_background<T, F: Future<Output = Result
         }
     });
     join_all(replies).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_secondary_causes_one_short_wait() {
+        // This server accepts connections but never responds.
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let variables = [
+            ("AWS_ENDPOINT_URL", endpoint.as_str()),
+            ("AWS_ACCESS_KEY_ID", "test"),
+            ("AWS_SECRET_ACCESS_KEY", "test"),
+            ("AWS_REGION", "us-east-1"),
+            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_EC2_METADATA_DISABLED", "true"),
+        ];
+        let config = json!({"repositories": [{"name": "second", "url": "s3://bucket/prefix"}]});
+        let settings = Settings {
+            config: serde_json::from_value(config).unwrap(),
+            variables: variables.map(|(name, value)| (name.into(), value.into())).into(),
+            ..Settings::default()
+        };
+
+        for expected_seconds in [4, 0] {
+            let started = Instant::now();
+            let replies = query_secondaries(&settings.clone(), |_| async { Ok(()) }).await;
+            assert!(matches!(replies[..], [(_, Err(Error::NoResponse))]), "{replies:?}");
+            assert_eq!(started.elapsed().as_secs(), expected_seconds);
+        }
+    }
 }

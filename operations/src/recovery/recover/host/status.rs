@@ -7,11 +7,11 @@ use std::time::Duration;
 use etcdr_schemas::message::quote;
 use serde_json::Value;
 use tokio::net::UnixStream;
-use tokio::time::timeout;
 
 use super::etcd_log::{abbreviate, last_error_in_journal, last_error_in_pod_log};
 use super::member::LocalMember;
 use crate::kubernetes::kubeadm::{ETCD, Host};
+use crate::support::response_timeout::response_timeout;
 use crate::systemd::{Unit, read_text, run_program};
 
 /// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.
@@ -153,7 +153,7 @@ impl ServiceCommands {
 
 /// Returns the output of a program, or nothing if the program fails.
 async fn query(program: &str, arguments: &[&str]) -> String {
-    let output = timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
+    let output = response_timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
     output.ok().and_then(Result::ok).unwrap_or_default()
 }
 
@@ -180,7 +180,8 @@ async fn find_stopped_runtime(manifests: &Path) -> Option<&'static str> {
 
     // A flag in another file may select another runtime, so any that responds counts.
     for socket in RUNTIMES.map(|(_, socket)| socket).into_iter().chain([socket.as_str()]) {
-        let error = timeout(QUERY_TIMEOUT, UnixStream::connect(socket)).await.ok()?.err()?;
+        let error =
+            response_timeout(QUERY_TIMEOUT, UnixStream::connect(socket)).await.ok()?.err()?;
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused).then_some(())?;
     }
     let mut units = RUNTIMES.into_iter().map(|(unit, _)| unit);

@@ -11,7 +11,6 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::future::join_all;
 use reqwest::Url;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::addresses::{Overlap, PeerAddresses, is_loopback_url, split_url};
 use crate::backup::capture::health::{
@@ -19,6 +18,7 @@ use crate::backup::capture::health::{
 };
 use crate::recovery::records::RecordEvidence;
 use crate::recovery::recover::host::local::{KUBE_SYSTEM_KEY, object_uid};
+use crate::support::response_timeout::response_timeout;
 
 /// The maximum number of members in a merged member list.
 const MAX_MERGED_MEMBERS: usize = 32;
@@ -343,7 +343,7 @@ async fn connect_to_port(endpoint: &str, limit: Duration) -> Option<Result<(), E
     let url = Url::parse(&format!("tcp://{address}")).ok()?;
     let address = format!("{}:{}", url.host_str()?, url.port()?);
 
-    Some(match timeout(limit, TcpStream::connect(address)).await {
+    Some(match response_timeout(limit, TcpStream::connect(address)).await {
         Ok(connected) => connected.map(drop).map_err(|error| error.kind()),
         Err(_) => Err(ErrorKind::TimedOut),
     })
