@@ -74,6 +74,20 @@ async fn sleep_unless_stopped(duration: Duration, stop: &mut StopSignal) {
     let _ = timeout(duration, wait_for_stop(stop)).await;
 }
 
+/// Returns the new number of consecutive failures and the pause, after an attempt that ran for
+/// `duration` has failed.
+fn plan_retry(error: &Error, failures: u32, duration: Duration) -> (u32, Duration) {
+    // Agents may start before `etcdr init`, and must not be backing off when it has run.
+    if error.is_missing() {
+        return (0, ARCHIVE_RETRY_INTERVAL);
+    }
+
+    let failures = if duration > FAILURE_BACKOFF.most { 1 } else { failures + 1 };
+    let backoff =
+        if matches!(error, Error::Node(_)) { MEMBER_DOWN_BACKOFF } else { FAILURE_BACKOFF };
+    (failures, backoff.pause(failures, u32::MAX))
+}
+
 impl<'a> Archiver<'a> {
     /// Archives changes until `stop` becomes `true`, and then writes the remaining changes. After a
     /// failure, calls `on_failure` and resumes where the archive ends.
@@ -120,17 +134,9 @@ impl<'a> Archiver<'a> {
                 on_failure(&error);
             }
 
-            // Agents may start before `etcdr init`, and must not be backing off when it has run.
-            if error.is_missing() {
-                failures = 0;
-                sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, &mut stop).await;
-                continue;
-            }
-
-            failures = if started_at.elapsed() > FAILURE_BACKOFF.most { 1 } else { failures + 1 };
-            let backoff =
-                if matches!(error, Error::Node(_)) { MEMBER_DOWN_BACKOFF } else { FAILURE_BACKOFF };
-            sleep_unless_stopped(backoff.pause(failures, u32::MAX), &mut stop).await;
+            let pause;
+            (failures, pause) = plan_retry(&error, failures, started_at.elapsed());
+            sleep_unless_stopped(pause, &mut stop).await;
         }
     }
 
@@ -472,5 +478,24 @@ impl<'a> Archiver<'a> {
         writer.queue_records(reader.take_records());
         writer.record_cluster_revision(current, requested_at);
         Ok(current)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::settings::Settings;
+
+    #[tokio::test]
+    async fn retries_back_off_unless_the_repository_is_not_initialized() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings = Settings::default();
+        settings.config.repository.url = format!("file://{}", dir.path().display());
+        let missing = settings.open().await.unwrap_err();
+
+        assert_eq!(plan_retry(&missing, 5, Duration::ZERO), (0, Duration::from_secs(2)));
+        let (failures, pause) = plan_retry(&Error::NoResponse, 5, Duration::ZERO);
+        assert!(failures == 6 && pause > Duration::from_secs(15), "{pause:?}");
+        assert_eq!(plan_retry(&Error::NoResponse, 5, Duration::from_secs(3600)).0, 1);
     }
 }

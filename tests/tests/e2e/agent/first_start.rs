@@ -1,6 +1,6 @@
 //! Tests of an agent's first start, which may happen before `etcdr init`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::fleet::{Agent, wait_until};
@@ -13,7 +13,7 @@ use crate::one_member_cluster;
 fn overdue_run_logs_the_snapshot_that_it_reuses() {
     let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
-    let mut agent = Agent::without_takeover(&backup, "first", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(&backup, "first", cluster.endpoint(), "@yearly");
     agent.config["schedules"] =
         json!([{"name": "one", "cron": "@yearly"}, {"name": "two", "cron": "@yearly"}]);
     agent.write_config();
@@ -30,34 +30,26 @@ fn overdue_run_logs_the_snapshot_that_it_reuses() {
     assert_eq!(backup.snapshot_ids().len(), 1, "{}", agent.log());
 }
 
-mod timing {
-    use super::*;
+#[test]
+#[ignore = "extended: slow"]
+fn agent_waits_quietly_for_init_and_then_archives() {
+    let mut backup = BackupFixture::without_repository();
+    let cluster = one_member_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
+    agent.config["stream"] = json!({"enabled": true});
+    agent.write_config();
+    agent.start(&backup);
+    agent.wait_for_log(wording("log.repository-unusable"));
+    std::thread::sleep(Duration::from_secs(17));
 
-    /// With exponential backoff, the change archiver would retry at 15 s and then not before 31 s,
-    /// which would exceed the time limit in this test.
-    #[test]
-    #[ignore = "extended: slow"]
-    fn agent_waits_quietly_for_init_and_then_archives_promptly() {
-        let mut backup = BackupFixture::without_repository();
-        let cluster = one_member_cluster(&mut backup);
-        let mut agent = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
-        agent.config["stream"] = json!({"enabled": true});
-        agent.write_config();
-        agent.start(&backup);
-        agent.wait_for_log(wording("log.repository-unusable"));
-        std::thread::sleep(Duration::from_secs(17));
+    let log = agent.log();
+    // One warning is for the repository, and one for the change archive.
+    assert_eq!(log.matches("WARN").count(), 2, "{log}");
+    assert!(log.contains("repository.url") && !log.contains("--repository"), "{log}");
 
-        let log = agent.log();
-        // One warning is for the repository, and one for the change archive.
-        assert_eq!(log.matches("WARN").count(), 2, "{log}");
-        assert!(log.contains("repository.url") && !log.contains("--repository"), "{log}");
-
-        backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
-        let initialized_at = Instant::now();
-        let is_archiving = || agent.status()["stream"]["until"].is_string();
-        wait_until("changes are archived", is_archiving, || agent.log());
-        assert!(initialized_at.elapsed() < Duration::from_secs(11), "{}", agent.log());
-    }
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+    let is_archiving = || agent.status()["stream"]["until"].is_string();
+    wait_until("changes are archived", is_archiving, || agent.log());
 }
 
 #[test]

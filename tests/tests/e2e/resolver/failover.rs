@@ -1,12 +1,13 @@
 //! Name resolution when the newest snapshot exists only in the secondary repository.
 
 use std::fs;
+use std::net::TcpListener;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::trees::remove_tree;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{KEY, add_secondary_repository, write_next_revision};
 use crate::one_member_cluster;
@@ -150,52 +151,35 @@ fn audit_and_status_include_a_snapshot_that_is_only_in_the_secondary_repository(
     assert!(output.stderr.contains(&backup.path("second")), "{output:?}");
 }
 
-mod timing {
-    use std::net::TcpListener;
-    use std::time::{Duration, Instant};
-
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    #[ignore = "extended: waits for a timeout"]
-    fn unreachable_secondary_causes_one_short_wait_and_a_note() {
-        let (mut backup, _) = crate::backup_with_snapshot(etcdr_tests::versions::newest());
-        // This server accepts connections but never responds.
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        for (name, value) in [
-            ("AWS_ENDPOINT_URL", endpoint.as_str()),
-            ("AWS_ACCESS_KEY_ID", "test"),
-            ("AWS_SECRET_ACCESS_KEY", "test"),
-            ("AWS_REGION", "us-east-1"),
-            ("AWS_ALLOW_HTTP", "true"),
-            ("AWS_EC2_METADATA_DISABLED", "true"),
-        ] {
-            backup.set_env(name, value);
-        }
-        let config = json!({
-            "repository": {"url": backup.repository},
-            "repositories": [{"name": "second", "url": "s3://bucket/prefix"}],
-        });
-        fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
-        backup.unset_env("ETCDR_REPOSITORY");
-
-        // A dry run resolves two names: its source, and the newest state to compare with.
-        let dry_run = |flags: &[&str]| {
-            let started = Instant::now();
-            let command = ["restore", "now", "--data-dir", "restored", "--dry-run", "-o", "json"];
-            let output = backup.run(&[&command, flags].concat()).assert_ok();
-            (started.elapsed(), codes(&output.json()["notices"]))
-        };
-        let (primary_only, _) = dry_run(&["--repository", "primary"]);
-        let (elapsed, codes) = dry_run(&[]);
-
-        assert!(codes.contains(&"replica.unreachable".to_owned()), "{codes:?}");
-        assert!(
-            elapsed < primary_only + Duration::from_secs(7),
-            "{elapsed:?} instead of {primary_only:?}"
-        );
+#[test]
+#[ignore = "extended: waits for a timeout"]
+fn unreachable_secondary_is_contacted_once_and_causes_a_note() {
+    let (mut backup, _) = crate::backup_with_snapshot(etcdr_tests::versions::newest());
+    // This server accepts connections but never responds.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    for (name, value) in [
+        ("AWS_ENDPOINT_URL", endpoint.as_str()),
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", "test"),
+        ("AWS_REGION", "us-east-1"),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+    ] {
+        backup.set_env(name, value);
     }
+    let config = json!({
+        "repository": {"url": backup.repository},
+        "repositories": [{"name": "second", "url": "s3://bucket/prefix"}],
+    });
+    fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+    backup.unset_env("ETCDR_REPOSITORY");
+
+    // A dry run resolves two names: its source, and the newest state to compare with.
+    let dry_run = ["restore", "now", "--data-dir", "restored", "--dry-run", "-o", "json"];
+    let codes = codes(&backup.run(&dry_run).assert_ok().json()["notices"]);
+    assert!(codes.contains(&"replica.unreachable".to_owned()), "{codes:?}");
+
+    listener.set_nonblocking(true).unwrap();
+    assert_eq!(listener.incoming().map_while(Result::ok).count(), 1);
 }

@@ -238,7 +238,9 @@ mod timing {
     fn decompression_bomb_is_rejected_early() {
         let source = SourceSnapshot::for_version(versions::newest());
         let backup = BackupFixture::new();
-        let script = "{ cat \"$1\"; head -c 3000000000 /dev/zero; } | gzip -1 > bomb.db.gz";
+        // Concatenated gzip files form one stream, here with 3 GB of zeroes.
+        let script = "head -c 30000000 /dev/zero | gzip -1 > zeroes.gz
+            { gzip -1 < \"$1\"; for n in $(seq 100); do cat zeroes.gz; done; } > bomb.db.gz";
         run_script(&backup, script, &source);
         let file = backup.path("bomb.db.gz");
 

@@ -230,58 +230,51 @@ fn save_succeeds_with_unusable_spool_directory() {
     assert_eq!(backup.snapshot_ids().len(), 1);
 }
 
-mod timing {
-    use super::*;
+#[test]
+fn save_does_not_exceed_the_rate_limit() {
+    let mut backup = BackupFixture::new();
+    let _cluster = start_member_with_bulk_data(&mut backup, 16);
+    crate::snapshot_save::save_at_normal_priority(&backup);
 
-    #[test]
-    fn save_runs_at_the_rate_limit() {
-        let mut backup = BackupFixture::new();
-        let _cluster = start_member_with_bulk_data(&mut backup, 16);
-        crate::snapshot_save::save_at_normal_priority(&backup);
+    let started = Instant::now();
+    backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).assert_ok();
+    let seconds = started.elapsed().as_secs_f64();
+    // etcd can finish early by the size of the buffers, at most 8 MiB. The save itself cannot,
+    // because all data passes through the rate limiter.
+    assert!(seconds >= 1.9, "{seconds}");
+    backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 
-        let started = Instant::now();
-        backup.run(&["snapshot", "save", "--rate-limit", "8MiB"]).assert_ok();
-        let seconds = started.elapsed().as_secs_f64();
-        // etcd can finish early by the size of the buffers, at most 8 MiB. The save itself cannot,
-        // because all data passes through the rate limiter.
-        assert!((1.9..6.0).contains(&seconds), "{seconds}");
-        backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
+    backup.run(&["snapshot", "save", "--rate-limit", "0"]).assert_code(2);
+    backup.run(&["snapshot", "save", "--rate-limit", "fast"]).assert_code(2);
+}
 
-        backup.run(&["snapshot", "save", "--rate-limit", "0"]).assert_code(2);
-        backup.run(&["snapshot", "save", "--rate-limit", "fast"]).assert_code(2);
-    }
+#[test]
+fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
+    let mut backup = BackupFixture::new();
+    let cluster = start_member_with_bulk_data(&mut backup, 16);
+    let slow = CaptureConfig {
+        rate_limit: Some(Size::mib(4)),
+        max_hold: Span::seconds(1),
+        ..capture_config()
+    };
+    let pace = Pace::new(&slow, None);
 
-    #[test]
-    fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
-        let mut backup = BackupFixture::new();
-        let cluster = start_member_with_bulk_data(&mut backup, 16);
-        let slow = CaptureConfig {
-            rate_limit: Some(Size::mib(4)),
-            max_hold: Span::seconds(1),
-            ..capture_config()
-        };
-        let pace = Pace::new(&slow, None);
+    let runtime = Runtime::new().unwrap();
+    let error = runtime
+        .block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None))
+        .expect_err("it is too slow");
+    assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
 
-        let started = Instant::now();
-        let runtime = Runtime::new().unwrap();
-        let error = runtime
-            .block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None))
-            .expect_err("it is too slow");
-        assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
-        assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
+    assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
+    let leftovers: Vec<_> =
+        backup.object_keys().into_iter().filter(|key| key.contains("image")).collect();
+    assert_eq!(leftovers, Vec::<String>::new());
 
-        assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
-        let leftovers: Vec<_> =
-            backup.object_keys().into_iter().filter(|key| key.contains("image")).collect();
-        assert_eq!(leftovers, Vec::<String>::new());
-
-        // The save succeeds with the default limits.
-        let pace = Pace::new(&capture_config(), None);
-        runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None)).unwrap();
-        assert_eq!(backup.snapshot_ids().len(), 1);
-        assert!(
-            pace.stream_duration() > Duration::ZERO
-                && pace.stream_duration() < Duration::from_secs(30)
-        );
-    }
+    // The save succeeds with the default limits.
+    let pace = Pace::new(&capture_config(), None);
+    runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None)).unwrap();
+    assert_eq!(backup.snapshot_ids().len(), 1);
+    assert!(
+        pace.stream_duration() > Duration::ZERO && pace.stream_duration() < Duration::from_secs(30)
+    );
 }

@@ -47,7 +47,9 @@ async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
         pace.throttle(99).await;
         std::future::pending::<Result<(), Error>>().await
     };
+    let started = Instant::now();
     let error = pace.with_time_limit(stalled_stream).await.unwrap_err();
+    assert_eq!(started.elapsed().as_secs(), 2);
     assert!(matches!(error, Error::HeldTooLong { taken: 99, total: 100, .. }), "{error}");
 
     let pace = Pace::new(&capture_config(None, 2000), None);
