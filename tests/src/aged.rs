@@ -93,8 +93,7 @@ impl AgedRepository {
     /// Panics if the agent does not archive in time.
     #[must_use]
     pub fn start_agent(&self, name: &str, interval: &str) -> Agent {
-        let mut agent =
-            Agent::without_takeover(&self.backup, name, self.cluster.endpoint(), "@daily");
+        let mut agent = Agent::new(&self.backup, name, self.cluster.endpoint(), "@daily");
         agent.config["schedules"] = json!([]);
         agent.config["stream"] = json!({ "enabled": true, "interval": interval });
         agent.config["agent"]["state_dir"] = self.backup.path(&format!("{name}.state")).into();

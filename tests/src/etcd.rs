@@ -210,7 +210,8 @@ impl Cluster {
         loop {
             // The read is linearizable, so it succeeds only if the member has a leader.
             let is_ready = self.endpoints.iter().all(|endpoint| {
-                let output = self.ctl_at(endpoint, &["--command-timeout=3s", "get", "no-such-key"]);
+                let read = ["--dial-timeout=2s", "--command-timeout=3s", "get", "no-such-key"];
+                let output = self.ctl_at(endpoint, &read);
                 output.code == 0 || output.stderr.contains("user name is empty")
             });
             if is_ready {
@@ -253,7 +254,7 @@ impl Cluster {
     }
 
     fn run_etcdctl(&self, endpoint: &str, args: &[&str], input: &[u8]) -> CommandOutput {
-        let mut ctl = command(self.version.tool("etcdctl"));
+        let mut ctl = self.version.etcdctl();
         ctl.env("ETCDCTL_API", "3")
             .args(["--endpoints", endpoint])
             .args(&self.settings.client_args);

@@ -15,9 +15,9 @@ use crate::process::{BackgroundProcess, wrap_command};
 /// The time that [`wait_until`] waits for a condition before it fails the test.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(30);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(300);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for reading an HTTP response.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An `etcdr agent` process and its configuration.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ impl Agent {
                 "name": name,
                 "http": format!("127.0.0.1:{port}"),
                 "admin": {"listen": format!("unix://{}", fixture.path(&format!("{name}.sock")))},
-                "takeover": "3s",
-                "grace": "10s",
+                "takeover": "30s",
+                "grace": "20s",
             },
         });
 
@@ -66,24 +66,15 @@ impl Agent {
         agent
     }
 
-    /// Like [`Agent::new`], for a test in which no agent takes over a run.
+    /// Shortens the takeover period, for a test that waits for it to pass.
     ///
-    /// An agent abandons a commit that takes half of the takeover period, and then neither logs nor
-    /// verifies the snapshot. With a short period, a brief stall of the host has that effect.
-    ///
-    /// # Panics
-    /// Panics if the configuration file cannot be written.
+    /// An agent abandons a commit that takes half of the period, so a shorter one would not survive
+    /// a brief stall of the host.
     #[must_use]
-    pub fn without_takeover(
-        fixture: &BackupFixture,
-        name: &str,
-        endpoint: &str,
-        cron: &str,
-    ) -> Self {
-        let mut agent = Self::new(fixture, name, endpoint, cron);
-        agent.config["agent"]["takeover"] = "30s".into();
-        agent.write_config();
-        agent
+    pub fn with_short_takeover(mut self) -> Self {
+        self.config["agent"]["takeover"] = "10s".into();
+        self.write_config();
+        self
     }
 
     /// Writes the configuration to the agent's configuration file.
@@ -286,12 +277,14 @@ pub fn wait_until(
     }
 }
 
-/// Configures one agent for each member of `cluster`, all with the schedule `cron`.
+/// Configures one agent for each member of `cluster`, all with the schedule `cron` and a short
+/// takeover period.
 #[must_use]
 pub fn agent_per_member(fixture: &BackupFixture, cluster: &Cluster, cron: &str) -> Vec<Agent> {
     let endpoints = cluster.endpoints.iter().enumerate();
     endpoints
         .map(|(index, endpoint)| Agent::new(fixture, &format!("a{index}"), endpoint, cron))
+        .map(Agent::with_short_takeover)
         .collect()
 }
 

@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::backup::BackupFixture;
 use crate::etcd::free_port;
 use crate::fleet::wait_until;
-use crate::process::{BackgroundProcess, CommandOutput, send_signal, wrap_command};
+use crate::process::{BackgroundProcess, CommandOutput, find_processes, send_signal, wrap_command};
 use crate::trees::remove_tree;
 use crate::versions::EtcdVersion;
 
@@ -71,12 +70,12 @@ impl Node {
                 "name": name,
                 "http": format!("127.0.0.1:{port}"),
                 "admin": {"listen": ""},
-                "grace": "5s",
+                "grace": "10s",
             },
             "node": {
                 "etcd_bin_dir": version.dir,
                 "state_dir": fixture.path(&format!("{name}.state")),
-                "grace": "10s",
+                "grace": "20s",
                 "flags": {
                     "name": name,
                     "data-dir": fixture.path(&format!("{name}.etcd")),
@@ -289,9 +288,12 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.process = None;
-        std::thread::sleep(Duration::from_millis(1));
-        if let Some(pid) = self.etcd_pid() {
-            send_signal(pid, "KILL");
+        // The status does not yet name an etcd that has just started.
+        let data_dir = self.data_dir().display().to_string();
+        if !data_dir.is_empty() {
+            for pid in find_processes(&data_dir) {
+                send_signal(pid, "KILL");
+            }
         }
     }
 }

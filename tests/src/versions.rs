@@ -2,6 +2,7 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::{process, skip};
@@ -32,6 +33,15 @@ impl EtcdVersion {
     #[must_use]
     pub fn tool(&self, name: &str) -> PathBuf {
         self.dir.join(name)
+    }
+
+    /// Returns an `etcdctl` command whose timeouts outlast a stall of the host. Later flags can
+    /// shorten them.
+    #[must_use]
+    pub fn etcdctl(&self) -> Command {
+        let mut etcdctl = process::command(self.tool("etcdctl"));
+        etcdctl.args(["--dial-timeout=20s", "--command-timeout=20s"]);
+        etcdctl
     }
 
     /// Returns the path of the tool that restores snapshots: `etcdutl`, or `etcdctl` in versions

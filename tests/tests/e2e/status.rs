@@ -54,7 +54,7 @@ fn status_without_an_agent_does_not_count_a_snapshot_that_failed_an_audit() {
 fn status_probes_the_member_instead_of_reporting_the_last_poll() {
     let backup = BackupFixture::new();
     let mut cluster = Cluster::new(newest(), 1, backup.path("live").as_ref());
-    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@yearly");
     agent.config["maintenance"]["every"] = "10m".into();
     agent.write_config();
     agent.start(&backup);

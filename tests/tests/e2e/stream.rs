@@ -346,7 +346,9 @@ fn agents_take_over_archiving_without_losing_changes() {
         .endpoints
         .iter()
         .enumerate()
-        .map(|(n, endpoint)| archiving_agent(&backup, &format!("a{n}"), endpoint))
+        .map(|(n, endpoint)| {
+            archiving_agent(&backup, &format!("a{n}"), endpoint).with_short_takeover()
+        })
         .collect();
     agents.iter_mut().for_each(|agent| agent.start(&backup));
     wait_for_archive(&cluster, &agents);

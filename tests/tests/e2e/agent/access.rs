@@ -57,7 +57,7 @@ fn status_is_no_longer_urgent_once_an_expired_certificate_has_been_renewed() {
     };
     install(&certs.client);
 
-    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 24h");
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 24h");
     agent.config["etcd"] =
         json!({"endpoint": cluster.endpoint(), "cacert": certs.ca, "cert": cert, "key": key});
     agent.write_config();

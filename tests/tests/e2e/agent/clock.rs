@@ -30,7 +30,7 @@ fn clock_skew_raises_one_warning_and_snapshots_continue() {
     cluster.ctl(&["put", "/a", "1"]);
     s3.quirks.clock_lag_seconds.store(2 * SECONDS_PER_HOUR, Ordering::Relaxed);
 
-    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 2s");
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
     agent.start(&backup);
     agent.wait_for_log(wording("log.clock-skew"));
     wait_until("snapshots go on", || backup.snapshot_ids().len() > 1, || agent.log());

@@ -76,7 +76,7 @@ fn agent_rejects_flags_and_ignores_variables_for_file_only_settings() {
         }
     }
 
-    let mut agent = Agent::without_takeover(&backup, "file", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(&backup, "file", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "overdue".into();
     agent.write_config();
     let other_backup = BackupFixture::new();

@@ -101,7 +101,7 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
     etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
     let _etcd = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
 
-    let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 2s");
+    let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 2s").with_short_takeover();
     new_agent.start(&backup);
     wait_until(
         "three members are saved",
@@ -127,7 +127,7 @@ fn membership_change_is_saved_by_one_agent_without_waiting_for_the_schedule() {
         Cluster::with_settings(versions::newest(), 1, &dir, ClusterSettings::growing());
     backup.use_cluster(&cluster);
     let start_agent = |name: &str, endpoint: &str| {
-        let mut agent = Agent::without_takeover(&backup, name, endpoint, "@yearly");
+        let mut agent = Agent::new(&backup, name, endpoint, "@yearly");
         agent.config["agent"]["log_level"] = "debug".into();
         agent.write_config();
         agent.start(&backup);

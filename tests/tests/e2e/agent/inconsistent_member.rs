@@ -20,7 +20,7 @@ fn inconsistent_member_is_reported_in_log_manifest_metrics_and_status() {
 
     // The agent runs next to the inconsistent member.
     let count_before = backup.snapshot_ids().len();
-    let mut agent = Agent::without_takeover(&backup, "beside", &cluster.endpoints[2], "@yearly");
+    let mut agent = Agent::new(&backup, "beside", &cluster.endpoints[2], "@yearly");
     agent.start(&backup);
     wait_until("a snapshot", || backup.snapshot_ids().len() > count_before, || agent.log());
     agent.wait_for_warning("members.dissent");

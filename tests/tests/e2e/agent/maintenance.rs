@@ -32,7 +32,7 @@ fn start_cluster(backup: &mut BackupFixture) -> Cluster {
 fn one_snapshot_satisfies_all_overdue_schedules() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
-    let mut agent = Agent::without_takeover(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
+    let mut agent = Agent::new(&backup, "overdue", cluster.endpoint(), "0 0 1 1 *");
     let template = agent.config["schedules"][0].clone();
     let overdue_schedules = (0..3).map(|hour| {
         let mut schedule = template.clone();
@@ -114,7 +114,7 @@ fn history_is_compacted_on_its_schedule() {
 fn admin_socket_serves_status_save_pause_and_defragment() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
-    let mut agent = Agent::without_takeover(&backup, "asked", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(&backup, "asked", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["retention"] = json!({"keep_last": 1});
     agent.write_config();
@@ -164,7 +164,8 @@ fn two_members_with_agents(backup: &mut BackupFixture, mebibytes: usize) -> (Clu
     write_bulk(&cluster, 61, mebibytes);
     backup.use_cluster(&cluster);
     let agents = [0, 1].map(|n| {
-        let mut agent = Agent::new(backup, &format!("a{n}"), &cluster.endpoints[n], "@yearly");
+        let mut agent = Agent::new(backup, &format!("a{n}"), &cluster.endpoints[n], "@yearly")
+            .with_short_takeover();
         agent.config["schedules"][0]["on_start"] = "wait".into();
         agent
     });
@@ -219,7 +220,7 @@ fn snapshot_blocks_defragmentation_by_other_agents_until_its_agent_dies() {
     let start_time = Instant::now();
     let output = defragment(&backup, &second, 0);
     assert_eq!(output.matches(wording("defragment.sizes")).count(), 2, "{output}");
-    assert!(start_time.elapsed() >= Duration::from_secs(3), "{:?}", start_time.elapsed());
+    assert!(start_time.elapsed() >= Duration::from_secs(10), "{:?}", start_time.elapsed());
 }
 
 /// A scheduled defragmentation round is postponed until another agent's snapshot has finished.

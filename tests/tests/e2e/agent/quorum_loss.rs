@@ -26,7 +26,8 @@ fn quorum_loss_raises_one_warning_and_snapshots_continue() {
     let backup = BackupFixture::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    let mut agent =
+        Agent::new(&backup, "one", cluster.endpoint(), "@every 2s").with_short_takeover();
     agent.start(&backup);
     wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
     wait_until("it is ready", || agent.http_get("/readyz").0 == 200, || agent.log());
@@ -85,7 +86,8 @@ fn agent_saves_from_another_member_while_its_own_is_down() {
     let backup = BackupFixture::new();
     let mut cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
-    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 2s");
+    let mut agent =
+        Agent::new(&backup, "one", cluster.endpoint(), "@every 2s").with_short_takeover();
     agent.start(&backup);
     wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agent.log());
 

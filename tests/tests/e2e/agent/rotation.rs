@@ -146,7 +146,7 @@ impl Site {
         let etcd_route =
             Proxy::start(cluster.endpoint().trim_start_matches("https://"), Fault::None);
 
-        let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 4s");
+        let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 4s");
         let repository = |prefix: &str| {
             json!({
                 "url": format!("{}/{prefix}", memory_bucket::URL),

@@ -187,14 +187,13 @@ fn agent_that_connects_late_does_not_repeat_a_finished_run() {
 
     let proxy = Proxy::start(cluster.endpoint().trim_start_matches("http://"), Fault::None);
     proxy.cut();
-    let mut late =
-        Agent::without_takeover(&backup, "late", &format!("http://{}", proxy.address), "@yearly");
+    let mut late = Agent::new(&backup, "late", &format!("http://{}", proxy.address), "@yearly");
     late.config["capture"]["retries"] = 100.into();
     late.write_config();
     late.start(&backup);
     late.wait_for_log(wording("log.snapshot-failed"));
 
-    let mut early = Agent::without_takeover(&backup, "early", cluster.endpoint(), "@yearly");
+    let mut early = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
     early.start(&backup);
     wait_until("the run is done", || finished_runs(&backup, "often") > 0, || early.log());
 
@@ -209,7 +208,7 @@ fn agent_that_connects_late_does_not_repeat_a_finished_run() {
 fn agent_that_connects_during_its_save_does_not_repeat_a_finished_run() {
     let mut backup = BackupFixture::new();
     let cluster = crate::one_member_cluster(&mut backup);
-    let mut early = Agent::without_takeover(&backup, "early", cluster.endpoint(), "@yearly");
+    let mut early = Agent::new(&backup, "early", cluster.endpoint(), "@yearly");
     early.start(&backup);
     wait_until("the run is done", || finished_runs(&backup, "often") > 0, || early.log());
 
@@ -217,7 +216,7 @@ fn agent_that_connects_during_its_save_does_not_repeat_a_finished_run() {
     let unavailable = CallFault::Error(14, "unavailable");
     proxy.set_faults(&["Status", "MemberList", "Alarm", "Range"].map(|call| (call, unavailable)));
     cluster.signal_member(0, "STOP");
-    let mut late = Agent::without_takeover(&backup, "late", &proxy.endpoint, "@yearly");
+    let mut late = Agent::new(&backup, "late", &proxy.endpoint, "@yearly");
     late.start(&backup);
     let has_requested = || proxy.received_calls().iter().any(|call| call == "Snapshot");
     wait_until("the snapshot is requested", has_requested, || late.log());
@@ -290,7 +289,7 @@ fn final_snapshot_is_taken_on_sigterm_if_configured() {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     backup.use_cluster(&cluster);
-    let mut agent = Agent::without_takeover(&backup, "last", cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(&backup, "last", cluster.endpoint(), "@yearly");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     agent.config["schedules"][0]["on_shutdown"] = true.into();
     agent.config["agent"]["grace"] = "60s".into();

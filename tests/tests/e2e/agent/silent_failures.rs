@@ -47,6 +47,8 @@ fn heartbeat_stops_while_no_agent_archives() {
         ["calls", "other"].map(|name| archiving_agent(&backup, name, cluster.endpoint()));
     let url = format!("http://127.0.0.1:{}/livez", agents[0].port);
     agents[0].config["watch"] = json!({"heartbeat_url": url});
+    // The heartbeat stops after ten of these periods.
+    agents[0].config["agent"]["takeover"] = "5s".into();
     agents[0].write_config();
     agents[0].start(&backup);
     wait_for_archive(&cluster, &agents);

@@ -52,7 +52,6 @@ mod timing {
             "retries": 0, "max_hold": "90s", "back_off": {"enabled": false},
             "spool": {"directory": spool_dir, "max_size": "60MiB"},
         });
-        agent.config["agent"]["takeover"] = "20s".into();
         agent.write_config();
         start_with_full_disk(&mut agent, &backup);
         let socket = agent.config["agent"]["admin"]["listen"].as_str().unwrap().to_owned();

@@ -132,7 +132,6 @@ fn slow_storage_raises_no_warnings() {
     cluster.ctl(&["put", "/a", "1"]);
 
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 15s");
-    agent.config["agent"]["takeover"] = "30s".into();
     // Without a state directory in which to record the recipients, the agent would warn.
     agent.config["agent"]["state_dir"] = backup.path("state").into();
     agent.write_config();

@@ -18,7 +18,7 @@ use hyper::{Method, StatusCode};
 use super::storage_outage::{assert_caught_up_once, failed_attempts, now};
 
 fn agent_without_retries(backup: &BackupFixture, cluster: &Cluster, cron: &str) -> Agent {
-    let mut agent = Agent::without_takeover(backup, "one", cluster.endpoint(), cron);
+    let mut agent = Agent::new(backup, "one", cluster.endpoint(), cron);
     agent.config["repository"]["retries"] = 0.into();
     agent.config["repository"]["request_timeout"] = "20s".into();
     agent.write_config();

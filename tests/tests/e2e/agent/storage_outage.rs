@@ -165,7 +165,7 @@ fn check_outage_during_listing(first_denied_request: &'static str) {
     let bucket = MemoryBucket::start();
     let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
     let cluster = crate::one_member_cluster(&mut backup);
-    let mut agent = Agent::without_takeover(&backup, "one", cluster.endpoint(), "@every 3s");
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@every 3s");
     agent.config["schedules"][0]["on_start"] = "wait".into();
     // After a wait of ten seconds, any response counts as the end of the outage.
     agent.config["repository"]["retry_for"] = "6s".into();

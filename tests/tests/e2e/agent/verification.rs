@@ -19,7 +19,7 @@ fn start_verifying_agent(
     patch: Value,
 ) -> (Cluster, Agent, Value) {
     let cluster = one_member_cluster(backup);
-    let mut agent = Agent::without_takeover(backup, name, cluster.endpoint(), "@yearly");
+    let mut agent = Agent::new(backup, name, cluster.endpoint(), "@yearly");
     for (key, value) in patch.as_object().unwrap() {
         agent.config[key] = value.clone();
     }

@@ -74,7 +74,7 @@ fn check_rate_limit(fixture: &ConfigFixture) {
 
 fn check_max_hold(fixture: &ConfigFixture) {
     // At its default priority, a save on busy cores can exceed the limit at any rate.
-    let capture = json!({"rate_limit": "1MiB", "max_hold": "3s", "nice": 0});
+    let capture = json!({"rate_limit": "256KiB", "max_hold": "8s", "nice": 0});
     let output = fixture.save(json!({"capture": capture})).assert_code(1);
     output.assert_stderr(wording("save.max-hold-exceeded"));
 

@@ -80,8 +80,6 @@ fn late_copies_warning(agent: &Agent) -> Option<Value> {
 fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
     let mut fixture = ReplicationFixture::new();
     let mut agent = fixture.agent("one", "@every 3s", json!({"within": "5s"}));
-    // A save fails if its commit takes half of the takeover period.
-    agent.config["agent"]["takeover"] = "30s".into();
     agent.write_config();
     agent.start(&fixture.backup);
 

@@ -124,7 +124,7 @@ impl EtcdProcess {
     }
 
     fn ctl(&self, args: &[&str]) -> CommandOutput {
-        let mut ctl = command(self.version.tool("etcdctl"));
+        let mut ctl = self.version.etcdctl();
         ctl.env("ETCDCTL_API", "3").args(["--endpoints", &self.client]).args(args);
         run_to_exit(&mut ctl, &[])
     }
@@ -181,7 +181,8 @@ fn restore_rolls_back_if_etcd_starts_during_the_swap(version: &EtcdVersion) {
 
     let mut etcd = started.lock().unwrap().take().unwrap();
     etcd.wait_for("it serves", |etcd| etcd.get("/only/here").is_some());
-    assert!(etcd.get("/only/here").unwrap().contains("/only/here"), "{version:?}");
+    let read = etcd.ctl(&["get", "/only/here"]).assert_ok().stdout_text();
+    assert!(read.contains("/only/here"), "{version:?}");
 
     let names = fs::read_dir(dir.path()).unwrap().flatten().map(|entry| entry.file_name());
     let mut names: Vec<_> = names.collect();

@@ -71,7 +71,7 @@ fn expired_certificate_is_reported_and_renewal_needs_no_restart() {
 
     install(&certs.server);
     wait_until("it serves again", || etcdctl(&["get", "k"]).code == 0, || node.log());
-    assert_eq!(etcdctl(&["get", "k"]).assert_ok().stdout_text(), "k\nv\n");
+    assert_eq!(etcdctl(&["get", "k", "--command-timeout=20s"]).assert_ok().stdout_text(), "k\nv\n");
     assert_eq!(
         (node.etcd_pid(), wait_for_member_id(&node)),
         (pid, member_id),

@@ -228,7 +228,7 @@ impl Host {
 
     pub(super) fn ctl_with_input(&self, args: &[&str], input: &[u8]) -> CommandOutput {
         let endpoint = format!("--endpoints={}", self.endpoint);
-        let mut etcdctl = wrap_in_namespace(self.namespace, command(newest().tool("etcdctl")));
+        let mut etcdctl = wrap_in_namespace(self.namespace, newest().etcdctl());
         run_to_exit(etcdctl.arg(endpoint).args(args), input)
     }
 

@@ -34,7 +34,7 @@ fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
             killed.wait().unwrap();
         }
         // One of the killed runs may already have completed the recovery.
-        if host.ctl(&["get", "a"]).code != 0 || host.value() != "two" {
+        if host.ctl(&["get", "a", "--command-timeout=6s"]).code != 0 || host.value() != "two" {
             host.run(&["--yes"]).assert_ok();
         }
         assert_eq!(host.value(), "two");

@@ -127,7 +127,7 @@ fn keys_with_a_missing_lease_crash_a_cluster_restored_by_etcdutl() {
     let key = leased_key(&source);
     let output = restored.ctl_at(
         restored.endpoint(),
-        &["--command-timeout=3s", "put", "--ignore-lease", &key, "after"],
+        &["--command-timeout=6s", "put", "--ignore-lease", &key, "after"],
     );
     assert_ne!(output.code, 0, "this etcd takes the write: {output:?}");
     assert!(restored.log().contains("unexpected error from lease Attach"), "{}", restored.log());

@@ -32,7 +32,6 @@ fn start_writer(backup: &mut BackupFixture, interval: &str) -> (Cluster, [Agent;
         let mut agent = archiving_agent(backup, &format!("a{member}"), &cluster.endpoints[member]);
         agent.config["stream"]["interval"] = interval.into();
         agent.config["stream"]["prove"] = "1h".into();
-        agent.config["agent"]["takeover"] = "30s".into();
         agent.write_config();
         agent
     });
@@ -141,7 +140,6 @@ fn three_agents_keep_one_timeline_without_a_hash() {
     let mut agents = [0, 1, 2].map(|member| {
         let mut agent = archiving_agent(&backup, &format!("a{member}"), &cluster.endpoints[member]);
         agent.config["agreement"] = json!({ "max_stall": "1ms", "full_every": 0 });
-        agent.config["agent"]["takeover"] = "30s".into();
         agent.write_config();
         agent
     });

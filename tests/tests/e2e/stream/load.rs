@@ -110,7 +110,7 @@ fn every_revision_survives_outages_under_load() {
 
     let start_agent = |(number, endpoint): (usize, &String)| {
         let name = format!("a{number}");
-        let mut agent = archiving_agent(&backup, &name, endpoint);
+        let mut agent = archiving_agent(&backup, &name, endpoint).with_short_takeover();
         agent.config["agent"]["state_dir"] = backup.path(&format!("{name}.state")).into();
         agent.write_config();
         agent.start(&backup);

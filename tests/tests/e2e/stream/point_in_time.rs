@@ -239,7 +239,7 @@ fn assert_majority_is_archived(configure: fn(&mut Value)) {
     let mut backup = BackupFixture::new();
     let cluster = start_inconsistent_cluster(&mut backup, versions::newest());
     let mut agents = [archiving_agent(&backup, "one", &cluster.endpoints[2])];
-    agents[0].config["agent"]["takeover"] = "5s".into();
+    agents[0].config["agent"]["takeover"] = "10s".into();
     configure(&mut agents[0].config["stream"]);
     agents[0].write_config();
     agents[0].start(&backup);

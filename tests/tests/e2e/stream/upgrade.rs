@@ -33,8 +33,10 @@ fn check_rolling_upgrade(old: &EtcdVersion, new: &EtcdVersion) {
     let mut backup = BackupFixture::new();
     let mut cluster = Cluster::new(old, 3, backup.path("live").as_ref());
     backup.use_cluster(&cluster);
-    let mut agents = [0, 1, 2]
-        .map(|index| archiving_agent(&backup, &format!("a{index}"), &cluster.endpoints[index]));
+    let mut agents = [0, 1, 2].map(|index| {
+        archiving_agent(&backup, &format!("a{index}"), &cluster.endpoints[index])
+            .with_short_takeover()
+    });
     let wait_for_timeline = |agent: &Agent| {
         wait_until(&case, || durable_revision(agent).is_some(), || agent.log());
         wait_for_next_flush(agent);
