@@ -17,7 +17,8 @@ use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
-use etcdr_tests::versions;
+use etcdr_tests::test_each_version;
+use etcdr_tests::versions::{self, EtcdVersion};
 use serde_json::Value;
 
 use crate::{one_member_cluster, one_member_layout, restore};
@@ -39,8 +40,7 @@ fn plan_restore(backup: &BackupFixture, name: &str, days_later: i64) -> (i32, Ve
     (output.code, notices.iter().map(code).collect())
 }
 
-#[test]
-fn last_snapshot_before_a_break_is_kept_and_named() {
+fn last_snapshot_before_a_break_is_kept_and_named(version: &EtcdVersion) {
     type Break = fn(&mut History);
     // The break, the writes before the next snapshot, and the kind that is reported.
     let cases: [(Break, usize, &str); 4] = [
@@ -52,7 +52,7 @@ fn last_snapshot_before_a_break_is_kept_and_named() {
     for (cause_break, writes, kind) in cases {
         let context = format!("{kind} and {writes} writes");
         let mut backup = BackupFixture::new();
-        let mut history = History::start(versions::newest(), &backup);
+        let mut history = History::start(version, &backup);
         history.write(50);
         history.set_checkpoint();
         history.write(50);
@@ -96,6 +96,7 @@ fn last_snapshot_before_a_break_is_kept_and_named() {
         assert_eq!(plan_restore(&backup, "latest", 0).0, 0, "{context}");
     }
 }
+test_each_version!(last_snapshot_before_a_break_is_kept_and_named);
 
 /// etcd 3.4 stores the index of entries without a write when it sends a snapshot to a new member.
 #[test]
@@ -156,10 +157,9 @@ fn agent_reports_a_reset_that_has_overtaken_until_the_cluster_is_restored() {
     assert!(agent.http_get("/").1.contains(&last), "the page still marks the break");
 }
 
-#[test]
-fn fork_keeps_the_last_snapshot_of_both_sides() {
+fn fork_keeps_the_last_snapshot_of_both_sides(version: &EtcdVersion) {
     let mut backup = BackupFixture::new();
-    let mut one = History::start(versions::newest(), &backup);
+    let mut one = History::start(version, &backup);
     one.write(50);
     one.set_checkpoint();
     let mut other = one.fork();
@@ -185,6 +185,7 @@ fn fork_keeps_the_last_snapshot_of_both_sides() {
     }
     assert_eq!(plan_restore(&backup, "latest", 0).0, 3);
 }
+test_each_version!(fork_keeps_the_last_snapshot_of_both_sides);
 
 #[test]
 fn storage_requests_of_a_save_do_not_grow_with_the_number_of_snapshots() {
