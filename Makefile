@@ -3,11 +3,13 @@ export ETCD_BIN_DIR
 
 help:
 	@echo "make demo           back up, destroy, restore and verify a real etcd"
-	@echo "make test           unit tests, and every command end to end on one etcd version"
-	@echo "make test-all       also other etcd versions, slow tests, packaging and Kubernetes"
+	@echo "make test           unit tests, and every command end to end on the newest etcd"
+	@echo "make check          lints and both test tiers; run it before you submit"
+	@echo "make check-stalled  the same, with the tests suspended for 3 s every 30 s"
+	@echo "make test-stale     the oldest rows of tests/last-passed.txt, for 30 minutes"
+	@echo "make test-all       both tiers, always with packaging and host scenarios"
 	@echo "make test-extended  only what test-all adds to test"
-	@echo "make test-e2e       only the end-to-end tests of test, on the newest etcd"
-	@echo "make test-again     only those that test skipped or that depend on the version"
+	@echo "make check-extended the same and the lints, as CI runs them after test"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
 	@echo "make test-long      the tests that take the most CPU time"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
@@ -27,31 +29,17 @@ demo:
 test: setup-quick
 	scripts/test quick
 
-test-extended: setup
-	scripts/test extended
+check check-extended: setup
+	scripts/test $@
 
-test-all: setup
-	scripts/test all
+check-stalled: setup
+	ETCDR_TEST_STALL_EVERY=30 scripts/test check
 
-test-e2e: setup
-	scripts/test e2e
+test-extended test-all test-stale test-kube test-systemd: setup
+	scripts/test $(@:test-%=%)
 
-test-again: setup
-	scripts/test again
-
-test-versions: setup-quick
-	scripts/etcd-versions
-	scripts/test versions
-
-test-long: setup-quick
-	scripts/etcd-versions
-	scripts/test long
-
-test-kube: setup binary
-	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/kube/run
-
-test-systemd: setup binary
-	ETCDR="$${ETCDR_BIN:-$$(scripts/built-binary)}" tests/systemd/run
+test-versions test-long: setup-quick
+	scripts/test $(@:test-%=%)
 
 test-azure: setup-quick
 	scripts/test-azure
@@ -59,10 +47,9 @@ test-azure: setup-quick
 test-soak: setup-quick
 	ETCDR_TEST_SOAK_MINUTES=30 RUST_TEST_NOCAPTURE=1 scripts/test extended dependencies::soak_
 
-# `--workspace` and the feature select the same crate features as the tests do, so that both
-# share one build of the dependencies.
+# `--workspace` selects the same crate features as the tests do, so that both share one build.
 binary:
-	cargo build --profile test --workspace --bin etcdr --features etcdr-tests/shared-build
+	cargo build --profile test --workspace --bin etcdr
 
 bench:
 	scripts/etcd-install >/dev/null
@@ -71,8 +58,7 @@ bench:
 lint:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --features etcdr-tests/bench --locked -- -D warnings
-	cargo clippy --workspace --bin etcdr --no-default-features --locked \
-		--features etcdr-tests/shared-build -- -D warnings
+	cargo clippy --workspace --bin etcdr --no-default-features --locked -- -D warnings
 	scripts/check-api
 	scripts/lint-tools
 	scripts/lint-scripts
@@ -88,15 +74,13 @@ dist:
 # The dependency checks run cargo offline for every target platform, so they need more crates than
 # a build downloads.
 setup-quick:
-	scripts/etcd-install >/dev/null
+	scripts/etcd-versions
 	cargo fetch --locked
 
 setup: setup-quick
-	scripts/etcd-versions
+	scripts/test-tools
 	scripts/debian-systems
 	scripts/kube-packages
-	command -v jq >/dev/null && command -v rclone >/dev/null || scripts/apt-install jq rclone \
-		|| echo "the tests on MinIO will be skipped" >&2
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all test-e2e test-again test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

@@ -45,8 +45,6 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: scripts/apt-install age zstd iproute2
       - run: make test-long
-      # The gate runs most of these tests only on the distribution's etcd.
-      - run: scripts/test e2e
   # Kubernetes 1.34 and later ship these versions, which Debian does not package.
   etcd-release:
     runs-on: ubuntu-24.04

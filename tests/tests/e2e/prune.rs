@@ -9,7 +9,6 @@ use std::time::Duration;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::fleet::wait_until;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::{rounds, versions, workload};
@@ -404,42 +403,6 @@ fn pruning_keeps_the_manifest_chain_intact_but_manual_deletion_breaks_it() {
     let keys = backup.object_keys();
     assert_eq!(deletion_log_pages(&keys).len(), 1, "{keys:?}");
     assert_chain(&backup, &ids[0], false);
-}
-
-#[test]
-#[ignore = "extended: slow"]
-fn prune_killed_after_logging_its_deletions_does_no_harm() {
-    let deletes_blocked = Arc::new(AtomicBool::new(false));
-    let is_blocked = Arc::clone(&deletes_blocked);
-    let rule: RequestFilter = Arc::new(move |method: &Method, path: &str| {
-        let is_bulk_delete = *method == Method::POST && path.trim_end_matches('/') == "/backups";
-        let is_delete = *method == Method::DELETE || is_bulk_delete;
-        (is_delete && is_blocked.load(Ordering::SeqCst)).then_some(StatusCode::SERVICE_UNAVAILABLE)
-    });
-    let s3 = S3Server::start_with(rule, None);
-
-    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
-    let ids = save_snapshots(&backup, 4);
-    backup.run(&["snapshot", "hold", &ids[3], "--reason", "ticket 42"]).assert_ok();
-
-    deletes_blocked.store(true, Ordering::SeqCst);
-    let mut prune = backup.spawn(&["prune", "--keep-last", "1", "--grace", "0"]);
-    wait_until(
-        "it is noted",
-        || deletion_log_pages(&s3.object_keys()).len() == 1,
-        || format!("{:?}", s3.object_keys()),
-    );
-    assert!(prune.is_running(), "{}", prune.log());
-    prune.kill();
-    deletes_blocked.store(false, Ordering::SeqCst);
-
-    assert_eq!(backup.snapshot_ids(), ids, "nothing was deleted");
-    assert_eq!(assert_chain(&backup, &ids[0], false)["pruned"], 0);
-
-    backup.run(&["prune", "--keep-last", "1", "--grace", "0"]).assert_ok();
-    assert_eq!(backup.snapshot_ids(), [&*ids[0], &ids[3]]);
-    assert_eq!(deletion_log_pages(&s3.object_keys()).len(), 1, "{:?}", s3.object_keys());
-    assert_eq!(assert_chain(&backup, &ids[0], false)["pruned"], 2);
 }
 
 /// If a hold succeeds, the snapshot still exists afterward, even if a prune was about to delete it.

@@ -8,6 +8,7 @@ mod cycles;
 mod dependencies;
 mod documents;
 mod file_access;
+mod host_runners;
 mod length_limits;
 mod licenses;
 mod paths;
@@ -18,8 +19,13 @@ mod tokens;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+/// The crate that has dependencies only to enable their features.
+const FEATURES_CRATE: &str = "etcdr-test-features";
+
 /// Each workspace crate, with the other workspace crates that it may depend on.
-const EDGES: [(&str, &[&str]); 9] = [
+const EDGES: [(&str, &[&str]); 11] = [
+    (FEATURES_CRATE, &[]),
+    ("etcdr-test-runner", &[]),
     ("etcdr-sha256", &[]),
     ("etcdr-file-watch", &[]),
     ("etcdr-schemas", &["etcdr-sha256", "etcdr-file-watch"]),
@@ -63,7 +69,7 @@ const RESTRICTED_DEPENDENCIES: [(&str, &[&str]); 18] = [
     ("clap", &["etcdr"]),
     ("indicatif", &["etcdr"]),
     ("comfy-table", &["etcdr"]),
-    ("anyhow", &["etcdr", "etcdr-tests"]),
+    ("anyhow", &["etcdr", "etcdr-tests", "etcdr-test-runner"]),
     ("getrandom", &["etcdr"]),
 ];
 
@@ -116,11 +122,11 @@ fn metadata() -> cargo_metadata::Metadata {
         .expect("cargo metadata")
 }
 
-/// Runs `cargo tree` on the workspace, and returns its output with one package per line.
+/// Runs `cargo tree` in the workspace, and returns its output with one package per line.
 #[expect(clippy::disallowed_methods, reason = "cargo wants the environment it was started with")]
 fn cargo_tree(args: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO"));
-    command.args(["tree", "--offline", "--workspace", "--prefix", "none"]).args(args);
+    command.args(["tree", "--offline", "--prefix", "none"]).args(args);
 
     let output = command.current_dir(workspace_root()).output().expect("cargo can be started");
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -164,7 +170,7 @@ fn edge_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
 /// Reports external dependencies that a crate is not allowed to have.
 fn restricted_dependency_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
     let mut findings = Vec::new();
-    for member in crates {
+    for member in crates.iter().filter(|member| member.name != FEATURES_CRATE) {
         for name in member.dependencies.iter().map(String::as_str) {
             let owners = RESTRICTED_DEPENDENCIES.iter().find(|(restricted, _)| *restricted == name);
             if owners.is_some_and(|(_, owners)| !owners.contains(&member.name.as_str())) {
@@ -225,6 +231,7 @@ fn all_sources() -> Vec<(String, String)> {
     let mut sources = library_sources();
     sources.extend(read_files("cli/src", ".rs"));
     sources.extend(read_files("tests/src", ".rs"));
+    sources.extend(read_files("test-runner/src", ".rs"));
     // These files are generated from the .proto files.
     let generated = ["schemas/src/pb/", "agent/src/admin/api/"];
     sources.retain(|(path, _)| !generated.iter().any(|dir| path.starts_with(dir)));

@@ -59,15 +59,13 @@ fn missing_kubernetes_is_a_failure_only_where_it_is_required() {
     let bin = checkout.path().join("bin");
     link_tools(&bin, &["dirname", "id", "uname"]);
 
-    for name in ["scripts/kube-packages", "tests/kube/run"] {
-        let link = checkout.path().join(name);
-        fs::create_dir_all(link.parent().unwrap()).unwrap();
-        symlink(workspace_root().join(name), &link).unwrap();
-        for (required, exit_code) in [("", 0), ("1", 1)] {
-            let mut process = command(&link);
-            process.env("PATH", &bin).env("ETCDR_TEST_REQUIRE_KUBE", required);
-            run_to_exit(&mut process, &[]).assert_code(exit_code);
-        }
+    let link = checkout.path().join("scripts/kube-packages");
+    fs::create_dir_all(link.parent().unwrap()).unwrap();
+    symlink(script_path("kube-packages"), &link).unwrap();
+    for (required, exit_code) in [("", 0), ("1", 1)] {
+        let mut process = command(&link);
+        process.env("PATH", &bin).env("ETCDR_TEST_REQUIRE_KUBE", required);
+        run_to_exit(&mut process, &[]).assert_code(exit_code);
     }
 }
 

@@ -92,14 +92,17 @@ fn killed_restore_leaves_no_target_or_a_complete_one(count: usize) {
 }
 test_kills!(killed_restore_leaves_no_target_or_a_complete_one);
 
-fn killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source(count: usize) {
-    check_killed_restore(&["--rebuild"], count);
+#[test]
+#[ignore = "extended: randomized loop"]
+fn killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source() {
+    check_killed_restore(&["--rebuild"], etcdr_tests::rounds(12));
 }
-test_kills!(killed_rebuild_leaves_no_partial_target_and_no_copy_of_the_source);
 
 /// If the target already exists, a killed restore always leaves a directory at that path: either
 /// the old one or the new one.
-fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
+#[test]
+#[ignore = "extended: randomized loop"]
+fn killed_replacement_leaves_the_old_directory_or_the_new_one() {
     let mut backup = BackupFixture::new();
     let cluster = start_large_cluster(&mut backup);
     backup.save();
@@ -123,7 +126,7 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
 
     let mut killer = RandomKiller::timed(24, || drop(backup.run(&args)));
     let mut waits_for_rename = false;
-    while waits_for_rename || killer.kills() < count.div_ceil(2) {
+    while waits_for_rename || killer.kills() < etcdr_tests::rounds(12).div_ceil(2) {
         reset_target();
         let mut running = backup.spawn(&args);
         if waits_for_rename {
@@ -152,7 +155,6 @@ fn killed_replacement_leaves_the_old_directory_or_the_new_one(count: usize) {
         assert_eq!(old_copies, 1, "{files_after_kill:?}, then {files_after_retry:?}");
     }
 }
-test_kills!(killed_replacement_leaves_the_old_directory_or_the_new_one);
 
 /// Kills a restore with `extra_args` at `count` random times, and checks the target each time.
 #[track_caller]

@@ -4,13 +4,13 @@
 //! the binary. A shared dependency is built only once if tests and the binary enable the same
 //! features.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cargo_metadata::DependencyKind;
 
 use super::paths::code_tokens;
 use super::tokens::tokenize;
-use super::{assert_no_findings, cargo_tree, metadata, read_files};
+use super::{FEATURES_CRATE, assert_no_findings, cargo_tree, metadata, read_files};
 
 /// The dependencies that are allowed to be unused, as pairs of crate and dependency. Do not add to
 /// this list.
@@ -26,10 +26,12 @@ struct CrateDependencies {
 
 /// Returns the dependencies and the source files of each workspace crate.
 fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
-    let members = metadata().packages.into_iter().map(|package| {
+    let packages = metadata().packages.into_iter();
+    let members = packages.filter(|package| package.name != FEATURES_CRATE).map(|package| {
         let dependency_names = |kind| {
-            let dependencies =
-                package.dependencies.iter().filter(move |dependency| dependency.kind == kind);
+            let dependencies = package.dependencies.iter().filter(move |dependency| {
+                dependency.kind == kind && dependency.name != FEATURES_CRATE
+            });
             let code_names = dependencies
                 .map(|dependency| dependency.rename.as_ref().unwrap_or(&dependency.name));
             code_names.map(|name| name.replace('-', "_")).collect()
@@ -92,44 +94,26 @@ fn dependency_findings(member: &CrateDependencies, sources: &[(String, String)])
     findings
 }
 
-/// Parses the output of `cargo tree` into the enabled features of each external package.
-fn features_by_package(tree: &str) -> BTreeMap<&str, BTreeSet<&str>> {
-    let mut packages: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for line in tree.lines() {
-        if let Some((package, features)) = line.trim_end_matches(" (*)").split_once('|') {
-            packages.entry(package).or_default().insert(features);
-        }
-    }
-
-    // Workspace packages are printed with their path.
-    packages.retain(|package, _| !package.contains("(/"));
-    packages
-}
-
-/// Reports packages that tests build with different features than the binary does. The arguments
-/// are outputs of `cargo tree`.
-fn shared_build_findings(binary: &str, tests: &str) -> Vec<String> {
-    let binary = features_by_package(binary);
-    let tests = features_by_package(tests);
-
-    let differing = binary.iter().filter_map(|(package, features)| {
-        let test_only: Vec<_> = tests.get(package)?.difference(features).copied().collect();
-        (!test_only.is_empty())
-            .then(|| format!("tests alone build {package} with {}", test_only.join("; ")))
-    });
-    differing.collect()
+/// Returns each package that Cargo builds for `selection`, with its features.
+fn built_packages(selection: &[&str]) -> BTreeSet<String> {
+    let tree = cargo_tree(&[selection, &["--format={p} with {f}"]].concat());
+    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]
-fn binary_and_tests_share_one_build() {
-    const FORMAT: [&str; 2] = ["--format", "{p}|{f}"];
-    let tree = |args: [&str; 3]| cargo_tree(&[&args[..], &FORMAT].concat());
-    // The Makefile builds the binary this way. Procedural macros are excluded, because they are
-    // built separately for the compiler.
-    let binary = |features| tree(["--edges=normal,no-proc-macro", "--features", features]);
-    let tests = tree(["--edges=normal,dev,no-proc-macro", "--features", ""]);
-    assert_no_findings(shared_build_findings(&binary("etcdr-tests/shared-build"), &tests));
-    assert_eq!(shared_build_findings(&binary(""), &tests).len(), 1);
+fn binary_and_the_tests_of_each_crate_share_one_build() {
+    let shared = built_packages(&["--workspace"]);
+    let findings = |selection: &[&str]| -> Vec<String> {
+        let describe = |package| format!("{selection:?} builds {package}; see {FEATURES_CRATE}");
+        built_packages(selection).difference(&shared).map(describe).collect()
+    };
+
+    // The Makefile builds the binary this way.
+    assert_no_findings(findings(&["--workspace", "--edges=no-dev"]));
+    for package in metadata().packages {
+        assert_no_findings(findings(&["--package", &package.name]));
+    }
+    assert!(!findings(&["--package=etcdr", "--edges=no-dev"]).is_empty());
 }
 
 #[test]

@@ -20,7 +20,8 @@ struct Package {
 fn external_packages(targets: &[String]) -> BTreeSet<Package> {
     let mut packages = BTreeSet::new();
     for target in targets {
-        let text = cargo_tree(&["--all-features", "--target", target, "--format", "{p}|{l}"]);
+        let text =
+            cargo_tree(&["--workspace", "--all-features", "--target", target, "--format={p}|{l}"]);
         packages.extend(text.lines().filter_map(parse_package));
     }
     packages

@@ -18,13 +18,7 @@ fn ci_runs_the_quick_tier_before_any_other_setup() {
     let is_step =
         |line: &&str| ["stage ", "make ", "scripts/"].iter().any(|it| line.starts_with(it));
     let steps: Vec<_> = script.lines().filter(is_step).collect();
-    let expected = [
-        "\" scripts/as-new-user make test",
-        "\" make setup",
-        " make lint ",
-        "\" make test-again",
-        "\" make test-extended",
-    ];
+    let expected = ["\" scripts/as-new-user make test", "\" make setup", "\" make check-extended"];
     assert_eq!(steps.len(), expected.len(), "{steps:?}");
     for (step, command) in steps.iter().zip(expected) {
         assert!(step.contains(command), "{step}");
@@ -34,19 +28,18 @@ fn ci_runs_the_quick_tier_before_any_other_setup() {
 #[test]
 fn ci_fails_if_any_stage_fails_and_prints_the_stage_times() {
     let checkout = tempfile::tempdir().expect("a temporary directory");
-    // `make` fails for one target, and every other tool does nothing.
+    // `make` fails for one target.
     let setup = r#"mkdir .ci scripts bin
         ln -s "$0/.ci/run" .ci; ln -s "$0/scripts/stage.sh" scripts
         printf '#!/bin/sh\ntest "$1" != "$FAILING"\n' >bin/make
         printf '#!/bin/sh\nexec "$@"\n' >scripts/as-new-user
         chmod +x bin/make scripts/as-new-user
-        for tool in ../scripts/built-binary cc age zstd ip promtool rpmbuild minisign mmdebstrap \
-            apt-get sudo; do ln -s /bin/true bin/$tool; done"#;
+        ln -s /bin/true bin/cc"#;
     let mut shell = command("sh");
     run_to_exit(shell.args(["-ec", setup]).arg(workspace_root()).current_dir(&checkout), &[])
         .assert_ok();
 
-    for failing in ["", "test", "setup", "lint", "test-again", "test-extended"] {
+    for failing in ["", "test", "setup", "check-extended"] {
         let mut gate = command(checkout.path().join(".ci/run"));
         gate.env("PATH", format!("{}/bin:/usr/bin:/bin", checkout.path().display()));
         let output = run_to_exit(gate.env("HOME", checkout.path()).env("FAILING", failing), &[]);
@@ -116,4 +109,26 @@ fn each_linter_checks_only_its_own_files() {
         assert_eq!(output.code, i32::from(finding.is_some()), "{name}: {output:?}");
         assert!(output.stdout_text().contains(finding.unwrap_or("")), "{name}: {output:?}");
     }
+}
+
+#[test]
+#[ignore = "extended: needs Python and Git"]
+fn count_leaves_out_tests_and_generated_code() {
+    if !skip::has_tools(&["python3", "git"]) {
+        return;
+    }
+    let script = r#"mkdir -p scripts a/src/b/model tests/src; cp "$0/scripts/count" scripts
+        printf '// A comment\nmod b;\n\n#[cfg(test)]\nmod checks;\n' >a/src/lib.rs
+        printf '#[cfg(test)]\nmod model;\n#[cfg(test)]\nfn f() {\n"\n}\n"\n}\nfn g() {}' >a/src/b.rs
+        printf '// @generated\nfn f() {}\n' >a/src/pb.rs
+        for file in a/src/checks a/src/b/model a/src/b/model/world a/src/b/models tests/src/lib; do
+            echo 'fn f() {}' >$file.rs
+        done
+        git init -q; git add .; scripts/count "$(git write-tree)""#;
+
+    let checkout = tempfile::tempdir().expect("a temporary directory");
+    let mut shell = command("sh");
+    shell.args(["-ec", script]).arg(workspace_root()).current_dir(&checkout);
+    let output = run_to_exit(&mut shell, &[]).assert_ok().stdout_text();
+    assert!(output.starts_with("3 files, 3 lines"), "{output}");
 }
