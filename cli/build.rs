@@ -27,6 +27,19 @@ fn main() {
     println!("cargo::rustc-env=ETCDR_COMMIT_HASH={hash}");
     println!("cargo::rustc-env=ETCDR_COMMIT_DATE={date}");
     println!("cargo::rustc-env=ETCDR_VERSION_TEXT={text}");
+
+    // Relocating an unoptimized binary causes half of the page faults of a short command, and the
+    // tests run thousands. A release remains position-independent.
+    if is_dynamic_debug_build() {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
+}
+
+fn is_dynamic_debug_build() -> bool {
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    variable("PROFILE") == "debug"
+        && variable("TARGET") == "x86_64-unknown-linux-gnu"
+        && !variable("CARGO_CFG_TARGET_FEATURE").contains("crt-static")
 }
 
 /// Parses `<hash> <date>` into the commit hash and date. Returns `None` if either is malformed.
