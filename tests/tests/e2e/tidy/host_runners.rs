@@ -20,7 +20,8 @@ for tool in unshare mmdebstrap strip ip python3; do stub bin/$tool true; done
 stub bin/uname 'echo x86_64'
 stub bin/findmnt 'echo .'
 stub "tests/$1/cluster" 'case $1 in client) shift; "$@" ;; base | "$BROKEN") false ;; esac'
-stub "tests/$1/scenarios" 'case $1 in --list) echo bad; echo good ;; good) echo RAN ;; *) false;; esac'
+stub "tests/$1/scenarios" \
+    'case $1 in --list) echo bad; echo good ;; good) echo RAN ;; *) false;; esac'
 PATH=$PWD/bin:$PATH
 "#;
 

@@ -74,6 +74,12 @@ pub(crate) fn lines_with_code(text: &str) -> Vec<(usize, &str)> {
 /// Returns the length in bytes of the lexeme at the start of `text`, and whether it is a token.
 fn scan_lexeme(text: &str) -> (usize, bool) {
     let first = text.chars().next().unwrap_or(' ');
+    if first.is_ascii_whitespace() {
+        return (text.len() - text.trim_ascii_start().len(), false);
+    }
+    if matches!(first, '(' | ')' | '{' | '}' | '.' | ',' | ';' | '&' | '=') {
+        return (1, true);
+    }
     if text.starts_with("//") {
         return (text.find('\n').unwrap_or(text.len()), false);
     }
