@@ -94,6 +94,8 @@ impl Site {
         config["capture"]["spool"] = json!({"directory": backup.path("scratch")});
         config["stream"] = json!({"enabled": true, "interval": "1s"});
         config["files"] = json!([backup.path("host-files")]);
+        // The checks of host files and the failover to the second repository follow this period.
+        config["agent"]["takeover"] = "3s".into();
         config["agent"]["state_dir"] = backup.path(&format!("{name}-state")).into();
         agent.write_config();
 
