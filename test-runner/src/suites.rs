@@ -106,7 +106,7 @@ impl Workspace {
                 return format!("--package {package} --lib");
             }
             let kind = if target.is_bin() { "--bin" } else { "--test" };
-            format!("--package {package} {kind} {}", target.name)
+            format!("--workspace {kind} {}", target.name)
         };
         suites.iter().copied().map(select).collect()
     }

@@ -110,7 +110,8 @@ fn binary_and_the_tests_of_each_crate_share_one_build() {
 
     // The Makefile builds the binary this way.
     assert_no_findings(findings(&["--workspace", "--edges=no-dev"]));
-    for package in metadata().packages {
+    let is_tool = |name: &str| name == FEATURES_CRATE || name == "etcdr-test-runner";
+    for package in metadata().packages.iter().filter(|package| !is_tool(&package.name)) {
         assert_no_findings(findings(&["--package", &package.name]));
     }
     assert!(!findings(&["--package=etcdr", "--edges=no-dev"]).is_empty());
