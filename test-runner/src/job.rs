@@ -28,12 +28,12 @@ pub(crate) enum Work {
 pub(crate) enum Lane {
     /// Work without time limits, which gets the CPU time that the tests leave idle.
     Background,
+    /// A single test from the table.
+    Long,
     /// The tests of one product crate, which mostly compute.
     Unit,
     /// The tests against real etcd, which mostly wait.
     EndToEnd,
-    /// A single test from the table.
-    Long,
     /// Work that needs the machine to itself, such as the tests in modules named `timing`.
     Alone,
     Kube,

@@ -101,8 +101,8 @@ fn niceness(lane: Lane) -> &'static str {
 fn thread_count(lane: Lane) -> OsString {
     match lane {
         // Each of these tests uses about a quarter of a core.
-        Lane::EndToEnd => variable_or("RUST_TEST_THREADS", "8"),
-        Lane::Unit => variable_or("RUST_TEST_THREADS", "2"),
+        Lane::EndToEnd => variable_or("RUST_TEST_THREADS", "7"),
+        Lane::Unit => variable_or("RUST_TEST_THREADS", "3"),
         _ => "1".into(),
     }
 }

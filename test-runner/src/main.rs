@@ -40,7 +40,8 @@ usage: scripts/test TIER [FILTER...]
   kube, systemd   the host scenarios in that table
   stale           the oldest rows of that table, for 30 minutes
 
-A filter selects the tests whose path contains it, including long ones.";
+A filter selects the tests whose path contains it, including long ones.
+The full name of a host scenario selects only that scenario.";
 
 /// The variables that change what a test covers. With one of them, a pass is not recorded.
 const COVERAGE_VARIABLES: [&str; 5] = [

@@ -116,7 +116,12 @@ pub(crate) fn plan(
     has_changed: impl Fn(&str, &[&str]) -> bool,
 ) -> Result<Vec<Job>> {
     let is_whole = filters.is_empty();
-    let matches = |id: &TestId| is_whole || filters.iter().any(|filter| id.name.contains(filter));
+    let selects = |filter: &String, id: &TestId| {
+        let names_a_row = matches!(tier, Tier::Kube | Tier::Systemd)
+            && inventory.rows.iter().any(|row| row.id.name == *filter);
+        if names_a_row { id.name == *filter } else { id.name.contains(filter) }
+    };
+    let matches = |id: &TestId| is_whole || filters.iter().any(|filter| selects(filter, id));
     let is_row = |id: &TestId| inventory.rows.iter().any(|row| row.id == *id);
     if is_whole && !matches!(tier, Tier::Kube | Tier::Systemd) {
         check_names(tier, inventory)?;
@@ -271,7 +276,7 @@ mod tests {
     const TABLE: &str = "new 2027-02-01T00:00 1 e2e long
                          old 2027-01-01T00:00 1 kube recovery
                          new 2027-02-01T00:00 1 kube values
-                         never kube rollback
+                         never kube recovery-by-hand
                          never systemd two-hosts-lost";
 
     /// Returns the tests and commands that `scripts/test ARGS` runs, in order.
@@ -306,10 +311,11 @@ mod tests {
             ("check", "lint doctests fast+tool+slow timing::t recovery two-hosts-lost"),
             ("all lo", "slow+long"),
             ("long", "long"),
-            ("kube", "recovery values rollback"),
-            ("kube roll", "rollback"),
+            ("kube", "recovery values recovery-by-hand"),
+            ("kube recover", "recovery recovery-by-hand"),
+            ("kube recovery", "recovery"),
             ("systemd", "two-hosts-lost"),
-            ("stale", "rollback two-hosts-lost recovery long values"),
+            ("stale", "recovery-by-hand two-hosts-lost recovery long values"),
         ] {
             assert_eq!(select(args, TABLE).unwrap(), expected, "{args}");
         }

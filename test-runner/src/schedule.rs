@@ -8,8 +8,6 @@ use anyhow::Result;
 
 use crate::job::{Job, Lane, Outcome};
 
-const MAX_LONG_JOBS: usize = 4;
-
 /// Runs the jobs, whether or not earlier ones pass. After `time_limit`, no further job starts.
 pub(crate) fn run(
     mut pending: Vec<Job>,
@@ -50,21 +48,28 @@ pub(crate) fn run(
 /// Returns the index of the job to start now. A job overtakes only those whose lane is full, so
 /// that none starves.
 fn find_next(pending: impl Iterator<Item = Lane>, running: &[Lane]) -> Option<usize> {
-    let has_room = |lane: Lane| {
-        let limit = if lane == Lane::Long { MAX_LONG_JOBS } else { 1 };
-        running.iter().filter(|other| **other == lane).count() < limit
-    };
+    let has_room =
+        |lane: Lane| running.iter().filter(|other| **other == lane).count() < max_jobs(lane);
     let (index, lane) = pending.enumerate().find(|(_, lane)| has_room(*lane))?;
     running.iter().all(|other| can_overlap(lane, *other)).then_some(index)
 }
 
+fn max_jobs(lane: Lane) -> usize {
+    match lane {
+        Lane::Long => 4,
+        Lane::Unit => 2,
+        _ => 1,
+    }
+}
+
+/// Beside the many processes of the end-to-end tests, any other test would get too little CPU time.
 fn can_overlap(first: Lane, second: Lane) -> bool {
-    use Lane::{Background, EndToEnd, Kube, Long, Systemd, Unit};
+    use Lane::{Background, Kube, Long, Systemd, Unit};
     matches!(
         (first, second),
         (Background, _)
             | (_, Background)
-            | (Unit | EndToEnd | Long, Unit | EndToEnd | Long)
+            | (Unit | Long, Unit | Long)
             | (Kube | Systemd, Kube | Systemd)
     )
 }
@@ -77,8 +82,8 @@ mod tests {
     #[test]
     fn job_starts_only_beside_compatible_jobs() {
         let cases: [(&[Lane], &[Lane], _); 9] = [
-            (&[Unit], &[EndToEnd, Background], Some(0)),
-            (&[Unit, Alone], &[Unit], None),
+            (&[Unit], &[Unit, Background], Some(0)),
+            (&[Unit, EndToEnd], &[Unit, Unit], None),
             (&[Alone], &[Background], Some(0)),
             (&[Unit], &[Alone], None),
             (&[Long], &[Long; 3], Some(0)),
