@@ -59,7 +59,8 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
     let cluster = Cluster::new(versions::newest(), 3, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
     backup.use_cluster(&cluster);
-    let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
+    // An agent sees that another one has finished a run only until the next run is due.
+    let mut agents = agent_per_member(&backup, &cluster, "@every 5s");
     agents.iter_mut().for_each(|agent| agent.start(&backup));
     wait_until("a snapshot", || !backup.snapshot_ids().is_empty(), || agents[0].log());
 
@@ -101,7 +102,7 @@ fn agents_continue_when_a_member_is_removed_and_replaced() {
     etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
     let _etcd = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
 
-    let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 2s").with_short_takeover();
+    let mut new_agent = Agent::new(&backup, "a9", &client_url, "@every 5s").with_short_takeover();
     new_agent.start(&backup);
     wait_until(
         "three members are saved",

@@ -29,7 +29,7 @@ fn scheduled_drill_yields_to_a_snapshot_and_every_agent_shows_its_result() {
     });
     // A drill with three members takes long enough for a snapshot to interrupt it.
     agents[0].config["drills"] = json!({
-        "cron": "@every 20s", "members": 3, "etcd_bin_dirs": [version.dir],
+        "cron": "@every 45s", "members": 3, "etcd_bin_dirs": [version.dir],
         "sandbox": backup.path(""), "nice": NORMAL_PRIORITY,
     });
     agents[0].config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});
@@ -75,9 +75,10 @@ fn drill_completes_despite_continuous_snapshots() {
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     cluster.ctl(&["put", "/a", "1"]);
 
-    let mut agent = Agent::new(&backup, "busy", cluster.endpoint(), "@every 1s");
+    let mut agent =
+        Agent::new(&backup, "busy", cluster.endpoint(), "@every 1s").with_short_takeover();
     agent.config["drills"] = json!({
-        "cron": "@every 30s", "members": 1, "etcd_bin_dirs": [version.dir],
+        "cron": "@every 45s", "members": 1, "etcd_bin_dirs": [version.dir],
         "sandbox": backup.path(""), "nice": NORMAL_PRIORITY,
     });
     agent.config["restore"] = json!({"identities": [backup.path("keys/identity.txt")]});

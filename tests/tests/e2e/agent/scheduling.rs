@@ -262,8 +262,6 @@ fn lone_agent_continues_and_saves_from_another_member_when_its_own_is_down() {
     let mut agents = agent_per_member(&backup, &cluster, "@every 2s");
     // Only the last-ranked agent runs. It waits two takeover periods, and then performs all runs.
     let mut agent = agents.pop().unwrap();
-    agent.config["agent"]["takeover"] = "1s".into();
-    agent.write_config();
     agent.start(&backup);
     wait_until("two snapshots", || backup.snapshot_ids().len() >= 2, || agent.log());
 

@@ -40,29 +40,6 @@ fn joiner_counts_the_writes_that_are_only_in_its_wal() {
 }
 
 #[test]
-fn interrupted_recovery_says_what_is_stopped_and_how_to_go_on() {
-    run_isolated(|| {
-        let host = Host::new();
-        host.put("one");
-        let mut join = host.recover(&["--join", NOWHERE, "--wait", "--yes"]);
-        let mut join = BackgroundProcess::start(&mut join, &host.backup.dir().join("join.log"));
-        let has_stopped = || join.log().contains(wording("recover.step-stopped"));
-        wait_until("the host is stopped", has_stopped, || join.log());
-        join.signal("INT");
-        assert_eq!(join.wait(), 130);
-
-        let log = join.log();
-        let (_, advice) = log.split_once(wording("recover.is-stopped")).expect(&log);
-        for command in [&format!("recover --join {NOWHERE} --wait --yes"), "recover --undo"] {
-            assert!(advice.contains(command), "{log}");
-        }
-        host.run_suggested_command(&host.report(&["--undo"], 0)).assert_ok();
-        host.wait_for_etcd();
-        assert_eq!(host.value(), "one");
-    });
-}
-
-#[test]
 #[ignore = "extended: slow"]
 fn repeated_rollback_prints_the_way_back_to_the_original_data() {
     run_isolated(|| {
@@ -340,6 +317,29 @@ mod timing {
                 let elapsed = started.elapsed();
                 assert!(elapsed < Duration::from_secs(15), "{command:?} took {elapsed:?}");
             }
+        });
+    }
+
+    #[test]
+    fn interrupted_recovery_says_what_is_stopped_and_how_to_go_on() {
+        run_isolated(|| {
+            let host = Host::new();
+            host.put("one");
+            let mut join = host.recover(&["--join", NOWHERE, "--wait", "--yes"]);
+            let mut join = BackgroundProcess::start(&mut join, &host.backup.dir().join("join.log"));
+            let has_stopped = || join.log().contains(wording("recover.step-stopped"));
+            wait_until("the host is stopped", has_stopped, || join.log());
+            join.signal("INT");
+            assert_eq!(join.wait(), 130);
+
+            let log = join.log();
+            let (_, advice) = log.split_once(wording("recover.is-stopped")).expect(&log);
+            for command in [&format!("recover --join {NOWHERE} --wait --yes"), "recover --undo"] {
+                assert!(advice.contains(command), "{log}");
+            }
+            host.run_suggested_command(&host.report(&["--undo"], 0)).assert_ok();
+            host.wait_for_etcd();
+            assert_eq!(host.value(), "one");
         });
     }
 }

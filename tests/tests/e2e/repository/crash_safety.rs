@@ -63,30 +63,6 @@ fn killed_save_leaves_only_complete_snapshots(count: usize) {
 }
 test_kills!(killed_save_leaves_only_complete_snapshots);
 
-#[test]
-fn interrupted_save_cleans_up_and_reports_the_interruption() {
-    let mut backup = BackupFixture::new();
-    let cluster = start_large_cluster(&mut backup);
-    let proxy = etcdr_tests::proxy::Proxy::start(
-        cluster.endpoint().trim_start_matches("http://"),
-        etcdr_tests::proxy::Fault::Slow(2 << 20),
-    );
-    backup.set_env("ETCDCTL_ENDPOINTS", &proxy.address);
-
-    for signal in ["INT", "TERM"] {
-        let mut running = backup.spawn(&["snapshot", "save"]);
-        let before = proxy.bytes_transferred();
-        while proxy.bytes_transferred() < before + 1_000_000 && running.is_running() {
-            std::thread::sleep(Duration::from_millis(5));
-        }
-
-        running.signal(signal);
-        assert_eq!(running.wait(), 130, "{}", running.log());
-        assert!(running.log().contains(wording("command.interrupted")), "{}", running.log());
-        assert_eq!(backup.object_keys(), ["etcdr.json"]);
-    }
-}
-
 fn killed_restore_leaves_no_target_or_a_complete_one(count: usize) {
     check_killed_restore(&[], count);
 }
@@ -208,45 +184,74 @@ fn assert_complete_data_dir(backup: &BackupFixture, target: &Path) {
     }
 }
 
-#[test]
-#[ignore = "extended: slow"]
-fn interrupted_restore_leaves_no_files() {
-    let mut backup = BackupFixture::new();
-    let cluster = start_large_cluster(&mut backup);
-    backup.save();
-    drop(cluster);
+/// An interrupted command has less than a second to finish.
+mod timing {
+    use super::*;
 
-    let members = one_member_layout(&backup);
-    let target = &members[0].data_dir;
-    let data_dir = target.display().to_string();
-    let initial_cluster = etcdr_tests::etcd::initial_cluster(&members);
-    let args = [
-        "restore",
-        "latest",
-        "--name",
-        "m0",
-        "--data-dir",
-        &data_dir,
-        "--initial-cluster",
-        &initial_cluster,
-    ];
+    #[test]
+    fn interrupted_save_cleans_up_and_reports_the_interruption() {
+        let mut backup = BackupFixture::new();
+        let cluster = start_large_cluster(&mut backup);
+        let proxy = etcdr_tests::proxy::Proxy::start(
+            cluster.endpoint().trim_start_matches("http://"),
+            etcdr_tests::proxy::Fault::Slow(2 << 20),
+        );
+        backup.set_env("ETCDCTL_ENDPOINTS", &proxy.address);
 
-    let mut interrupted = 0;
-    for delay_ms in [5, 20, 40, 60, 80, 100, 120] {
-        let mut running = backup.spawn(&args);
-        running.wait_for_signal_handlers();
-        std::thread::sleep(Duration::from_millis(delay_ms));
-        running.signal("INT");
-        match running.wait() {
-            130 => {
-                interrupted += 1;
-                assert_nothing_restored(&backup);
+        for signal in ["INT", "TERM"] {
+            let mut running = backup.spawn(&["snapshot", "save"]);
+            let before = proxy.bytes_transferred();
+            while proxy.bytes_transferred() < before + 1_000_000 && running.is_running() {
+                std::thread::sleep(Duration::from_millis(5));
             }
-            // The restore finished first.
-            0 | 3 => remove_tree(backup.path("restored")).unwrap(),
-            code => panic!("{code}: {}", running.log()),
+
+            running.signal(signal);
+            assert_eq!(running.wait(), 130, "{}", running.log());
+            assert!(running.log().contains(wording("command.interrupted")), "{}", running.log());
+            assert_eq!(backup.object_keys(), ["etcdr.json"]);
         }
     }
-    assert!(interrupted > 0, "no restore was interrupted");
-    restore(&backup, &["latest"], &members, &[]);
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn interrupted_restore_leaves_no_files() {
+        let mut backup = BackupFixture::new();
+        let cluster = start_large_cluster(&mut backup);
+        backup.save();
+        drop(cluster);
+
+        let members = one_member_layout(&backup);
+        let target = &members[0].data_dir;
+        let data_dir = target.display().to_string();
+        let initial_cluster = etcdr_tests::etcd::initial_cluster(&members);
+        let args = [
+            "restore",
+            "latest",
+            "--name",
+            "m0",
+            "--data-dir",
+            &data_dir,
+            "--initial-cluster",
+            &initial_cluster,
+        ];
+
+        let mut interrupted = 0;
+        for delay_ms in [5, 20, 40, 60, 80, 100, 120] {
+            let mut running = backup.spawn(&args);
+            running.wait_for_signal_handlers();
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            running.signal("INT");
+            match running.wait() {
+                130 => {
+                    interrupted += 1;
+                    assert_nothing_restored(&backup);
+                }
+                // The restore finished first.
+                0 | 3 => remove_tree(backup.path("restored")).unwrap(),
+                code => panic!("{code}: {}", running.log()),
+            }
+        }
+        assert!(interrupted > 0, "no restore was interrupted");
+        restore(&backup, &["latest"], &members, &[]);
+    }
 }
