@@ -253,7 +253,19 @@ fn prune_deletes_short_segments_that_were_merged() {
         wait_until("packs", has_enough_packs, || agents[0].log());
     };
 
-    wait_for_packs(1, &agents);
+    // After a delay, a pack may have no short segments.
+    let is_stopped_with_leftovers = || {
+        wait_for_packs(1, &agents);
+        agents[0].process().signal("STOP");
+        let newest_pack = segment_keys(&backup, "packs").pop().unwrap();
+        let has_leftovers =
+            segment_keys(&backup, "live").contains(&newest_pack.replace("/packs/", "/live/"));
+        if !has_leftovers {
+            agents[0].process().signal("CONT");
+        }
+        has_leftovers
+    };
+    wait_until("a pack has short segments", is_stopped_with_leftovers, String::new);
     agents[0].kill();
     let leftovers = segment_keys(&backup, "live");
     agents[0].start(&backup);
