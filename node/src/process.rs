@@ -556,7 +556,11 @@ mod tests {
         let output = run_script("yes | head -c 200000").await;
         assert_eq!((output.code, output.said.len()), (Some(0), MAX_SHELL_OUTPUT_BYTES));
         assert_eq!(run_script("kill -9 $$").await.code, None);
-        assert_eq!(run_script("sleep 60 & exit 0").await.code, Some(0));
+
+        // The call returns while the background process is still there to be killed.
+        let output = run_script("sleep 60 & echo $!").await;
+        assert_eq!(output.code, Some(0));
+        assert_eq!(run_script(&format!("kill {}", output.said)).await.code, Some(0));
     }
 
     #[test]
