@@ -17,7 +17,7 @@ mod table;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use std::{env, fs};
+use std::{env, fs, io};
 
 use anyhow::{Context as _, Result};
 
@@ -86,7 +86,10 @@ fn run_tier(tier: Tier, filters: &[String]) -> Result<ExitCode> {
     let inventory = Inventory {
         tests: build.list_tests()?,
         rows: table.rows,
-        skipped_by_quick: fs::read_to_string(&skipped_path).unwrap_or_default(),
+        skipped_by_quick: match fs::read_to_string(&skipped_path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("cannot read {}", skipped_path.display()))?,
+        },
     };
     let jobs = plan::plan(tier, filters, &inventory, git::has_changed)?;
     let job_count = jobs.len();
@@ -112,7 +115,7 @@ fn stale_time_limit() -> Result<Duration> {
     Ok(Duration::from_secs(60) * minutes.context("cannot parse ETCDR_TEST_STALE_MINUTES")?)
 }
 
-/// Returns the commit that a pass vouches for, or explains why there is none.
+/// Returns the commit that a pass is recorded for, or explains why there is none.
 fn recordable_commit() -> Option<git::Commit> {
     if let Some(name) = COVERAGE_VARIABLES.iter().find(|name| env::var_os(name).is_some()) {
         println!("{} is not updated, because {name} is set.", table::PATH);
