@@ -209,6 +209,32 @@ pub(crate) fn mount_of(path: &Path) -> io::Result<MountIdentity> {
     }
 }
 
+/// Returns `None` if an access to old data failed because the disk or the file system is damaged.
+///
+/// Such data must remain replaceable. etcd cannot start on it, and an etcd that is still running
+/// shows by its other locks and its open files.
+pub(crate) fn unless_damaged<T>(access: Result<T>) -> Result<Option<T>> {
+    // ext4 and XFS report corrupt metadata as `EUCLEAN`, and a wrong checksum as `EBADMSG`.
+    let is_damage = |error: &io::Error| {
+        matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG))
+    };
+    match access {
+        Err(Error::Local { source, .. }) if is_damage(&source) => Ok(None),
+        access => access.map(Some),
+    }
+}
+
+/// Returns the paths of the entries of `dir`, in order.
+pub(crate) fn sorted_children(dir: &Path) -> Result<Vec<PathBuf>> {
+    let read_error = |source| Error::io("read", dir, source);
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(read_error)? {
+        paths.push(entry.map_err(read_error)?.path());
+    }
+    paths.sort();
+    Ok(paths)
+}
+
 // Taking locks on files and directories, and detecting etcd's locks.
 
 /// An advisory lock, held until it is dropped or the process ends.
@@ -289,9 +315,7 @@ impl FileOpenMonitor {
         let mut monitored_files = BTreeSet::new();
 
         for dir in dirs.iter().filter(|dir| dir.is_dir()) {
-            let to_error = |source| Error::io("read", dir, source);
-            for entry in fs::read_dir(dir).map_err(to_error)? {
-                let path = entry.map_err(to_error)?.path();
+            for path in unless_damaged(sorted_children(dir))?.unwrap_or_default() {
                 if is_etcd_data_file(&path)
                     && let Ok(metadata) = path.metadata()
                 {

@@ -17,7 +17,7 @@ use crate::disk::durable::{
     Disk, MOVED_ASIDE_NAME_MARKER, containing_dir, move_aside_path, move_aside_path_in,
     sibling_path,
 };
-use crate::disk::local::{FileAttributes, FileLock};
+use crate::disk::local::{FileAttributes, FileLock, sorted_children, unless_damaged};
 use crate::error::{Error, Result, quote};
 use crate::plan::{Plan, commands};
 
@@ -424,17 +424,7 @@ fn apply_attributes_recursively(
 /// snapshot.
 fn find_file_with_same_extension(dir: &Path, new: &Path) -> Result<Option<PathBuf>> {
     let is_similar = |path: &PathBuf| path.extension() == new.extension() && path.is_file();
-    Ok(sorted_children(dir)?.into_iter().find(is_similar))
-}
-
-fn sorted_children(dir: &Path) -> Result<Vec<PathBuf>> {
-    let read_error = |source| Error::io("read", dir, source);
-    let mut paths = Vec::new();
-    for entry in fs::read_dir(dir).map_err(read_error)? {
-        paths.push(entry.map_err(read_error)?.path());
-    }
-    paths.sort();
-    Ok(paths)
+    Ok(unless_damaged(sorted_children(dir))?.into_iter().flatten().find(is_similar))
 }
 
 /// Gives the directory for moved-aside entries the same owner as its parent.

@@ -22,7 +22,7 @@ use super::targets::{
     examine_targets,
 };
 use crate::disk::durable::{Disk, STAGING_NAME_MARKER, containing_dir, sibling_path};
-use crate::disk::local::{FileLock, FileOpenMonitor};
+use crate::disk::local::{FileLock, FileOpenMonitor, unless_damaged};
 use crate::error::{Error, Result};
 use crate::plan::{Plan, Target};
 
@@ -404,7 +404,8 @@ impl OldDataGuard {
             let database = snap.join("db");
             if database.is_file() {
                 let open_error = |source| Error::io("open", &database, source);
-                databases.push((database.clone(), File::open(&database).map_err(open_error)?));
+                let file = unless_damaged(File::open(&database).map_err(open_error))?;
+                databases.extend(file.map(|file| (database, file)));
             }
             dirs.extend([snap, layout.data_dir.join(WAL_DIR)]);
             dirs.extend(target.wal_dir.clone());

@@ -13,7 +13,7 @@ use crate::check::v2_store::v2_keys_warning;
 use crate::disk::durable::{MOVED_ASIDE_NAME_MARKER, STAGING_NAME_MARKER, containing_dir};
 use crate::disk::local::{
     FileAttributes, FileLock, FileOwner, LocalFile, MountIdentity, has_selinux_label,
-    is_locked_for_writing, mount_of,
+    is_locked_for_writing, mount_of, sorted_children, unless_damaged,
 };
 use crate::error::{Error, Obstacle, Result, quote};
 use crate::format::bolt::Db;
@@ -288,8 +288,9 @@ fn examine_dir(
         return Err(Error::invalid_request(format!("{} is not a directory", path.display())));
     }
 
-    let occupied =
-        data_entries(&path)?.iter().any(|entry| !is_unmovable_entry(&unmovable_entries, entry));
+    let entries = unless_damaged(data_entries(&path))?;
+    let is_movable = |entry: &PathBuf| !is_unmovable_entry(&unmovable_entries, entry);
+    let occupied = entries.is_none_or(|entries| entries.iter().any(is_movable));
     let state = match occupied {
         false => TargetDirState::Empty,
         true if is_pinned_dir || !can_be_renamed(&path)? => TargetDirState::OccupiedUnmovable,
@@ -368,14 +369,16 @@ fn layout_error(obstacle: Obstacle) -> Error {
 pub(super) fn require_etcd_stopped(layout: &TargetLayout, target: &Target) -> Result<()> {
     let by = "etcd is running and holds a lock on it";
     let database = layout.data_dir.join(SNAP_DIR).join("db");
-    if database.is_file() && FileLock::try_exclusive(&database)?.is_none() {
+    if database.is_file()
+        && unless_damaged(FileLock::try_exclusive(&database))?.is_some_and(|lock| lock.is_none())
+    {
         return Err(Error::Busy { path: database, by });
     }
 
     let default_wal_dir = layout.data_dir.join(WAL_DIR);
     for dir in [Some(&default_wal_dir), target.wal_dir.as_ref()].into_iter().flatten() {
         for segment in wal_segments(dir) {
-            if is_locked_for_writing(&segment)? {
+            if unless_damaged(is_locked_for_writing(&segment))? == Some(true) {
                 return Err(Error::Busy { path: segment, by });
             }
         }
@@ -442,7 +445,7 @@ fn require_no_nested_mounts(target_dir: &TargetDir, remaining_entries: &mut usiz
     }
     let io_error = |source| Error::io("access", &target_dir.path, source);
     let mount = mount_of(&target_dir.path).map_err(io_error)?;
-    for entry in data_entries(&target_dir.path)? {
+    for entry in unless_damaged(data_entries(&target_dir.path))?.unwrap_or_default() {
         if !is_unmovable_entry(&target_dir.unmovable_entries, &entry) {
             require_same_mount(&entry, mount, remaining_entries)?;
         }
@@ -465,8 +468,8 @@ fn require_same_mount(
         return Err(layout_error(Obstacle::Mount { path: path.to_owned() }));
     }
     if path.symlink_metadata().map_err(io_error)?.is_dir() {
-        for entry in fs::read_dir(path).map_err(io_error)? {
-            require_same_mount(&entry.map_err(io_error)?.path(), mount, remaining_entries)?;
+        for entry in unless_damaged(sorted_children(path))?.unwrap_or_default() {
+            require_same_mount(&entry, mount, remaining_entries)?;
         }
     }
     Ok(())
