@@ -28,6 +28,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The retry duration for an unreachable backend that has never responded. It is short, because the
 /// address may be mistyped.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The retry duration for a file that a disk fails to read. The kernel has already retried, and a
+/// recovery reads the same file several times before it can name it.
+const DISK_READ_RETRY_DURATION: Duration = Duration::from_secs(2);
 /// The default time for which a request is retried.
 pub(crate) const DEFAULT_RETRY_DURATION: Duration = Duration::from_secs(60);
 
@@ -83,12 +86,20 @@ impl RetryPolicy {
         self.throttled_requests.load(Ordering::Relaxed)
     }
 
-    /// Returns the time for which `error` is retried, which is zero for a permanent error.
-    fn retry_duration_for(&self, error: &Error) -> Duration {
+    /// Returns the time for which `error` is retried, which is zero for a permanent error. A
+    /// transfer of `bytes` is worth a longer wait than a request for metadata.
+    fn retry_duration_for(&self, error: &Error, bytes: u64) -> Duration {
         let unreachable = error.store_fault() == Some(StoreFault::Unreachable);
+        let is_disk_read = matches!(
+            error,
+            Error::Store { operation: "read" | "stat" | "list", fault: StoreFault::Disk, .. }
+        );
         match (error.is_permanent(), self.store_has_responded.load(Ordering::Relaxed)) {
             (true, _) => Duration::ZERO,
             (false, false) if unreachable => self.retry_duration.min(FIRST_CONTACT_TIMEOUT),
+            (false, _) if is_disk_read && bytes == 0 => {
+                self.retry_duration.min(DISK_READ_RETRY_DURATION)
+            }
             (false, _) => self.retry_duration,
         }
     }
@@ -136,7 +147,7 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
         }
 
         let delay = retry_policy.backoff.pause(tries, random_jitter());
-        if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error) {
+        if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error, bytes) {
             return Err(stop_retrying(retry_policy, pending, error));
         }
 
@@ -505,6 +516,16 @@ mod tests {
             assert!(error.to_string().contains("(gave up after"), "{error}");
             let tries = tries.into_inner();
             assert!((8..=200).contains(&tries), "{tries} tries are a loop, or too few");
+        }
+    }
+
+    #[test]
+    fn only_small_reads_from_a_failing_disk_give_up_early() {
+        for (operation, bytes, seconds) in [("read", 0, 2), ("read", 1, 60), ("upload", 0, 60)] {
+            let source = Box::new(std::io::Error::from_raw_os_error(5));
+            let source = object_store::Error::Generic { store: "LocalFileSystem", source };
+            let error = Error::from_store_error(operation, "k", source);
+            assert_eq!(default_policy().retry_duration_for(&error, bytes).as_secs(), seconds);
         }
     }
 
