@@ -29,6 +29,7 @@ pub use crate::Error;
 pub use graph::coverage;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
+pub(crate) use graph::skipped::Choice;
 pub(crate) use graph::timeline_records;
 pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{

@@ -55,6 +55,12 @@ pub(crate) fn is_unavailable(error: &RepositoryError) -> bool {
     })
 }
 
+/// Returns `true` if one object is unavailable or is encrypted to another key, so that other
+/// objects may still be usable.
+pub(crate) fn is_unreadable_object(error: &RepositoryError) -> bool {
+    is_unavailable(error) || matches!(error, RepositoryError::WrongIdentity { .. })
+}
+
 /// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
 pub(crate) struct UncachedObjects(Vec<ObjectRequest>);

@@ -687,22 +687,31 @@ impl Error {
         }
     }
 
+    /// Returns `true` if the repository was read, and has no such snapshot or cluster.
+    pub(crate) const fn is_unknown_name(&self) -> bool {
+        use etcdr_repository::Error::{UnknownCluster, UnknownSnapshot};
+        matches!(self, Self::Repository(UnknownSnapshot { .. } | UnknownCluster { .. }))
+    }
+
+    /// Returns the repository's error, even if it occurred while the engine was reading.
+    pub(crate) fn repository_error(&self) -> Option<&etcdr_repository::Error> {
+        use etcdr_restore_engine::Error::{Read, Source};
+        match self {
+            Self::Repository(error) => Some(error),
+            Self::Object(error) => Some(error),
+            Self::Engine(Source { source } | Read { source, .. }) => {
+                (wrapped_error(source)? as &(dyn std::error::Error + 'static)).downcast_ref()
+            }
+            _ => None,
+        }
+    }
+
     /// Returns `true` if an object was deleted after it was listed, for example a short segment
     /// that an agent has merged. A retry finds the merged segment.
     #[must_use]
     pub fn is_outdated(&self) -> bool {
-        let is_object_missing = |error: &etcdr_repository::Error| {
-            error.store_fault() == Some(etcdr_repository::StoreFault::Missing)
-        };
-        match self {
-            Self::Repository(error) => is_object_missing(error),
-            Self::Engine(etcdr_restore_engine::Error::Source { source }) => {
-                let inner =
-                    wrapped_error(source).map(|error| error as &(dyn std::error::Error + 'static));
-                inner.and_then(|error| error.downcast_ref()).is_some_and(is_object_missing)
-            }
-            _ => false,
-        }
+        let fault = self.repository_error().and_then(etcdr_repository::Error::store_fault);
+        fault == Some(etcdr_repository::StoreFault::Missing)
     }
 }
 

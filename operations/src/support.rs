@@ -8,6 +8,7 @@ pub(crate) mod key_prefix;
 pub(crate) mod process_settings;
 pub(crate) mod response_timeout;
 pub mod schedule;
+pub(crate) mod skipped;
 pub mod stop;
 pub mod this_host;
 pub mod webhook;

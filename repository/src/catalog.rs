@@ -406,7 +406,7 @@ impl<'a> RecentSnapshots<'a> {
                 Ok(Some(RecentSnapshot { candidate, loaded: Some(loaded), distrusted: false }))
             }
             Err(Error::UnknownSnapshot { .. }) => Ok(None),
-            Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => Err(error),
+            Err(error) if is_outage(&error) => Err(error),
             Err(error) => {
                 let candidate = candidate_from_listing(self.listing, id, self.now);
                 // Parsing happens after signature verification, so an unparsable manifest is still
@@ -466,6 +466,12 @@ impl<'a> RecentSnapshots<'a> {
         let usable = self.loaded_snapshots.iter().filter(|snapshot| snapshot.loaded.is_some());
         usable.map(|snapshot| snapshot.candidate).collect()
     }
+}
+
+/// Returns `true` if an error says nothing about the manifest that was requested. A disk error that
+/// outlasts the retries affects one file, and must not prevent the use of other snapshots.
+fn is_outage(error: &Error) -> bool {
+    error.store_fault().is_some_and(|fault| fault.is_transient() && fault != StoreFault::Disk)
 }
 
 /// Builds a candidate from the listing alone, for a snapshot without a loaded manifest.
@@ -530,7 +536,7 @@ impl Repository {
                 // Loading has checked that the manifest's revision matches its ID.
                 Ok(_) => return Ok(HighestRevision { revision: Some(id.revision()), ..highest }),
                 Err(Error::UnknownSnapshot { .. }) => {}
-                Err(error) if error.store_fault().is_some_and(StoreFault::is_transient) => {
+                Err(error) if is_outage(&error) => {
                     return Err(error);
                 }
                 Err(_) => highest.passed_over = highest.passed_over.saturating_add(1),

@@ -274,6 +274,17 @@ impl Repository {
         Ok(self.prefetch_segment(segment).await?.0)
     }
 
+    /// Reads a segment's header without verifying its signature. This distinguishes a segment under
+    /// another key from a corrupt one. Anyone with write access can forge the result.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::segment_head`].
+    pub async fn unverified_segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+        let mut unverified = self.clone();
+        unverified.public_key = None;
+        unverified.segment_head(segment).await
+    }
+
     /// Like [`Repository::segment_head`]. If the request returned the whole segment, also returns
     /// an entry with which the segment is opened without another request.
     ///

@@ -294,6 +294,14 @@ fn summarize_findings(findings: &[Finding]) -> String {
 }
 
 impl Error {
+    /// Returns `true` if a file could not be read, although it is neither missing nor too short.
+    #[must_use]
+    pub fn is_io_failure(&self) -> bool {
+        use io::ErrorKind::{NotADirectory, NotFound, UnexpectedEof};
+        let (Self::Local { source, .. } | Self::Read { source, .. }) = self else { return false };
+        !matches!(source.kind(), NotFound | NotADirectory | UnexpectedEof)
+    }
+
     /// Creates an [`Error::Local`] for a failed operation on a file or directory.
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> Self {
         Self::Local { action, path: path.to_owned(), source }

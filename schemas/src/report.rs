@@ -34,6 +34,7 @@ mod stream;
 mod timeline;
 mod trust;
 pub mod undelete;
+mod unevaluated;
 mod upkeep;
 mod verify;
 mod version;
@@ -105,6 +106,7 @@ pub use stream::{
 };
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
+pub use unevaluated::Unevaluated;
 pub use upkeep::{
     ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
 };

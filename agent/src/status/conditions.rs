@@ -119,12 +119,11 @@ impl WarningKind {
 pub(super) static SNAPSHOT_OVERDUE: WarningKind =
     urgent_kind("age.over_target", || message!["Check the other active warnings for the cause."]);
 
-/// etcd restarted empty, was rolled back or has split in two. The warning includes the command that
-/// restores the earlier state, and lasts until the alarm clears. Until then, the cluster is not on
-/// target.
+/// etcd restarted empty, was rolled back or has split in two. The warning names the earlier state,
+/// and lasts until the alarm clears. Until then, the cluster is not on target.
 pub(super) static ROLLED_BACK: WarningKind = urgent_kind("revision.went_back", || {
     message![
-        "If etcd lost data, run the command in this warning; ",
+        "The command in this warning changes nothing without --yes; ",
         Subcommand::Timeline,
         " lists the available recovery points. If the rollback was intentional, this warning \
          clears after 32 more snapshots, or after a day if the cluster has passed its earlier \
@@ -145,9 +144,8 @@ pub(super) static STORE_FAILED: WarningKind = urgent_kind("store.failed", || {
 /// The newest snapshot exists only in a secondary repository.
 pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
     message![
-        Subcommand::Restore.args(["now"]),
-        " automatically finds the snapshot in the secondary repository. The snapshot is copied to \
-         the primary repository when that repository is available again."
+        "A restore automatically finds the snapshot in the secondary repository. The snapshot is \
+         copied to the primary repository when that repository is available again."
     ]
 });
 
@@ -347,7 +345,7 @@ pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
 });
 
 /// An agent spooled changes that differ from the archived ones, as in a split brain, and no
-/// snapshot is known to contain them. The warning has the command to restore them, and lasts a day.
+/// snapshot is known to contain them. The warning names their last point, and lasts a day.
 pub(super) static ARCHIVE_FORKED: WarningKind = urgent_kind("stream.forked", || {
     message![
         "Check whether the cluster was split in two. To compare the two sides without restoring, \

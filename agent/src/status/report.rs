@@ -185,8 +185,15 @@ fn split_brain_warning(
 }
 
 fn fork_warning(fork: &ForkedChanges, now: DateTime<Utc>) -> Option<StatusWarning> {
-    let restore = Subcommand::Restore.command().value(fork.name.to_string());
-    let text = message![format!("{}. To restore them, run ", fork.describe()), restore, "."];
+    let text = message![
+        format!(
+            "{}. Their last point is {}. To compare both sides, run ",
+            fork.describe(),
+            fork.name
+        ),
+        Subcommand::Recover,
+        "."
+    ];
     fork.is_alarm_active(now).then(|| ARCHIVE_FORKED.build_warning(fork.stored_at, now, text))
 }
 
@@ -411,9 +418,11 @@ fn rollback_warning(
         message![
             format!(
                 "The etcd cluster {event}. At {time} it was at revision \
-                 {earlier_revision}{current_state}. To restore the earlier state, run "
+                 {earlier_revision}{current_state}. The earlier state is {}. To compare both \
+                 sides, run ",
+                loss.pinned_name()
             ),
-            Subcommand::Restore.command().value(loss.pinned_name()),
+            Subcommand::Recover,
             others
         ]
     };

@@ -182,7 +182,7 @@ impl SupervisorLoop {
         };
         let proposal = proposing.propose().await.map_err(|error| to_recovery_failure(&error))?;
 
-        let Some(error) = &proposal.left_out else { return Ok(proposal) };
+        let Some(error) = proposal.omission() else { return Ok(proposal) };
         // The plan would lose archived changes. Leave that decision to an operator, or retry later.
         sleep(ARCHIVE_REPLAY_RETRY_DELAY).await;
         let snapshot = proposal.plan.snapshot;

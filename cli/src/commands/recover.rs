@@ -48,8 +48,8 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 ///
 /// - 1: A step failed or its outcome could not be confirmed, or the current keys fill the quota.
 ///
-/// - 3: The cluster is healthy, a different action is recommended, you must choose a source, or a
-///   check failed; or the recovery was confirmed and follow-up tasks remain.
+/// - 3: The cluster is healthy, a different action is recommended, you must choose a source, newer
+///   data may exist, or a check failed; or the recovery was confirmed and follow-up tasks remain.
 ///
 /// - 11: Another recovery is running on this host.
 ///
@@ -57,10 +57,10 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 ///
 /// - 20: The source is corrupt.
 ///
-/// - 21: Other members may be running; the cluster to join is the wrong one; a file is missing; the
-///   static pod manifest is not supported; etcd could not serve afterward; there is nothing to
-///   undo; a declaration about clients is missing; or `--yes` was passed on a host whose etcd
-///   settings cannot be determined.
+/// - 21: Other members may be running; data that may be newer cannot be evaluated; the cluster to
+///   join is the wrong one; a file is missing; the static pod manifest is not supported; etcd could
+///   not serve afterward; there is nothing to undo; a declaration about clients is missing; or
+///   `--yes` was passed on a host whose etcd settings cannot be determined.
 ///
 /// If a check fails, `recover` normally exits with code 3. With `--dry-run` or `--yes`, it exits
 /// with the code for the specific failure instead.
@@ -129,6 +129,10 @@ pub(super) struct Args {
     /// recovery. If you pass `--to`, `--from`, `--join` or `--undo`, the recovery resumes only if
     /// the interrupted run used the same flag and value. On kubeadm, the journal is in the
     /// `etcdr-recovery` directory, next to the static pod manifest directory.
+    ///
+    /// Until the data has been replaced, resuming repeats the checks. If this member, another member
+    /// or the backups have advanced since the stop, etcdr abandons the recovery and diagnoses the
+    /// host again.
     ///
     /// If the restore had already finished, repeating the command restores again, and `--undo`
     /// reverts only that last run. In a later outage, the same command is a recovery of its own.
@@ -354,15 +358,17 @@ impl Args {
             on_event: &super::progress_text::print_recovery_event,
             stop,
         };
-        let Conclusion { outcome, verdict, cause, .. } =
+        let Conclusion { outcome, verdict, cause, unevaluated, abandoned_recovery, .. } =
             recover::run_to_conclusion(&request, &options, &context).await?;
 
-        let mut report = outcome.report;
+        let mut result = RecoverWithCause::new(outcome.report, cause);
+        (result.unevaluated, result.abandoned_recovery) = (unevaluated, abandoned_recovery);
+        let report = &mut result.report;
         if outcome.is_executed {
             report.milliseconds = started.elapsed().as_millis().try_into().ok();
             let undo = outcome.undo_command;
-            output::print(global.output, report, |report| {
-                render::render_recovery_result(report, undo.as_deref())
+            output::print(global.output, result, |result| {
+                render::render_recovery_result(&result.report, undo.as_deref())
             })?;
             return Ok(outcome.code);
         }
@@ -377,7 +383,7 @@ impl Args {
                 comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
-        output::print(global.output, RecoverWithCause::new(report, cause), |report| {
+        output::print(global.output, result, |report| {
             render::render_recovery_preview(report, verdict)
         })?;
         outcome.warning.iter().for_each(output::print_notice);

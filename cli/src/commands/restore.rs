@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::comparison;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
@@ -70,7 +70,8 @@ pub(super) struct Args {
     /// - Timestamps record when the agent received each change, according to the agent's clock.
     ///
     /// - Users, roles and the authentication setting come from the snapshot that the restore starts
-    ///   from.
+    ///   from. For a time, etcdr uses the accounts of the last snapshot before it, and warns if they
+    ///   may have changed in between (`restore.older_auth`).
     ///
     /// - During a restore, etcdr builds a temporary database next to the target directory, and
     ///   deletes that database afterward. `--dry-run`, `verify` and `inspect` build an encrypted
@@ -449,8 +450,16 @@ impl Args {
         };
 
         // On success, the notices are printed later, together with the plan's notices.
-        let (opened, built) =
-            opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet))?;
+        let opened = opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet));
+        let (opened, built) = match (reference, &opened) {
+            // The engine does not know where a stream of bytes comes from.
+            (Reference::Path(path), Err(error))
+                if !error.to_string().contains(&*path.to_string_lossy()) =>
+            {
+                opened.with_context(|| format!("cannot restore {}", path.display()))?
+            }
+            _ => opened?,
+        };
         if built.is_some() && self.dry_run {
             let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(

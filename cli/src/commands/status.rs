@@ -277,10 +277,9 @@ fn render_potential_data_loss(health: &Health) -> String {
 fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> String {
     let text = match (&stream.error, stream.until) {
         (Some(error), None) => format!("FAILING: {error}"),
-        (Some(error), Some(until)) => format!(
-            "FAILING: {error}. `etcdr restore now` recovers all changes up to {}",
-            relative(until, now)
-        ),
+        (Some(error), Some(until)) => {
+            format!("FAILING: {error}. All changes up to {} can be restored", relative(until, now))
+        }
         (None, None) => "unknown so far".to_owned(),
         (None, Some(until)) => {
             let lag_seconds = (now - until).num_seconds().max(0).unsigned_abs();

@@ -8,6 +8,7 @@
 //!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
 //!   that goes further. `records` compares what no save has compared. `losses` and `staleness`
 //!   detect that the result may not be what the user meant.
+//! - The unusable objects that may be newer than a plan: `skipped`.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
 //! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
 //!   for spooled changes that conflict with their timeline.
@@ -30,6 +31,7 @@ pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;
 pub(super) mod search;
+pub(super) mod skipped;
 pub(super) mod staleness;
 pub(super) mod timeline_end;
 pub(crate) mod timeline_records;

@@ -2,8 +2,9 @@
 //!
 //! [`finder`] is the entry point. It reads the repository, and leaves every decision to the graph.
 //! `builder` then writes the database, `joins` rejects a segment of another history, and `fallback`
-//! skips corrupt snapshots and segments.
+//! skips unusable snapshots and segments. `skipped` reports those that may have newer data.
 
+pub(super) mod accounts;
 pub(super) mod builder;
 pub mod check;
 pub(super) mod deletions;
@@ -18,4 +19,5 @@ pub(super) mod metadata;
 pub(super) mod overview;
 pub(super) mod records;
 pub(super) mod restorable_periods;
+mod skipped;
 pub(super) mod survey;

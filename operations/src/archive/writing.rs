@@ -28,6 +28,7 @@ mod merge_buffer;
 mod offline_start;
 pub(super) mod placement;
 mod presence_check;
+mod segment_keys;
 mod segment_writer;
 mod spool;
 mod standby;

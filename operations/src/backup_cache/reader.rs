@@ -37,6 +37,9 @@ pub(crate) struct ObjectSource<'a> {
     identities: Identities,
     /// The number of objects to read concurrently.
     pub(crate) concurrency: usize,
+    /// Whether an unavailable snapshot is cached as unusable, instead of ending the decision. Only a
+    /// caller that reports the skipped snapshots may set this.
+    pub(crate) skips_unavailable_snapshots: bool,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
     last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
@@ -57,6 +60,7 @@ impl<'a> BackupCacheLoader<'a> {
                 cluster,
                 identities,
                 concurrency: MAX_CONCURRENT_READS,
+                skips_unavailable_snapshots: false,
                 last_opened_segment,
             },
         }
@@ -180,7 +184,7 @@ impl ObjectSource<'_> {
             }
             ObjectRequest::Manifest(id) => {
                 let manifest = repository.listed_manifest(cluster, listing, &id).await;
-                ObjectContent::Manifest(id, Box::new(propagate_storage_error(manifest)?))
+                ObjectContent::Manifest(id, Box::new(self.keep_snapshot_error(manifest)?))
             }
             ObjectRequest::SnapshotIdForName(name) => {
                 let resolved = repository.resolve_in(cluster, listing, &name, now).await;
@@ -211,10 +215,21 @@ impl ObjectSource<'_> {
                     let key = image.key.clone();
                     bodies::digest_snapshot_records(key, reader, row_keys.clone()).await
                 };
-                let digests = propagate_storage_error(read.await)?;
+                let digests = self.keep_snapshot_error(read.await)?;
                 ObjectContent::MvccRecordsInSnapshot((snapshot, row_keys), digests)
             }
         })
+    }
+
+    fn keep_snapshot_error<T>(
+        &self,
+        result: Result<T, RepositoryError>,
+    ) -> Result<CachedRead<T>, RepositoryError> {
+        if self.skips_unavailable_snapshots {
+            keep_unavailable(result)
+        } else {
+            propagate_storage_error(result)
+        }
     }
 
     async fn find_merged_segment(

@@ -81,6 +81,12 @@ impl ClusterBackupCache {
         self.cover(history, revisions, UnavailableSegments::Replace)
     }
 
+    /// Returns all segments of a timeline that have been listed so far.
+    pub(crate) fn listed_segments(&self, history: HistoryId) -> Vec<ListedSegment> {
+        let listings = self.segments.iter().filter(|(query, _)| query.history == history);
+        merge(listings.map(|(_, listed)| listed.as_slice()))
+    }
+
     /// Returns the segments at the end of a timeline.
     pub(crate) fn last_segments(
         &self,

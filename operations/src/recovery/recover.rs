@@ -11,6 +11,7 @@ use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 use crate::backup::host_files::agent_config;
+use crate::exit_code::with_warnings;
 
 pub use crate::Error;
 pub use crate::snapshots::resolve::DATABASE;
@@ -27,6 +28,7 @@ mod cause;
 mod confirm;
 mod diagnosis;
 mod execute;
+mod omissions;
 mod plan;
 mod preflight;
 mod probe;
@@ -62,8 +64,10 @@ pub(crate) use wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use execute::RecoveryRun;
 use execute::steps::StepRecorder;
 use execute::unfinished::UnfinishedRecovery;
-use plan::{RecoveryPlan, RecoveryTask, RestoreSource, TaskObjection};
+use omissions::Omissions;
+use plan::{RecoveryPlan, RecoveryTask, TaskObjection};
 use preflight::clients::ClientImpact;
+use preflight::source::CheckedSource;
 use probe::facts::RecoveryFacts;
 use report::advice::RecoveryAdviser;
 use report::{findings, instructions};
@@ -90,16 +94,20 @@ pub struct Outcome {
     pub warning: Option<Notice>,
 }
 
-/// Runs the stages, and returns the outcome with the facts that it rests on.
+/// Runs the stages, and returns the outcome with the facts that it rests on and the data that it
+/// omits.
 async fn run_request(
     request: &RecoveryRequest,
     context: &Context<'_>,
-) -> Result<(Outcome, RecoveryFacts), Error> {
+) -> Result<(Outcome, RecoveryFacts, Omissions), Error> {
     // The diagnosis, the preflight checks and the restore all read the same backup.
     let settings = context.settings.with_shared_downloads();
     let context = &context.with_settings(&settings);
 
-    let (facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;
+    let (mut facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;
+    if request.mode == Mode::Execute {
+        record_abandonment(context, &mut facts, &recovery).await?;
+    }
     let plan = plan::plan_recovery(request, &facts)?;
     let code = api::to_verdict(plan.diagnosis).code();
     let mut report = findings::build_diagnosis_report(&facts, code);
@@ -108,23 +116,55 @@ async fn run_request(
 
     let is_supported = facts.member.is_some()
         || matches!(plan.task, RecoveryTask::RestoreHostFiles | RecoveryTask::ReclaimSpace);
-    if request.mode != Mode::Execute || plan.objection.is_some() || !is_supported {
-        let mut outcome = Box::pin(preview_plan(request, context, &facts, plan, report)).await;
-        if request.mode == Mode::Execute && !is_supported {
+    let mut is_refused = request.mode == Mode::Execute && !is_supported;
+    let mut executed = None;
+    if request.mode == Mode::Execute && plan.objection.is_none() && is_supported {
+        let (task, report) = (plan.task.clone(), report.clone());
+        match Box::pin(execute_plan(request, context, &facts, &recovery, task, report)).await {
+            // The preview has the commands that proceed without the data.
+            Err(Error::Recover(RecoverError::Unevaluated(_))) => is_refused = true,
+            result => executed = Some(result?),
+        }
+    }
+    let Some((mut outcome, omissions)) = executed else {
+        let (mut outcome, omissions) =
+            Box::pin(preview_plan(request, context, &facts, plan, report)).await;
+        if is_refused {
             outcome.code = ExitCode::NotCovered;
         }
-        return Ok((outcome, facts));
-    }
+        return Ok((outcome, facts, omissions));
+    };
 
-    let execution = execute_plan(request, context, &facts, &recovery, plan.task, report);
-    let mut outcome = Box::pin(execution).await?;
     outcome.report.instructions.extend(repetition);
     if let Some(restored) = agent_config::awaiting_installation().filter(|_| outcome.report.running)
     {
         let step = report::reinstall::reinstall_instruction(&restored, &settings.config);
         outcome.report.instructions.push(step);
     }
-    Ok((outcome, facts))
+    Ok((outcome, facts, omissions))
+}
+
+/// Marks an overtaken journal as finished, so that it stays abandoned if the evidence is lost.
+async fn record_abandonment(
+    context: &Context<'_>,
+    facts: &mut RecoveryFacts,
+    recovery: &Recovery,
+) -> Result<(), Error> {
+    let Some(journal) = facts.abandoned_journal() else { return Ok(()) };
+    let _lock = recovery.lock().await?;
+    if recovery.journal()?.as_ref() != Some(journal) {
+        return Err(Error::RecoveryRuns);
+    }
+
+    let abandoned = Journal {
+        done: RecoveryPhase::Started,
+        before: journal.moved_aside_from(&facts.data_dir),
+        abandoned_at: Some((context.clock)()),
+        ..journal.clone()
+    };
+    recovery.write_journal(&abandoned)?;
+    facts.journal = Some(abandoned);
+    Ok(())
 }
 
 /// Prints the findings, and executes the task.
@@ -135,7 +175,10 @@ async fn execute_plan(
     recovery: &Recovery,
     task: RecoveryTask,
     report: RecoverReport,
-) -> Result<Outcome, Error> {
+) -> Result<(Outcome, Omissions), Error> {
+    if let Some(names) = preflight::find_omissions(request, facts, &task, &[]).blockers() {
+        return Err(RecoverError::Unevaluated(names).into());
+    }
     for finding in &report.found {
         (context.on_event)(Event::Info(finding));
     }
@@ -155,6 +198,7 @@ async fn execute_plan(
         request,
         impact: ClientImpact::default(),
         built_source: None,
+        omissions: Omissions::default(),
         context,
         facts,
         host_control: recovery,
@@ -162,19 +206,20 @@ async fn execute_plan(
         report,
     };
     let mut guard = UnfinishedRecovery { request, context, facts, recovery, is_finished: false };
-    let report = Box::pin(execution.run(task)).await?;
+    let (report, omissions) = Box::pin(execution.run(task)).await?;
     guard.is_finished = true;
 
     let has_work_left = report.running && !report.next.is_empty();
     let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
-    Ok(Outcome {
+    let outcome = Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
         undo_command: can_undo.then(|| request.render_command(Action::Undo.command())),
         failure: None,
         warning: None,
         report,
-    })
+    };
+    Ok((outcome, omissions))
 }
 
 /// Runs the preflight checks without executing the plan, and adds the commands to run next to the
@@ -185,61 +230,97 @@ async fn preview_plan(
     facts: &RecoveryFacts,
     mut plan: RecoveryPlan,
     mut report: RecoverReport,
-) -> Outcome {
+) -> (Outcome, Omissions) {
     let is_dry_run = request.mode == Mode::DryRun;
-    let mut failure = None;
-    let mut impact = ClientImpact::default();
+    let mut omissions = preflight::find_omissions(request, facts, &plan.task, &[]);
+    let (mut checked, mut failure) = (None, None);
     if plan.objection.is_none() || is_dry_run {
-        let mut task = plan.task.clone();
-        match preflight::run_preflight_checks(request, context, facts, &mut task, None).await {
-            Ok(checked) => (plan.task, impact) = (task, checked.impact),
+        // A run with `--yes` may write to the data disk, and so needs less temporary space.
+        let data_dir = (request.mode == Mode::Execute).then_some(facts.data_dir.as_path());
+        let checks =
+            preflight::run_preflight_checks(request, context, facts, &mut plan.task, data_dir)
+                .await;
+        omissions = checks.omissions;
+        match checks.result {
+            Ok(source) => checked = source,
             Err(error) => failure = Some(error),
         }
     }
+    let checked = checked.as_ref();
+    describe_plan(request, facts, &plan, (checked, &omissions), &mut report);
 
-    if let RecoveryTask::Restore(sources) = &plan.task {
-        report.moments = facts.backups.offered_recovery_points();
-        report.survivors = findings::describe_local_databases(facts);
-        let is_source_explicit = request.action != Action::Recover;
-        let shows_source = plan.objection.is_none() || is_dry_run || is_source_explicit;
-        let source = sources.first().filter(|_| shows_source);
-        report.found.extend(source.map(|source| findings::describe_restore_source(facts, source)));
-        report.source = source.map(|source: &RestoreSource| source.to_report(facts));
-    }
-
-    if is_dry_run && facts.member.is_some() {
-        report.plan = instructions::dry_run_steps(facts, &plan.task);
-    }
-
-    report.instructions = match plan.objection {
-        Some(TaskObjection::WrongRemedy) => {
+    let is_resumed = matches!(plan.task, RecoveryTask::ResumeInterrupted(_));
+    let impact = checked.filter(|_| !is_resumed).map(|it| it.impact.clone()).unwrap_or_default();
+    let blockers = omissions.blockers();
+    report.instructions = match (plan.objection, &blockers) {
+        (Some(TaskObjection::WrongRemedy), _) => {
             RecoveryAdviser { request, facts }.advise(plan.diagnosis)
         }
-        Some(TaskObjection::ForeignBackup) => {
+        (Some(TaskObjection::ForeignBackup), _) => {
             instructions::foreign_backup_instructions(request, facts)
         }
-        Some(TaskObjection::SourceChoiceRequired(reason)) => {
+        (Some(TaskObjection::SourceChoiceRequired(reason)), _) => {
             instructions::source_choice_instructions(request, facts, reason)
         }
-        None if failure.is_some() => Vec::new(),
-        None => instructions::client_aware_instructions(request, facts, &plan, &impact),
+        _ if failure.is_some() => Vec::new(),
+        (None, Some(names)) => {
+            instructions::instructions_without(names, (request, facts), &plan, checked)
+        }
+        (None, None) => instructions::client_aware_instructions(request, facts, &plan, &impact),
     };
+
     let is_objected = plan.objection.is_some() || impact.needs_lease_choice(request);
     if is_objected {
-        report.instead = report.instructions.first().map(to_alternative);
+        let first =
+            report.instructions.iter().find(|step| blockers.is_none() || !step.commands.is_empty());
+        report.instead = first.map(to_alternative);
     } else if facts.member.is_none() {
         let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
         report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
     }
 
-    let is_blocked = is_objected || failure.is_some();
+    let has_doubts =
+        omissions.need_attention() || checked.is_some_and(|it| it.accounts_warning.is_some());
+    let code = if is_dry_run && !is_objected && blockers.is_some() {
+        ExitCode::NotCovered
+    } else {
+        with_warnings(ExitCode::Done, is_objected || failure.is_some() || has_doubts)
+    };
     let warning = failure.take_if(|_| !is_dry_run).map(|error| {
         let text =
             message![format!("the recovery would fail: {error}. "), error.diagnosis().advice()];
         NoticeKind::RecoverPreflightFailed.with(text)
     });
-    let code = if is_blocked { ExitCode::Warnings } else { ExitCode::Done };
-    Outcome { report, code, is_executed: false, undo_command: None, failure, warning }
+    (Outcome { report, code, is_executed: false, undo_command: None, failure, warning }, omissions)
+}
+
+/// Adds the omissions, the available sources, the chosen one and the steps to a preview.
+fn describe_plan(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    plan: &RecoveryPlan,
+    (checked, omissions): (Option<&CheckedSource>, &Omissions),
+    report: &mut RecoverReport,
+) {
+    let is_dry_run = request.mode == Mode::DryRun;
+    let mut source = checked.map(|checked| &checked.source);
+    if let RecoveryTask::Restore(sources) = &plan.task {
+        report.moments = facts.backups.offered_recovery_points();
+        report.survivors = findings::describe_local_databases(facts);
+        let is_source_explicit = request.action != Action::Recover;
+        let shows_source = plan.objection.is_none() || is_dry_run || is_source_explicit;
+        source = sources.first().filter(|_| shows_source);
+    }
+
+    report.found.extend(omissions.describe());
+    report.found.extend(source.map(|it| findings::describe_restore_source(facts, it, omissions)));
+    report
+        .found
+        .extend(checked.and_then(|it| Some(format!("Its {}", it.accounts_warning.as_ref()?))));
+    report.source = source.map(|source| source.to_report(facts));
+    if is_dry_run && facts.member.is_some() {
+        report.plan = instructions::dry_run_steps(facts, &plan.task);
+    }
 }
 
 /// Converts an instruction into the alternative that the report recommends instead of the plan.

@@ -332,7 +332,7 @@ notice_kinds! {
     RestoreOldWalElsewhere = "restore.old_wal_elsewhere", Warning;
     /// The old WAL was not found, and etcd could replay it.
     RestoreOldWalNotFound = "restore.old_wal_not_found", Warning;
-    /// Users and roles are older than the recovery point.
+    /// Users and roles may differ from those at the recovery point.
     RestoreOlderAuth = "restore.older_auth", Warning;
     /// Kubernetes data under another `--etcd-prefix` was restored as ordinary keys.
     RestoreOtherEtcdPrefix = "restore.other_etcd_prefix", Warning;
@@ -402,6 +402,10 @@ notice_kinds! {
     SnapshotUntrustedSkipped = "snapshot.untrusted_skipped", Warning;
     /// A snapshot that this host has seen is missing or was changed.
     SnapshotsMissing = "snapshots.missing", Warning;
+    /// Data that may be newer than the chosen data is corrupt.
+    SourceCorrupt = "source.corrupt", Warning;
+    /// Data that may be newer than the chosen data cannot be read, or is not trusted.
+    SourceUnevaluated = "source.unevaluated", Warning;
     /// This host has no state directory.
     StateNoDirectory = "state.no_directory", Note;
     /// The recipients could not be saved in the local state.

@@ -5,6 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
+use super::unevaluated::Unevaluated;
 use crate::ids::{ClusterId, RaftIndex, Term};
 use crate::revision::Revision;
 
@@ -87,13 +88,21 @@ pub struct RecoverWithCause {
     /// action is named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<RecoverCause>,
+    /// The data that could not be evaluated and may be newer than the source; absent if there is
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unevaluated: Vec<Unevaluated>,
+    /// The start of an interrupted recovery that is not resumed, because the cluster may have
+    /// advanced since. Absent if there is no such recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_recovery: Option<DateTime<Utc>>,
 }
 
 impl RecoverWithCause {
     /// Adds a cause to a report.
     #[must_use]
     pub const fn new(report: RecoverReport, cause: Option<RecoverCause>) -> Self {
-        Self { report, cause }
+        Self { report, cause, unevaluated: Vec::new(), abandoned_recovery: None }
     }
 }
 

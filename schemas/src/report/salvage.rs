@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Named;
+use super::unevaluated::Unevaluated;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
 use crate::revision::Revision;
 use crate::{MessagePart, Notice, NoticeKind};
@@ -147,14 +148,19 @@ pub struct WithAssumptions<T> {
     /// The assumptions, one sentence each; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assumptions: Vec<String>,
+    /// The data that could not be evaluated and may be newer than the source; absent if there is
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unevaluated: Vec<Unevaluated>,
 }
 
 impl<T> WithAssumptions<T> {
-    /// Adds the assumptions among `notices` to a report.
+    /// Adds the assumptions and the unevaluated data among `notices` to a report.
     #[must_use]
     pub fn new(report: T, notices: &[Notice]) -> Self {
         let assumed = notices.iter().filter(|notice| notice.is(NoticeKind::SalvageAssumed));
-        Self { report, assumptions: assumed.map(|notice| notice.text.clone()).collect() }
+        let assumptions = assumed.map(|notice| notice.text.clone()).collect();
+        Self { report, assumptions, unevaluated: Unevaluated::among(notices) }
     }
 }
 

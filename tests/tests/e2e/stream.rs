@@ -1,5 +1,6 @@
 //! The change archive: a point-in-time restore yields exactly the data that the cluster had then.
 
+mod accounts;
 mod aged;
 mod backlog;
 mod bases;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::exit_code;
 use etcdr_operations::member::join::OtherMembers;
 use etcdr_operations::member::moment::PointInTimeImport;
 use etcdr_operations::member::recover::{
@@ -335,16 +336,17 @@ async fn propose_cluster_recovery(
 
     let proposal = proposing.propose().await?;
     print_recovery_proposal(&proposal)?;
+    let code = exit_code::with_warnings(ExitCode::Done, proposal.omission().is_some());
 
     if !is_confirmed {
         output::print_stderr("The recovery has not started. Add --yes to confirm this plan.");
-        return Ok(ExitCode::Done);
+        return Ok(code);
     }
 
     let signing_key = global.settings.signing_key()?;
     if repository.propose_recovery(&global.cluster, &proposal.plan, signing_key.as_ref()).await? {
         output::print_stderr("Plan confirmed. Run `etcdr node status` to follow the recovery.");
-        return Ok(ExitCode::Done);
+        return Ok(code);
     }
 
     // Another plan is already confirmed. If no node could follow it, fail with advice instead.

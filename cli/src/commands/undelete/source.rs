@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::resolve::{DATABASE, Keys, Reference};
 use etcdr_operations::undelete::{self, Objects};
@@ -53,8 +54,8 @@ pub(super) async fn read_objects_to_restore(
         _ => args.objects.to_key_selector()?,
     };
 
-    let name = match named_source {
-        Some(name) => name.to_owned(),
+    let (name, has_warning) = match named_source {
+        Some(name) => (name.to_owned(), false),
         None => recovery_point_before_deletion(args, global, &selector, encryption).await?,
     };
     let (Keys { source, label, cluster_id, .. }, code) =
@@ -72,7 +73,8 @@ pub(super) async fn read_objects_to_restore(
     let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     let repeatable_command =
         command_with_recovery_point(words.collect(), named_source, &objects.from);
-    Ok(ObjectsToRestore { objects, exit_code: code, repeatable_command })
+    let exit_code = exit_code::with_warnings(code, has_warning);
+    Ok(ObjectsToRestore { objects, exit_code, repeatable_command })
 }
 
 /// Returns `true` if the first argument names the source, rather than the first object or key.
@@ -96,12 +98,13 @@ fn is_backup_source_argument(word: &str, rest: &[String], has_external_snapshots
 }
 
 /// Returns the name of the recovery point just before the selected objects were last deleted.
+/// Also returns whether the choice came with a warning.
 async fn recovery_point_before_deletion(
     args: &Args,
     global: &Global,
     selector: &Selector,
     encryption: &EncryptionConfig,
-) -> Result<String> {
+) -> Result<(String, bool)> {
     if global.settings.config.repository.has_files() {
         let what = "cannot choose a recovery point automatically when the repository contains \
              external snapshots";
@@ -121,9 +124,10 @@ async fn recovery_point_before_deletion(
 
     let choice = undelete::choose_point(&finder, selector, args.moment.snapshot_only, encryption);
     // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
-    let Some(point) = Box::pin(choice).await? else { return Ok("latest".to_owned()) };
+    let Some(point) = Box::pin(choice).await? else { return Ok(("latest".to_owned(), false)) };
+    let has_warning = point.notice.is_warning();
     output::print_notices(&[point.notice], global.quiet);
-    Ok(point.name)
+    Ok((point.name, has_warning))
 }
 
 /// Rebuilds the command line `words` with `name` as its recovery point, replacing `named_source`.

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
-use etcdr_schemas::stream::{HistoryId, Position, SegmentHead};
+use etcdr_schemas::stream::{AccountsState, HistoryId, Position, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
@@ -108,6 +108,20 @@ pub struct FoundMoment {
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
     /// that loss is active.
     pub(in crate::archive) other_side: Option<Box<(OtherSide, bool)>>,
+    pub(in crate::archive) accounts: AccountsEvidence,
+}
+
+/// What is known about the users and roles between a point's revision and the next one. Only a
+/// time can select a moment within that period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::archive) enum AccountsEvidence {
+    None,
+    /// The state that an agent had seen when it archived the next change.
+    AtNextChange(AccountsState),
+    /// This later snapshot has the same revision but other accounts, so it is not the base.
+    ChangedBy(SnapshotId),
+    /// The base was taken after the requested time, and no earlier one could be compared with it.
+    BaseIsLater,
 }
 
 /// The side of a rollback or reset that a name did not resolve to.
@@ -145,6 +159,7 @@ impl FoundMoment {
             is_outside_timeline: false,
             is_record_unverified: false,
             other_side: None,
+            accounts: AccountsEvidence::None,
         }
     }
 
@@ -154,6 +169,9 @@ impl FoundMoment {
     pub fn pinned_name(&self) -> String {
         if self.is_outside_timeline {
             self.base.to_string()
+        } else if matches!(self.accounts, AccountsEvidence::ChangedBy(_)) {
+            // The revision would select the later snapshot's accounts.
+            format!("{}@{}", self.name, self.history.cluster_id)
         } else {
             SnapshotName::in_timeline(self.revision, self.history).to_string()
         }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
@@ -171,6 +171,18 @@ pub(super) fn find_snapshot_at_time(
         }
     }
     Ok(None)
+}
+
+/// Returns the earliest authentication state in the headers of the segments with `revision`.
+pub(super) fn accounts_at_change(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    revision: Revision,
+) -> Result<Option<AccountsState>, UncachedObjects> {
+    let segments = segments_containing_revision(cache, history, revision)?;
+    let heads = segments.into_iter().flat_map(|(_, head)| head);
+    let states = heads.filter_map(|head| head.changed_accounts.or(head.accounts));
+    Ok(states.min_by_key(|state| (state.revision, state.enabled)))
 }
 
 /// Returns `true` if an agent confirmed that no change followed `revision` until `time`.

@@ -39,9 +39,10 @@ use super::chains::segments_between;
 use super::forks::find_in_fork;
 use super::overlaps::{Reached, further_timelines, is_outside_timelines};
 use super::records::decryptable_copy;
-use super::recovery_point::{FoundMoment, MomentName, SearchScope};
+use super::recovery_point::{AccountsEvidence, FoundMoment, MomentName, SearchScope};
 use super::revision_times::{
-    ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time, segment_receive_times,
+    accounts_at_change, ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time,
+    segment_receive_times,
 };
 use super::timeline_end::{ensure_end_is_readable, find_timeline_end};
 use super::timeline_records::read_or_rebuild_record;
@@ -81,6 +82,12 @@ pub(in crate::archive) fn find_recovery_point(
     if let Ok(Some(point)) = &mut result {
         let resolved = read_or_rebuild_record(cache, point.history)?;
         point.is_record_unverified = resolved.is_some_and(|resolved| resolved.is_unverified);
+        let next = Revision(point.revision.0.saturating_add(1));
+        if point.next.is_some()
+            && let Some(state) = accounts_at_change(cache, point.history, next)?
+        {
+            point.accounts = AccountsEvidence::AtNextChange(state);
+        }
     }
 
     match seen {

@@ -61,10 +61,8 @@ pub(crate) fn read_or_rebuild_record(
 
     let mut segments = cache.first_segments(history)?;
     segments.truncate(MAX_SEGMENT_READS);
-    // The oldest segments may be in cold storage together with the record.
-    if cache.unavailable_records().any(|(id, _)| id == history) {
-        segments.extend(cache.last_segments(history)?.pop());
-    }
+    // The oldest segments may be in cold storage, or signed with a former key, like the record.
+    segments.extend(cache.last_segments(history)?.into_iter().rev().take(MAX_SEGMENT_READS));
 
     for segment in &segments {
         let Ok(head) = cache.segment_header(segment)? else { continue };

@@ -73,10 +73,22 @@ impl Finder<'_> {
         file: OutFile,
         progress: Arc<dyn Progress>,
     ) -> Result<WrittenMoment, Error> {
+        self.write_or_name_segment(point, history, file, progress, &Arc::default()).await
+    }
+
+    /// Like [`Finder::write`]. If a segment is unusable, stores its key in `failed_segment`.
+    pub(super) async fn write_or_name_segment(
+        &self,
+        point: &FoundMoment,
+        history: History,
+        file: OutFile,
+        progress: Arc<dyn Progress>,
+        failed_segment: &Arc<OnceLock<String>>,
+    ) -> Result<WrittenMoment, Error> {
         let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
         let finder = self.with_repository(&repository);
-        let failed_segment = Arc::new(OnceLock::new());
-        let written = finder.replay_to_file(point, history, file, progress, &failed_segment).await;
+
+        let written = finder.replay_to_file(point, history, file, progress, failed_segment).await;
         written.map_err(|error| {
             if error.diagnosis().code != ExitCode::Damaged {
                 return error;

@@ -1,4 +1,4 @@
-//! Builds a recovery point while skipping corrupt objects.
+//! Builds a recovery point while skipping corrupt and unreadable objects.
 //!
 //! A corrupt snapshot is replaced with another snapshot, and a corrupt merged segment with its
 //! short segments if they still exist. This takes longer but loses no data.
@@ -10,10 +10,12 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Revision};
 
 use super::builder::WrittenMoment;
-use super::finder::Finder;
+use super::finder::{Finder, Search};
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::backup_cache::{ClusterBackupCache, is_unreadable_object};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
+use crate::support::skipped::SkippedData;
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
 const MAX_SKIPPED_CORRUPT_OBJECTS: usize = 8;
@@ -65,7 +67,10 @@ impl Finder<'_> {
         progress: &Arc<dyn Progress>,
     ) -> Result<Option<BuiltMoment>, Error> {
         let scope = SearchScope::Cluster(cluster_id);
-        self.build_in_scope(name, scope, history, create_file, progress).await
+        let search = self.build_in_scope(name, scope, history, create_file, progress).await;
+        let mut notices = Vec::new();
+        let built = search.report_skipped(|skipped| notices.push(skipped.notice()))?;
+        Ok(built.map(|built| built.with_notices(notices)))
     }
 
     /// Like [`Finder::build`], but can also be limited to one timeline.
@@ -76,7 +81,7 @@ impl Finder<'_> {
         history: History,
         create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
-    ) -> Result<Option<BuiltMoment>, Error> {
+    ) -> Search<BuiltMoment> {
         // The search reads some of the objects that the replay needs. If no file can be created,
         // the error is reported once a recovery point has been found.
         let repository = match create_file() {
@@ -84,67 +89,131 @@ impl Finder<'_> {
             Err(_) => self.repository.clone(),
         };
         let finder = self.with_repository(&repository);
-        let mut search = finder.start_search();
-        let mut skip_notices = Vec::new();
-        let mut first_error = None;
+        let mut loader = finder.start_tolerant_search();
+        let mut failures = FailedAttempts::default();
         let mut stale_retries = 0;
-        let mut had_hash_mismatch = false;
 
         loop {
-            let attempt = async {
-                let Some(found) = finder.find_with(&mut search, name, scope).await? else {
-                    return Ok(None);
-                };
-                let written =
-                    finder.write(&found, history, create_file()?, Arc::clone(progress)).await?;
-                Ok::<_, Error>(Some(BuiltMoment::new(found, written)))
-            };
-            let error = match attempt.await {
-                Err(error) => error,
-                Ok(mut built) => {
-                    built.iter_mut().for_each(|it| it.prepend_notices(skip_notices.clone()));
-                    return Ok(built);
+            let Search { result, skipped } = finder.choose_with(&mut loader, name, scope).await;
+            let failed_segment = Arc::default();
+            let (point, error) = match result {
+                Ok(Some(point)) if !failures.forbid(Some(point.revision)) => {
+                    let point = Box::pin(finder.match_accounts(&mut loader, point, scope)).await;
+                    let write = async {
+                        let (file, progress) = (create_file()?, Arc::clone(progress));
+                        finder
+                            .write_or_name_segment(&point, history, file, progress, &failed_segment)
+                            .await
+                    };
+                    match write.await {
+                        Ok(written) => {
+                            return failures
+                                .conclude(Some(BuiltMoment::new(point, written)), skipped);
+                        }
+                        Err(error) => (Some(point), error),
+                    }
                 }
+                Ok(_) => return failures.conclude(None, skipped),
+                Err(error) => (None, error),
             };
 
             if error.is_outdated() && stale_retries < MAX_STALE_LISTING_RETRIES {
                 stale_retries += 1;
-                search.cache.forget_listings();
-                continue;
+                loader.cache.forget_listings();
+            } else if point.is_some_and(|point| {
+                failures.exclude_object(&mut loader.cache, &point, failed_segment.get(), &error)
+            }) {
+                failures.first_error.get_or_insert(error);
+            } else {
+                drop(loader);
+                return failures.give_up(error.unwrap_shared_object_error(), skipped);
             }
-
-            match &error {
-                _ if skip_notices.len() == MAX_SKIPPED_CORRUPT_OBJECTS => {
-                    return Err(first_error.unwrap_or(error));
-                }
-                Error::Damaged { base, source, .. } => {
-                    // If two snapshots both lead to a hash mismatch, the changes are at fault.
-                    let is_hash_mismatch = matches!(**source, Error::Differs { .. });
-                    if is_hash_mismatch && std::mem::replace(&mut had_hash_mismatch, true) {
-                        return Err(first_error.unwrap_or(error));
-                    }
-
-                    let message =
-                        format!("skipping snapshot {base} and using another one: {error}");
-                    skip_notices.push(NoticeKind::ArchiveSnapshotSkipped.with(message));
-                    search.cache.damaged_snapshots.insert(*base);
-                }
-                Error::DamagedSegment { key, .. } => {
-                    let message = format!("skipping segment {key} and using others: {error}");
-                    skip_notices.push(NoticeKind::ArchiveSegmentSkipped.with(message));
-                    search.cache.damaged_segments.insert(key.clone());
-                }
-                Error::NotCovered { before, .. } => {
-                    let reachable = *before;
-                    return Err(most_specific_error(first_error, error, reachable));
-                }
-                _ => {
-                    drop(search);
-                    return Err(first_error.unwrap_or(error.unwrap_shared_object_error()));
-                }
-            }
-            first_error.get_or_insert(error);
         }
+    }
+}
+
+/// The attempts to build a recovery point that have failed so far.
+#[derive(Default)]
+struct FailedAttempts {
+    first_error: Option<Error>,
+    had_hash_mismatch: bool,
+    /// The objects that were excluded, each with the revision of its attempt.
+    excluded: Vec<SkippedData>,
+    notices: Vec<Notice>,
+}
+
+impl FailedAttempts {
+    /// Excludes `segment`, or else the base snapshot of `point`, from the next search. Returns
+    /// `false` if other objects would not avoid `error`.
+    fn exclude_object(
+        &mut self,
+        cache: &mut ClusterBackupCache,
+        point: &FoundMoment,
+        segment: Option<&String>,
+        error: &Error,
+    ) -> bool {
+        let is_avoidable = match error {
+            // If two snapshots both lead to a hash mismatch, the changes are at fault.
+            Error::Damaged { source, .. } if matches!(**source, Error::Differs { .. }) => {
+                !std::mem::replace(&mut self.had_hash_mismatch, true)
+            }
+            Error::Damaged { .. } | Error::DamagedSegment { .. } => true,
+            _ => error.repository_error().is_some_and(is_unreadable_object),
+        };
+        if !is_avoidable || self.excluded.len() == MAX_SKIPPED_CORRUPT_OBJECTS {
+            return false;
+        }
+
+        let base = point.base;
+        let name = segment.cloned().unwrap_or_else(|| base.to_string());
+        self.excluded.push(SkippedData::from_error(name, error).reaching(Some(point.revision)));
+        if let Some(key) = segment {
+            let text = format!("skipping segment {key} and using others: {error}");
+            self.notices.push(NoticeKind::ArchiveSegmentSkipped.with(text));
+            cache.damaged_segments.insert(key.clone());
+        } else {
+            let text = format!("skipping snapshot {base} and using another one: {error}");
+            self.notices.push(NoticeKind::ArchiveSnapshotSkipped.with(text));
+            cache.damaged_snapshots.insert(base);
+        }
+        true
+    }
+
+    /// Returns `true` if a result at `revision` would give up data that may be intact.
+    fn forbid(&self, revision: Option<Revision>) -> bool {
+        self.excluded.iter().any(|it| it.is_unreadable() && it.may_be_newer_than(revision))
+    }
+
+    /// Ends the search with `built`, or with the first error if that result is forbidden.
+    fn conclude(
+        mut self,
+        mut built: Option<BuiltMoment>,
+        mut skipped: Vec<SkippedData>,
+    ) -> Search<BuiltMoment> {
+        let revision = built.as_ref().map(|built| built.found.revision);
+        if self.forbid(revision)
+            && let Some(error) = self.first_error.take()
+        {
+            return self.give_up(error, skipped);
+        }
+        if let Some(built) = &mut built {
+            built.prepend_notices(self.notices);
+        }
+        skipped.extend(self.excluded.into_iter().filter(|it| it.may_be_newer_than(revision)));
+        Search { result: Ok(built), skipped }
+    }
+
+    /// Ends the search after `last_error`. A wrong key fails for many objects, so only the first
+    /// unreadable one is reported.
+    fn give_up(self, last_error: Error, mut skipped: Vec<SkippedData>) -> Search<BuiltMoment> {
+        skipped.extend(self.excluded.into_iter().find(SkippedData::is_unreadable));
+        let error = match last_error {
+            Error::NotCovered { before, .. } => {
+                most_specific_error(self.first_error, last_error, before)
+            }
+            _ => self.first_error.unwrap_or(last_error),
+        };
+        Search { result: Err(error), skipped }
     }
 }
 

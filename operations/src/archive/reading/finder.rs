@@ -1,22 +1,45 @@
 //! Finds recovery points in a repository.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Identities, Repository, SnapshotName};
+use etcdr_repository::{Identities, Listing, Repository, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
+use super::skipped::skipped_by_search;
 use crate::Error;
 use crate::archive::graph::base_snapshots::find_base_snapshot;
 use crate::archive::graph::ranges::newest_range;
 use crate::archive::graph::recovery_point::SearchScope;
+use crate::archive::graph::skipped::{Choice, newest_readable_point, skipped_snapshots};
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
 use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
+use crate::support::skipped::SkippedData;
 
 pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
+
+/// The outcome of a search that chooses data.
+#[must_use]
+pub(crate) struct Search<T> {
+    /// The recovery point, or `None` if nothing usable is archived.
+    pub(super) result: Result<Option<T>, Error>,
+    pub(super) skipped: Vec<SkippedData>,
+}
+
+impl<T> Search<T> {
+    /// Returns the result, after passing each skipped object that may be newer to `report`. Other
+    /// modules cannot obtain the result without them.
+    pub(crate) fn report_skipped(
+        self,
+        report: impl FnMut(SkippedData),
+    ) -> Result<Option<T>, Error> {
+        self.skipped.into_iter().for_each(report);
+        self.result
+    }
+}
 
 /// Finds and rebuilds the recovery points of one cluster in a repository.
 pub struct Finder<'a> {
@@ -84,17 +107,64 @@ impl<'a> Finder<'a> {
         name: MomentName,
         cluster_id: Option<ClusterId>,
     ) -> Result<Option<FoundMoment>, Error> {
-        self.find_in_scope(name, SearchScope::Cluster(cluster_id)).await
+        let scope = SearchScope::Cluster(cluster_id);
+        let result = self.find_with(&mut self.start_search(), name, scope).await;
+        result.map_err(Error::unwrap_shared_object_error)
     }
 
-    /// Like [`Finder::find`], but can also be limited to one timeline.
+    /// Starts a search that skips unavailable snapshots. The caller must report them.
+    pub(super) fn start_tolerant_search(&self) -> BackupCacheLoader<'a> {
+        let mut loader = self.start_search();
+        loader.source.skips_unavailable_snapshots = true;
+        loader
+    }
+
+    /// Like [`Finder::find`], for a choice of data. It skips the objects that cannot be read, and
+    /// returns those that may be newer.
     pub(crate) async fn find_in_scope(
         &self,
         name: MomentName,
         scope: SearchScope,
-    ) -> Result<Option<FoundMoment>, Error> {
-        let result = self.find_with(&mut self.start_search(), name, scope).await;
-        result.map_err(Error::unwrap_shared_object_error)
+    ) -> Search<FoundMoment> {
+        let Search { result, skipped } =
+            self.choose_with(&mut self.start_tolerant_search(), name, scope).await;
+        Search { result: result.map_err(Error::unwrap_shared_object_error), skipped }
+    }
+
+    pub(super) async fn choose_with(
+        &self,
+        loader: &mut BackupCacheLoader<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> Search<FoundMoment> {
+        let result = self.find_with(loader, name, scope).await;
+        match Box::pin(skipped_by_search(loader, (name, scope), &result)).await {
+            Ok(skipped) => Search { result, skipped },
+            Err(error) => Search { result: result.and(Err(error)), skipped: Vec::new() },
+        }
+    }
+
+    /// Returns the snapshots in `listing` that are unusable and may be newer than `choice`.
+    pub(crate) async fn skipped_snapshots(
+        &self,
+        listing: &Listing,
+        choice: Choice,
+    ) -> Result<Vec<SkippedData>, Error> {
+        let mut loader = self.start_tolerant_search().with_listing(listing);
+        Ok(Box::pin(loader.load_until_decided(|cache| skipped_snapshots(cache, &choice))).await?)
+    }
+
+    /// Returns the pinned name of the newest point in time that needs no `skipped` segment.
+    pub(crate) async fn newest_point_without(
+        &self,
+        cluster_id: Option<ClusterId>,
+        skipped: &[SkippedData],
+    ) -> Result<Option<SnapshotName>, Error> {
+        let mut loader = self.start_tolerant_search();
+        loader.cache.damaged_segments.extend(skipped.iter().map(|it| it.entry.name.clone()));
+        let find = |cache: &_| newest_readable_point(cache, SearchScope::Cluster(cluster_id));
+        let point = loader.load_until_decided(find).await?;
+        Ok(point.map(|(history, choice)| SnapshotName::in_timeline(choice.revision, history)))
     }
 
     /// Finds a recovery point, and records the existing changes in the local state.

@@ -7,8 +7,6 @@ use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use etcdr_schemas::{Notice, NoticeKind};
 use tokio::time::{Instant, sleep};
@@ -16,9 +14,9 @@ use tokio::time::{Instant, sleep};
 use super::archiver::{Archiver, SeenAccounts, newest_timeline};
 use super::auth_state::AuthStateSource;
 use crate::Error;
-use crate::archive::reading::builder::WrittenMoment;
-use crate::archive::reading::finder::FoundMoment;
 use crate::backup::member_records::read_last_segments;
+
+pub use crate::archive::reading::accounts::stale_accounts_warning;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -147,34 +145,4 @@ impl Accounts {
         }
         Ok(())
     }
-}
-
-/// Returns a warning if the accounts at a recovery point differed from those in its rebuilt
-/// database, which has the accounts of the base snapshot.
-///
-/// # Errors
-/// Fails if the database cannot be read.
-pub fn stale_accounts_warning(
-    moment: &FoundMoment,
-    written: &WrittenMoment,
-) -> Result<Option<String>, EngineError> {
-    let changed = moment.segments.last().and_then(|(_, head)| head.changed_accounts);
-    let Some(AccountsState { enabled, revision }) = changed else { return Ok(None) };
-
-    let db = Db::open(written.reader()?)?;
-    let Some(bucket) = db.bucket(buckets::AUTH)? else { return Ok(None) };
-    let auth_revision = db.get(&bucket, buckets::auth::REVISION)?;
-    let auth_revision =
-        auth_revision.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-
-    Ok((auth_revision.unwrap_or_default() < revision).then(|| {
-        let auth = if enabled { "enabled" } else { "disabled" };
-        format!(
-            "users, roles or passwords changed after snapshot {}. The change archive does not \
-             record such changes, so the snapshot's users, roles and authentication setting are \
-             used. Authentication was {auth} at this recovery point. Review the accounts before \
-             clients connect",
-            moment.base
-        )
-    }))
 }

@@ -3,14 +3,9 @@
 //! If another agent has already written the changes, its segments are compared with the records
 //! from this agent's member. While the storage backend is unavailable, segments go to the spool.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status};
-use etcdr_repository::{
-    Error as RepositoryError, Recipients, Repository, SealedSegment, SigningKey,
-};
+use etcdr_repository::{Error as RepositoryError, Repository, SealedSegment};
 use etcdr_schemas::stream::{
     AccountsState, HistoryBeginning, HistoryId, Position, RowSum, STREAM_FORMAT, SegmentBody,
     SegmentHead, SegmentKind, StreamHash,
@@ -28,6 +23,7 @@ use super::member_hashes::MemberHashChecker;
 use super::merge_buffer::SegmentMergeBuffer;
 use super::placement::{AppendDecision, Trail, decide_append, position_after};
 use super::presence_check::{ArchivePresenceCheck, is_same_repository};
+use super::segment_keys::{REPOSITORY_REOPEN_TIMEOUT, SegmentKeys};
 use super::spool::{LaterChanges, SegmentSpool, try_storage_request, try_storage_step};
 use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
 use super::stored_end::{StoredEnd, read_headers_around};
@@ -39,7 +35,6 @@ use crate::archive::reading::records::read_timeline_record;
 use crate::backup::capture::caches_compaction_hashes;
 use crate::backup::capture::policy::HashTiming;
 use crate::setup::state::SeenChanges;
-use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
 /// The maximum size of the records in one segment. Without it, a backlog could exceed what readers
@@ -50,11 +45,6 @@ const MAX_SEGMENT_RECORD_BYTES: usize = 64 << 20;
 const MAX_WRITE_ATTEMPTS: usize = 8;
 /// A standby writes without delay once its records exceed `stream.memory` divided by this value.
 const STANDBY_FLUSH_MEMORY_DIVISOR: u64 = 2;
-/// The interval at which the recipients and the signing key are reloaded, and the repository is
-/// opened with the current credentials.
-const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// The timeout for reopening the repository, including reading its recipients.
-const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the changes of one watch. It outlives the watch until all of them are stored.
 pub(super) struct ArchiveWriter {
@@ -817,62 +807,6 @@ impl ArchiveWriter {
             self.conflict = Some(revision);
         }
         matches!(decision, AppendDecision::Adopt(_))
-    }
-}
-
-/// The recipients that segments are encrypted to, and the key that signs them. Both can be replaced
-/// while a watch is running.
-struct SegmentKeys {
-    pub recipients: Option<Recipients>,
-    pub signing_key: Option<SigningKey>,
-    loaded_at: Instant,
-    /// The storage backend's credentials and address at that time, if they could be read.
-    storage_variables: Option<BTreeMap<String, String>>,
-}
-
-impl SegmentKeys {
-    async fn load(archiver: &Archiver<'_>, repository: &Repository) -> Result<Self, Error> {
-        let chosen = trust::recipients(archiver.settings, repository, (archiver.clock)()).await?;
-        let signing_key = archiver.settings.signing_key()?;
-        let storage_variables = archiver.settings.storage_variables().ok();
-        Ok(Self {
-            recipients: chosen.recipients,
-            signing_key,
-            loaded_at: Instant::now(),
-            storage_variables,
-        })
-    }
-
-    /// Reloads the keys if the reload interval has elapsed or the credentials have changed, and
-    /// returns the repository as it opens now. The old recipients stay in use while the storage
-    /// backend is unavailable.
-    async fn reload_if_due(
-        &mut self,
-        archiver: &Archiver<'_>,
-    ) -> Result<Option<Repository>, Error> {
-        let variables = archiver.settings.storage_variables().ok();
-        let previous = std::mem::replace(&mut self.storage_variables, variables);
-        let has_changed = previous != self.storage_variables;
-        if !has_changed && self.loaded_at.elapsed() < KEY_RELOAD_INTERVAL {
-            return Ok(None);
-        }
-
-        self.loaded_at = Instant::now();
-        self.signing_key = archiver.settings.signing_key()?;
-
-        let reopen = async {
-            // An open handle keeps the recipients and the credentials that it was opened with.
-            let repository = archiver.settings.open().await?;
-            let chosen =
-                trust::recipients(archiver.settings, &repository, (archiver.clock)()).await?;
-            Ok::<_, Error>((repository, chosen.recipients))
-        };
-        let Ok(Ok((repository, recipients))) = timeout(REPOSITORY_REOPEN_TIMEOUT, reopen).await
-        else {
-            return Ok(None);
-        };
-        self.recipients = recipients;
-        Ok(Some(repository.with_signer(archiver.settings.signing_key()?)))
     }
 }
 

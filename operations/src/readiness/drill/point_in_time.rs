@@ -19,6 +19,7 @@ use crate::archive::{Error, FoundMoment, WrittenMoment};
 use crate::recovery::restore::{self, BuildOptions, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored};
+use crate::support::skipped::is_about_skipped_data;
 
 /// The `expected` text of the check that the requested point in time is available.
 const EXPECTED_POINT_AVAILABLE: &str = "an available recovery point";
@@ -35,13 +36,12 @@ impl ScenarioRunner<'_> {
         name: &SnapshotName,
         now: DateTime<Utc>,
     ) -> Result<Stored<FoundMoment>, Error> {
-        // Opening the source repeats these notices, and adds them to the receipt.
         let notices = &mut Vec::new();
         let query = Query::new(name, !self.request.moments);
         let finder_with_state =
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
 
-        match query.find(&finder_with_state, notices).await {
+        let result = match query.find(&finder_with_state, notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
                 self.checks.record_warning(
                     names::OPENED,
@@ -51,7 +51,13 @@ impl ScenarioRunner<'_> {
                 query.find(&self.recovery_point_finder(now), notices).await
             }
             result => result,
+        };
+
+        // Opening the source repeats the other notices, and adds them to the receipt.
+        for notice in notices.drain(..).filter(is_about_skipped_data) {
+            self.checks.record_warning(names::OPENED, EXPECTED_POINT_AVAILABLE, notice.text);
         }
+        result
     }
 
     /// Returns a finder for the drill's cluster that does not consult this host's local state.

@@ -101,7 +101,9 @@ impl NodeFolder {
     /// # Errors
     /// Returns an error if the file exists but cannot be read.
     pub fn record(&self) -> io::Result<Option<MemberRecord>> {
-        read_json(&self.0.join("member.json"))
+        let path = self.0.join("member.json");
+        read_json(&path)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
     /// Writes the member record, replacing the previous one.

@@ -33,6 +33,7 @@ use crate::archive::Finder;
 use crate::recovery::restore::{self, PlannedRestore, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::resolve::{Query, Stored, find_snapshot, select_repository};
+use crate::support::skipped::is_about_skipped_data;
 use crate::support::stop::StopFlag;
 
 #[doc(hidden)]
@@ -53,6 +54,15 @@ pub struct Proposal {
     /// The error that prevented the use of changes archived after the snapshot. `None` if no such
     /// error occurred.
     pub left_out: Option<Error>,
+}
+
+impl Proposal {
+    /// Returns the reason why the plan may lack newer data that is in the repository, if it may.
+    #[must_use]
+    pub fn omission(&self) -> Option<String> {
+        let skipped = self.notices.iter().find(|notice| is_about_skipped_data(notice));
+        self.left_out.as_ref().map(Error::to_string).or(skipped.map(|it| it.text.clone()))
+    }
 }
 
 /// Returns all voting members of a lost cluster, and those among them that have not declared a
@@ -265,13 +275,16 @@ impl ProposalRequest<'_> {
 
         let now = SnapshotName::now_of(self.lost);
         let query = Query::new(&now, false);
-        let saved = match query.find(finder, &mut Vec::new()).await {
+        let mut lookup_notices = Vec::new();
+        let saved = match query.find(finder, &mut lookup_notices).await {
             Ok(Stored::PointInTime(point)) if point.revision > latest.revision() => {
                 self.folding.save_as_snapshot(finder, query, notices).await
             }
             Ok(_) => Ok(latest),
             Err(error) => Err(error),
         };
+        lookup_notices.retain(|notice| is_about_skipped_data(notice) && !notices.contains(notice));
+        notices.extend(lookup_notices);
         Ok(match saved {
             Ok(snapshot) => (snapshot, None),
             Err(error) => (latest, Some(error)),

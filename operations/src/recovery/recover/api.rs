@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use etcdr_schemas::report::RecoverCause;
+use chrono::{DateTime, Utc};
+use etcdr_schemas::report::{RecoverCause, Unevaluated};
 
 use super::cause::find_cause;
 use super::context::Context;
@@ -30,7 +31,8 @@ pub async fn run_with_diagnosis(
     request: &Request,
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
-    let (outcome, facts) = run_request(&to_private(request, &Options::default()), context).await?;
+    let (outcome, facts, _) =
+        run_request(&to_private(request, &Options::default()), context).await?;
     Ok((outcome, to_situation(diagnose_cluster(&facts))))
 }
 
@@ -44,13 +46,19 @@ pub async fn run_to_conclusion(
     context: &Context<'_>,
 ) -> Result<Conclusion, Error> {
     let request = &to_private(request, options);
-    let (outcome, facts) = run_request(request, context).await?;
+    let (outcome, facts, omissions) = run_request(request, context).await?;
     let diagnosis = diagnose(&facts);
 
     let is_diagnosis = request.action == Action::Recover && !outcome.is_executed;
     let cause = find_cause(&facts, diagnosis).filter(|_| is_diagnosis);
     let cause = cause.map(|cause| Remedy { request, facts: &facts }.report(&cause));
-    Ok(Conclusion { outcome, verdict: to_verdict(diagnosis), cause })
+    Ok(Conclusion {
+        outcome,
+        verdict: to_verdict(diagnosis),
+        cause,
+        unevaluated: omissions.unevaluated(),
+        abandoned_recovery: facts.abandoned_journal().map(|journal| journal.began_at),
+    })
 }
 
 /// The outcome of a run, with the diagnosis that it rests on.
@@ -63,6 +71,10 @@ pub struct Conclusion {
     pub verdict: Verdict,
     /// The reason why this host's etcd does not serve its data, if the run looked for one.
     pub cause: Option<RecoverCause>,
+    /// The data that could not be evaluated and may be newer than the source.
+    pub unevaluated: Vec<Unevaluated>,
+    /// The start of the interrupted recovery that the cluster has overtaken, if there is one.
+    pub abandoned_recovery: Option<DateTime<Utc>>,
 }
 
 /// The options for one run of `etcdr recover`.

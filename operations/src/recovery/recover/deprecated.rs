@@ -186,7 +186,7 @@ impl Members {
         settings: &Settings,
         now: DateTime<Utc>,
     ) -> Result<Vec<MemberId>, Error> {
-        self.declarations.read_stopped_members(settings, now).await
+        self.declarations.read_stopped_members(settings, None, now).await
     }
 
     /// Checks that no other member is running.

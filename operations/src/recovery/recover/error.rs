@@ -59,6 +59,9 @@ pub enum RecoverError {
     /// The restore needs a decision or a declaration. Contains the flag and the reason.
     #[error("refusing to restore without {0}")]
     ConsentRequired(String),
+    /// Data that could not be evaluated may be newer than the result. Contains its names.
+    #[error("refusing to proceed, because {0} cannot be evaluated and may have newer data")]
+    Unevaluated(String),
     /// There is neither a backup nor an intact local database.
     #[error("cannot restore: there is no backup or intact local database with any writes")]
     NoSource,
@@ -169,7 +172,9 @@ impl Diagnose for RecoverError {
             }
             Self::EtcdCannotServe(_) => (NotCovered, NOTHING_CHANGED_NOTE, fix_service_advice()),
             Self::UnitFailed { unit, .. } => (Failed, NOTHING_DELETED_NOTE, journal_advice(unit)),
-            Self::ConsentRequired(_) => (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into()),
+            Self::ConsentRequired(_) | Self::Unevaluated(_) => {
+                (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into())
+            }
             Self::NoSource => (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice()),
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),

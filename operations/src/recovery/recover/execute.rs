@@ -38,13 +38,15 @@ use super::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
 use super::host::local::{LocalDatabase, WalReplayState, database_in, revision_of};
 use super::host::member::LocalMember;
 use super::host::service::Service;
+use super::omissions::Omissions;
 use super::plan::target::ExpectedCluster;
 use super::plan::{
     RecoveryTask, RestoreSource, SourceLocation, check_no_split_brain, join_options,
 };
 use super::preflight::admission::identify_cluster;
 use super::preflight::clients::ClientImpact;
-use super::preflight::run_preflight_checks;
+use super::preflight::source::CheckedSource;
+use super::preflight::{Preflight, run_preflight_checks};
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::is_same_host;
@@ -78,16 +80,21 @@ pub(crate) struct RecoveryRun<'a> {
     pub(crate) built_source: Option<Source<BuiltMoment>>,
     pub(crate) steps: StepRecorder<'a>,
     pub(crate) report: RecoverReport,
+    pub(crate) omissions: Omissions,
 }
 
 impl RecoveryRun<'_> {
-    /// Executes the task, and returns the completed report.
-    pub(crate) async fn run(mut self, mut task: RecoveryTask) -> Result<RecoverReport, Error> {
+    /// Executes the task, and returns the completed report with the data that the task omits.
+    pub(crate) async fn run(
+        mut self,
+        mut task: RecoveryTask,
+    ) -> Result<(RecoverReport, Omissions), Error> {
         let Self { request, context, facts, .. } = self;
         if task == RecoveryTask::ReclaimSpace {
             let (connect, _credentials) = connect_options(context, facts)?;
             reclaim_space(context, facts, connect, &self.steps).await?;
-            return Ok(RecoverReport { steps: self.steps.finish(), running: true, ..self.report });
+            let report = RecoverReport { steps: self.steps.finish(), running: true, ..self.report };
+            return Ok((report, self.omissions));
         }
 
         let _lock = self.host_control.lock().await?;
@@ -105,15 +112,12 @@ impl RecoveryRun<'_> {
             self.save_current_data().await;
         }
         let data_dir = facts.member.as_ref().map(|host| host.data_dir.as_path());
-        let checked = run_preflight_checks(request, context, facts, &mut task, data_dir).await?;
-        (self.impact, self.built_source) = (checked.impact, checked.built);
-        if let RecoveryTask::Restore(sources) = &task {
-            self.impact.check_consent(request)?;
-            self.steps.record("Verified the source, the encryption keys and the disk space");
-            for source in sources {
-                (context.on_event)(Event::Info(&describe_restore_source(facts, source)));
-                self.report.source = Some(source.to_report(facts));
-            }
+        let Preflight { result, omissions } =
+            run_preflight_checks(request, context, facts, &mut task, data_dir).await;
+        let checked = result?;
+        self.accept_omissions(omissions)?;
+        if let Some(checked) = checked {
+            self.accept_source(&task, checked)?;
         }
         if replaces_newest_data && !saves_first || !replaces_newest_data && self.ends_lineage(&task)
         {
@@ -121,7 +125,38 @@ impl RecoveryRun<'_> {
         }
 
         Box::pin(self.change_host(task)).await.map_err(wrap_error_after_changes)?;
-        Ok(RecoverReport { steps: self.steps.finish(), ..self.report })
+        Ok((RecoverReport { steps: self.steps.finish(), ..self.report }, self.omissions))
+    }
+
+    /// Reports the data that the task omits, unless that data stops it.
+    fn accept_omissions(&mut self, omissions: Omissions) -> Result<(), RecoverError> {
+        if let Some(names) = omissions.blockers() {
+            return Err(RecoverError::Unevaluated(names));
+        }
+        for finding in omissions.describe() {
+            (self.context.on_event)(Event::Info(&finding));
+            let task = format!("Check your data: {finding}");
+            self.report.next.extend(omissions.affect_result().then_some(task));
+            self.report.found.push(finding);
+        }
+        self.omissions = omissions;
+        Ok(())
+    }
+
+    /// Reports the verified source. A journal already has the decisions about clients.
+    fn accept_source(&mut self, task: &RecoveryTask, checked: CheckedSource) -> Result<(), Error> {
+        let CheckedSource { source, impact, built, accounts_warning } = checked;
+        if matches!(task, RecoveryTask::Restore(_)) {
+            impact.check_consent(self.request)?;
+        }
+        (self.impact, self.built_source) = (impact, built);
+
+        self.steps.record("Verified the source, the encryption keys and the disk space");
+        let description = describe_restore_source(self.facts, &source, &self.omissions);
+        (self.context.on_event)(Event::Info(&description));
+        self.report.source = Some(source.to_report(self.facts));
+        self.report.next.extend(accounts_warning.map(|text| format!("Check your data: {text}")));
+        Ok(())
     }
 
     /// Executes the part of the task that changes this host's files, data or pods.
@@ -309,6 +344,21 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
+    /// Stops etcd, and records its last revision. A higher one shows that it has run again.
+    async fn stop_for_journal(
+        &self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<(), Error> {
+        self.stop_pods(host).await?;
+        let stopped_at = revision_of(&host.data_dir.join(DATABASE));
+        if stopped_at <= journal.own_revision {
+            return Ok(());
+        }
+        journal.own_revision = stopped_at;
+        self.host_control.write_journal(journal)
+    }
+
     /// Creates the journal for a recovery from `origin`, with a new cluster token.
     fn new_journal(&self, host: &LocalMember, origin: Origin) -> Journal {
         let context = self.context;
@@ -316,6 +366,7 @@ impl RecoveryRun<'_> {
         let key = self.request.action.journal_key();
         Journal {
             peers: self.facts.peers.iter().map(|peer| peer.member.clone()).collect(),
+            own_revision: self.facts.own_highest_revision().max(Some(Revision::FIRST)),
             ..Journal::for_data_dir(&host.data_dir, key, origin, token, (context.clock)())
         }
     }
@@ -416,7 +467,7 @@ impl RecoveryRun<'_> {
         let mut restore_receipt = receipt_in(&host.data_dir, journal);
 
         if journal.done == RecoveryPhase::Decided {
-            self.stop_pods(host).await?;
+            self.stop_for_journal(host, journal).await?;
             Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
                 service.prepare_directories().await?;
@@ -501,7 +552,7 @@ impl RecoveryRun<'_> {
     /// Replaces this host's member with a new member of the cluster at `url`, and confirms that it
     /// serves.
     async fn join_cluster(
-        &self,
+        &mut self,
         host: &LocalMember,
         url: &str,
         journal: &mut Journal,
@@ -518,13 +569,13 @@ impl RecoveryRun<'_> {
         };
 
         if journal.done == RecoveryPhase::Decided {
-            self.stop_pods(host).await?;
+            self.stop_for_journal(host, journal).await?;
             if journal.join.wait && self.facts.local_revision().is_some() {
                 let undo = self.request.render_confirmed_command(&Action::Undo);
                 on_event(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
             }
 
-            let expectation = Box::pin(self.expect_cluster(host, journal.join)).await;
+            let expectation = Box::pin(self.expect_cluster(host, journal.join)).await?;
             let writes = expectation.check_no_newer_local_writes(journal.join.seed_revision);
             writes.map_err(|rejection| expectation.rejection_error(rejection, url))?;
             let target =
@@ -555,11 +606,16 @@ impl RecoveryRun<'_> {
 
     /// Returns the criteria for the cluster to join. Reads the stopped member's data again, because
     /// it may have accepted more writes since the diagnosis, and no longer locks its WAL.
-    async fn expect_cluster(&self, host: &LocalMember, options: JoinOptions) -> ExpectedCluster {
+    async fn expect_cluster(
+        &mut self,
+        host: &LocalMember,
+        options: JoinOptions,
+    ) -> Result<ExpectedCluster, Error> {
         let facts = self.facts;
         let mut expectation = ExpectedCluster::new(facts, options, self.request.force);
         let final_revision = revision_of(&host.data_dir.join(DATABASE));
-        expectation.local_revision = expectation.local_revision.and(final_revision);
+        expectation.local_revision =
+            expectation.local_revision.map(|known| final_revision.unwrap_or(known));
 
         let is_unexamined = facts.database.as_ref().is_some_and(|data| {
             matches!(data.wal, WalReplayState::NotExamined | WalReplayState::Locked)
@@ -574,8 +630,9 @@ impl RecoveryRun<'_> {
             replay::try_wal_replay(self.context, &mut data).await;
             let is_foreign = facts.is_foreign_cluster(data.cluster_uid.as_deref());
             expectation.wal_revision = data.restorable_revision().filter(|_| !is_foreign);
+            self.accept_omissions(Omissions::of_join(facts, Some(&data), options))?;
         }
-        expectation
+        Ok(expectation)
     }
 
     /// Starts the API server and waits until it is ready, then restarts the other control-plane

@@ -6,10 +6,10 @@ use std::cmp::Reverse;
 use std::path::PathBuf;
 
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
+use etcdr_schemas::{Revision, SnapshotId};
 
 use self::target::was_restored_after_revision;
 use super::diagnosis::{Diagnosis, diagnose};
@@ -104,9 +104,32 @@ pub(crate) enum SourceLocation {
 impl RestoreSource {
     fn from_database(database: &LocalDatabase, revision: Option<Revision>) -> Self {
         let file = database.path.clone();
-        let directory = database.directory().to_owned();
+        // Only the file selects a database without the parts that cannot be read.
+        let directory =
+            if database.has_unreadable_part() { &file } else { database.directory() }.to_owned();
         let replay = database.wal_replay_parameters();
         Self { location: SourceLocation::Database { file, directory, replay }, revision }
+    }
+
+    /// Returns the source of an interrupted restore, or `None` for a join.
+    pub(crate) fn from_journal(journal: &Journal) -> Option<Self> {
+        let location = match &journal.origin {
+            Origin::Moment(name) => SourceLocation::Backup(name.parse().ok()?),
+            Origin::Database { path, .. } => {
+                let replay = journal.replay.clone();
+                let directory = replay.as_ref().map_or(path, |it| &it.directory).clone();
+                SourceLocation::Database { file: path.clone(), directory, replay }
+            }
+            Origin::Cluster(_) => return None,
+        };
+        Some(Self { location, revision: None })
+    }
+
+    /// Returns the source for a backup, with the revision that its name shows.
+    pub(crate) fn from_name(name: SnapshotName) -> Self {
+        let id = name.part().and_then(|id| id.parse::<SnapshotId>().ok());
+        let revision = name.revision().or(id.map(|id| id.revision()));
+        Self { location: SourceLocation::Backup(name), revision }
     }
 
     /// Returns the action that selects exactly this source.

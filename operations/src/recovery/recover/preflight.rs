@@ -3,50 +3,34 @@
 pub(super) mod admission;
 pub(super) mod clients;
 mod encryption;
+pub(super) mod source;
 
 use std::path::Path;
 
-use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
-use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
-
 use self::admission::check_can_join_cluster;
-use self::clients::ClientImpact;
+use self::source::{CheckedSource, SourceSearch, check_disk_space};
 use super::cause::find_blocker;
 use super::context::Context;
 use super::error::RecoverError;
 use super::host::host_control::pod_for_existing_cluster;
+use super::host::journal::Origin;
 use super::host::member::LocalMember;
 use super::host::member::Runner;
+use super::omissions::Omissions;
+use super::plan::RecoveryTask;
 use super::plan::target::ExpectedCluster;
-use super::plan::{RecoveryTask, RestoreSource, SourceLocation};
 use super::probe::connect_options;
-use super::probe::facts::RecoveryFacts;
-use super::probe::health::MIN_FREE_BYTES;
-use super::probe::replay;
+use super::probe::facts::{JournalState, RecoveryFacts};
 use super::probe::unit_probe::check_unit;
-use super::request::{Action, RecoveryRequest};
-use super::wait::PollTimer;
+use super::request::RecoveryRequest;
 use crate::Error;
-use crate::archive::{BuiltMoment, FoundMoment};
-use crate::recovery::restore::{Fallback, OpenedSource};
-use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{self, BuildOptions, Reference};
+use crate::support::skipped::SkippedData;
 
-/// The history of a restored point in time: only the current version of each key. The restore marks
-/// all revision history as compacted, and replaying that history could exceed etcd's quota.
-pub(super) const RESTORED_HISTORY: History = History::Current;
-
-/// The maximum number of corrupt sources to skip before giving up.
-const MAX_SOURCE_FALLBACKS: usize = 5;
-
-/// The results of the checks that a restore needs.
-#[derive(Default)]
-pub(crate) struct CheckedSource {
-    pub(crate) impact: ClientImpact,
-    /// The verified database of a point in time, if it was built for a data directory.
-    pub(crate) built: Option<resolve::Source<BuiltMoment>>,
+/// The results of the checks.
+pub(crate) struct Preflight {
+    /// The source that the task restores, if it restores one, or the first check that failed.
+    pub(crate) result: Result<Option<CheckedSource>, Error>,
+    pub(crate) omissions: Omissions,
 }
 
 /// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
@@ -59,14 +43,52 @@ pub(crate) async fn run_preflight_checks(
     facts: &RecoveryFacts,
     task: &mut RecoveryTask,
     data_dir: Option<&Path>,
-) -> Result<CheckedSource, Error> {
-    let mut checked = CheckedSource::default();
+) -> Preflight {
+    let mut search = SourceSearch { context, facts, data_dir, skipped: Vec::new() };
+    let result = Box::pin(check_task(request, &mut search, task)).await;
+    if let (RecoveryTask::Restore(sources), Ok(Some(checked))) = (&mut *task, &result) {
+        *sources = vec![checked.source.clone()];
+    }
+    Preflight { result, omissions: find_omissions(request, facts, task, &search.skipped) }
+}
+
+/// Returns the omissions of a task. `in_source` is the data that its checks have skipped.
+pub(crate) fn find_omissions(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+    in_source: &[SkippedData],
+) -> Omissions {
+    let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
+    let of_restore = |revision| Omissions::of_restore(&request.action, facts, revision, in_source);
+    match task {
+        RecoveryTask::Restore(sources) => of_restore(sources.first().and_then(|it| it.revision)),
+        RecoveryTask::JoinCluster(_, options) => of_join(*options),
+        RecoveryTask::ResumeInterrupted(journal)
+            if facts.journal_state == JournalState::Pending =>
+        {
+            match journal.origin {
+                Origin::Cluster(_) => of_join(journal.join),
+                _ => of_restore(journal.highest_revision),
+            }
+        }
+        _ => Omissions::default(),
+    }
+}
+
+async fn check_task(
+    request: &RecoveryRequest,
+    search: &mut SourceSearch<'_>,
+    task: &RecoveryTask,
+) -> Result<Option<CheckedSource>, Error> {
+    let SourceSearch { context, facts, .. } = *search;
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return Err(RecoverError::NoSource.into());
     }
     let Some(host) = &facts.member else {
-        pin_unverified_source(context, task).await;
-        return Ok(checked);
+        let RecoveryTask::Restore(sources) = task else { return Ok(None) };
+        // The first of the manual steps reports why a name cannot be resolved.
+        return Ok(search.first_usable(&request.action, sources.clone()).await.ok());
     };
     if matches!(
         task,
@@ -79,51 +101,34 @@ pub(crate) async fn run_preflight_checks(
         return Err(RecoverError::DuplicateManifest(copy.clone()).into());
     }
 
+    let check_join = async |url: &str, options| {
+        check_host(facts, host, true)?;
+        let (connect, _credentials) = connect_options(context, facts)?;
+        let expectation = ExpectedCluster::new(facts, options, request.force);
+        check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await
+    };
     match task {
         RecoveryTask::Restore(sources) => {
             check_host(facts, host, false)?;
-            let may_fall_back = request.action == Action::Recover;
-            let verification = first_intact_source(
-                context,
-                facts,
-                std::mem::take(sources),
-                may_fall_back,
-                data_dir,
-            );
-            let mut wait = PollTimer::start(context.on_event);
-            let source;
-            (source, checked) =
-                wait.run_attempt("the verification of the source", verification).await?;
-            *sources = vec![source];
+            return search.first_usable(&request.action, sources.clone()).await.map(Some);
         }
-        RecoveryTask::JoinCluster(url, options) => {
-            check_host(facts, host, true)?;
-            let (connect, _credentials) = connect_options(context, facts)?;
-            let expectation = ExpectedCluster::new(facts, *options, request.force);
-            check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
+        RecoveryTask::JoinCluster(url, options) => check_join(url, *options).await?,
+        RecoveryTask::ResumeInterrupted(journal)
+            if facts.journal_state == JournalState::Pending =>
+        {
+            if let Origin::Cluster(url) = &journal.origin {
+                check_join(url, journal.join).await?;
+            } else {
+                check_host(facts, host, false)?;
+                return search.source_of(journal).await.map(Some);
+            }
         }
         RecoveryTask::ResumeInterrupted(_) => {
             host.unit().map(|unit| check_unit(facts, unit)).transpose()?;
         }
         _ => {}
     }
-    Ok(checked)
-}
-
-/// Pins the backup that the manual steps restore. A name that cannot be resolved is kept, because
-/// the first of those steps reports the error.
-async fn pin_unverified_source(context: &Context<'_>, task: &mut RecoveryTask) {
-    let RecoveryTask::Restore(sources) = task else { return };
-    let Some(RestoreSource { location: SourceLocation::Backup(name), .. }) = sources.first_mut()
-    else {
-        return;
-    };
-
-    let resolver = context.resolver(context.settings);
-    let found = Box::pin(resolver.find(&Reference::Name(name.clone()))).await.result;
-    if let Some(pinned) = found.ok().and_then(|found| pinned_name(&found, |point| point)) {
-        *name = pinned;
-    }
+    Ok(None)
 }
 
 /// Checks that no host files are missing, that etcd's manifest can be edited, that the disk is not
@@ -145,185 +150,5 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
     match find_blocker(facts, is_join) {
         Some(cause) => Err(RecoverError::EtcdCannotServe(cause.describe()).into()),
         None => Ok(()),
-    }
-}
-
-/// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
-fn check_disk_space(facts: &RecoveryFacts, database_bytes: u64) -> Result<(), Error> {
-    let needed = database_bytes.saturating_add(MIN_FREE_BYTES);
-    match facts.host_health.free_disk_bytes {
-        Some(free) if free < needed => Err(Error::NoRoom { needed, free }),
-        _ => Ok(()),
-    }
-}
-
-/// Verifies the sources in order, and returns the first intact one. A corrupt source is skipped
-/// only if `may_fall_back` is `true`.
-async fn first_intact_source(
-    context: &Context<'_>,
-    facts: &RecoveryFacts,
-    mut sources: Vec<RestoreSource>,
-    may_fall_back: bool,
-    data_dir: Option<&Path>,
-) -> Result<(RestoreSource, CheckedSource), Error> {
-    let mut last_error = Error::from(RecoverError::NoSource);
-
-    for _ in 0..=MAX_SOURCE_FALLBACKS {
-        if sources.is_empty() {
-            break;
-        }
-        let source = sources.remove(0);
-        last_error = match Box::pin(verify_source(context, facts, &source, data_dir)).await {
-            Err(error) if may_fall_back && error.exit_code() == ExitCode::Damaged => error,
-            result => return result,
-        };
-
-        // Try an older backup last, after the data directory, whose revision is known.
-        sources.extend(older_backup(context, &source, &last_error).await);
-        if !sources.is_empty() {
-            let text = format!("skipping {}: {last_error}", source.name());
-            context.report_notice(&NoticeKind::RecoverSourceSkipped.with(text));
-        }
-    }
-    Err(last_error)
-}
-
-/// Returns the backup that precedes a corrupt one, or `None` if there is none or the corrupt source
-/// is not a backup.
-async fn older_backup(
-    context: &Context<'_>,
-    corrupt: &RestoreSource,
-    error: &Error,
-) -> Option<RestoreSource> {
-    let SourceLocation::Backup(name) = &corrupt.location else { return None };
-    let mut fallback = Fallback::new(name.clone(), false);
-
-    let scratch = std::env::temp_dir();
-    let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
-    context.report_warnings(&fallback.notices());
-    has_older.ok()?.then_some(RestoreSource {
-        location: SourceLocation::Backup(fallback.name),
-        revision: None,
-    })
-}
-
-/// Verifies every record of a source, and checks the disk space and the encryption keys. Returns
-/// the source with its pinned name and its verified revision.
-async fn verify_source(
-    context: &Context<'_>,
-    facts: &RecoveryFacts,
-    source: &RestoreSource,
-    data_dir: Option<&Path>,
-) -> Result<(RestoreSource, CheckedSource), Error> {
-    let resolver = context.resolver(context.settings);
-    let new_file = context.new_file;
-    let new_file = move || new_file(None);
-    let replayed = replay_wal(context, facts, source).await?;
-    let reference = match &source.location {
-        SourceLocation::Backup(name) => Reference::Name(name.clone()),
-        SourceLocation::Database { file, .. } => {
-            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
-            Reference::Path(replayed_file.unwrap_or(file).to_owned())
-        }
-    };
-
-    let data_dir = data_dir.filter(|dir| can_build_next_to(context, facts, dir));
-    let create_file = context.new_file;
-    let create_file = move || match data_dir {
-        Some(dir) => create_file(Some(dir)),
-        None => create_file(None).map(resolve::encrypted),
-    };
-    let options = BuildOptions {
-        history: RESTORED_HISTORY,
-        file: &create_file,
-        progress: &resolver.progress,
-    };
-    let resolution = resolver.build(&reference, options).await;
-    context.report_warnings(&resolution.notices);
-    let built = resolution.result?;
-    let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
-
-    let verify = || resolver.verify_borrowed(&built, Level::Semantic, &new_file, &context.stop);
-    let mut report = verify().await?;
-    if matches!(reference, Reference::Path(_)) && first_corruption(&report).is_some() {
-        // A running etcd can reuse pages while they are being read, so report corruption only if a
-        // second check also finds it.
-        report = verify().await?;
-    }
-    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
-        let finding = format!("{code}: {place}: {message}");
-        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
-    }
-
-    let open_keys = || async {
-        if let resolve::Source::PointInTime(_, built) = &built {
-            return Ok(KeySource::from_file(built.written.reader()?));
-        }
-        let resolved = resolver.find(&reference).await.result?;
-        resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
-    };
-    check_disk_space(facts, report.plain_size.unwrap_or_default())?;
-    if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
-        let config = encryption::load_encryption_config(facts)?;
-        encryption::check_decryptable(config, open_keys().await?).await?;
-    }
-
-    let revision = match source.location {
-        SourceLocation::Backup(_) => report.revision,
-        SourceLocation::Database { .. } => report.revision.max(source.revision),
-    };
-    let source =
-        RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
-    let impact = match facts.unit() {
-        Some(_) => ClientImpact::read(facts, &source, open_keys().await?).await?,
-        None => ClientImpact::default(),
-    };
-    let is_reusable = data_dir.is_some() && matches!(built, resolve::Source::PointInTime(..));
-    Ok((source, CheckedSource { impact, built: is_reusable.then_some(built) }))
-}
-
-/// Returns `true` if the disk of `data_dir` is writable and has ample room for a database. etcd may
-/// still be running on that disk, and would exit if it filled up.
-fn can_build_next_to(context: &Context<'_>, facts: &RecoveryFacts, data_dir: &Path) -> bool {
-    let saved_bytes = facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.db_size);
-    saved_bytes.is_some_and(|bytes| check_disk_space(facts, bytes.saturating_mul(2)).is_ok())
-        && (context.new_file)(Some(data_dir)).is_ok()
-}
-
-/// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
-/// example because etcd is running on it.
-async fn replay_wal(
-    context: &Context<'_>,
-    facts: &RecoveryFacts,
-    source: &RestoreSource,
-) -> Result<Option<OpenedSource>, Error> {
-    let SourceLocation::Database { replay: Some(replay), .. } = &source.location else {
-        return Ok(None);
-    };
-    let database = facts.requested_database.as_ref().or(facts.database.as_ref());
-    if database.is_none_or(|database| database.wal_replay_summary().is_none()) {
-        return Ok(None);
-    }
-
-    let opened = replay::build_database_from_wal(context, replay, None).await?;
-    context.report_warnings(&replay::wal_replay_warnings(&opened));
-    Ok(Some(opened))
-}
-
-fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
-    report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
-}
-
-/// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
-/// if the source should keep its original name.
-fn pinned_name<P>(
-    source: &resolve::Source<P>,
-    to_point: impl Fn(&P) -> &FoundMoment,
-) -> Option<SnapshotName> {
-    match source {
-        resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
-        resolve::Source::External(file) => Some(file.file.facts.id.into()),
-        resolve::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
-        _ => None,
     }
 }

@@ -11,6 +11,7 @@ pub(super) mod files;
 pub(super) mod former_data;
 pub(super) mod health;
 pub(super) mod members;
+pub(super) mod overtaken;
 pub(super) mod platform;
 pub(super) mod replay;
 pub(super) mod split;
@@ -32,7 +33,7 @@ use self::backups::AvailableBackups;
 use self::comparison::RecordReader;
 use self::declarations::StopDeclarations;
 use self::deleted::forget_undeleted_objects;
-use self::facts::RecoveryFacts;
+use self::facts::{JournalState, RecoveryFacts};
 use self::files::{find_saved_tls_files, regular_file_content};
 use self::former_data::find_former_database;
 use self::health::HostHealth;
@@ -81,6 +82,7 @@ pub(crate) async fn gather_facts(
         }
     }
     drop_cloned_cluster_peers(&mut facts);
+    check_journal(request, &recovery, &mut facts).await;
     if facts.own_status_if_serving().is_some() || facts.serving_peer().is_some() {
         let search = Box::pin(facts.backups.finish_deletion_search(context));
         PollTimer::start(context.on_event).run_attempt("the repository", search).await;
@@ -101,6 +103,22 @@ pub(crate) async fn gather_facts(
     }
     facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
     Ok((facts, recovery))
+}
+
+/// Determines whether an interrupted recovery would still replace the data, and whether it may.
+async fn check_journal(request: &RecoveryRequest, recovery: &Recovery, facts: &mut RecoveryFacts) {
+    let pending = facts.journal.as_ref().filter(|it| it.awaits_replacement(&facts.data_dir));
+    let Some(journal) = pending else { return };
+    if let Some(data) = facts.database.as_mut().filter(|data| data.raft_position.is_none()) {
+        data.read_wal_metadata().await;
+    }
+
+    facts.journal_state = JournalState::Pending;
+    if let Some(reason) = overtaken::find_overtaking(&request.action, facts, journal) {
+        let holds_api_server = recovery.is_api_server_stopped();
+        facts.journal_state = JournalState::Abandoned { reason, holds_api_server };
+        facts.is_stopped_with_original_data &= facts.is_etcd_manifest_parked || holds_api_server;
+    }
 }
 
 /// Reads what may keep this host's etcd from serving.
@@ -233,6 +251,7 @@ fn read_host_facts(
         is_stopped_with_original_data: is_untouched
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
         is_etcd_manifest_parked: is_held,
+        is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
         member: host,
         unit_problem: found.err(),
@@ -483,13 +502,15 @@ async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) ->
     if facts.backups.snapshot_manifest.is_none() {
         return Vec::new();
     }
-    facts
-        .stop_declarations
-        .read_stopped_members(context.settings, (context.clock)())
-        .await
-        .unwrap_or_else(|error| {
+    // The hosts that stopped for an abandoned recovery may have been started since.
+    let now = (context.clock)();
+    let earlier = facts.journal.as_ref().and_then(|journal| journal.abandoned_at);
+    let since = facts.abandoned_journal().map(|_| now).or(earlier);
+    facts.stop_declarations.read_stopped_members(context.settings, since, now).await.unwrap_or_else(
+        |error| {
             let text = format!("cannot determine which hosts have stopped: {error}");
             context.report_notice(&NoticeKind::RecoverStopsUnreadable.with(text));
             Vec::new()
-        })
+        },
+    )
 }

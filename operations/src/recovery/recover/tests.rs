@@ -35,6 +35,8 @@ use crate::recovery::records::RecordEvidence;
 mod causes;
 mod identity;
 mod lineages;
+mod omissions;
+mod overtaken;
 mod properties;
 mod waits;
 
@@ -477,7 +479,11 @@ fn source_is_called_most_recent_only_if_its_revision_is_known() {
 
     for (revision, is_most_recent) in cases {
         let data = SourceLocation::Backup("latest~3".parse().unwrap());
-        let text = describe_restore_source(&facts, &RestoreSource { location: data, revision });
+        let text = describe_restore_source(
+            &facts,
+            &RestoreSource { location: data, revision },
+            &Default::default(),
+        );
         assert_eq!(text.contains("most recent"), is_most_recent, "{text}");
         assert_eq!(text.contains("discards"), !is_most_recent, "{text}");
     }

@@ -33,6 +33,7 @@ use crate::recovery::salvage::member_dir::MemberDir;
 use crate::recovery::salvage::plan::ReplayPlan;
 use crate::recovery::salvage::{ReplayOptions, notices, select_base_database};
 use crate::snapshots::resolve::{Resolver, Source};
+use crate::support::skipped::SkippedData;
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
@@ -173,6 +174,7 @@ impl WalReplayJob<'_> {
             .into());
         }
 
+        let read_failure = selection.wal_survey.read_failure().map(str::to_owned);
         let mut unchecked_notices = Vec::new();
         let backups = self.find_backups(&selection.wal_survey, &mut unchecked_notices).await;
         let plan = ReplayPlan::new(selection, backups.as_ref(), &scratch, &self.resolver.progress);
@@ -186,6 +188,9 @@ impl WalReplayJob<'_> {
             open_written_database(file, content, label).await?
         };
         opened.add_notices(notices);
+        if let Some(error) = read_failure.filter(|_| salvage.stop.is_some()) {
+            opened.add_notices([SkippedData::unreadable_file(dir.wal.display(), error).notice()]);
+        }
         opened.add_notices(unchecked_notices);
         Ok(attach_salvage_report(
             opened,

@@ -51,7 +51,8 @@ impl MemberDir {
 
     /// Returns an error if etcd is running on the directory.
     pub(crate) fn require_etcd_stopped(&self) -> Result<()> {
-        if self.is_in_use()? {
+        // etcd locks both. The WAL of a database that cannot be opened can still be replayed.
+        if self.is_in_use().unwrap_or_else(|_| Survey::is_locked(&self.wal)) {
             return Err(Error::Busy { path: self.path.clone(), by: "etcd is running on it" });
         }
         Ok(())

@@ -4,6 +4,8 @@
 //! archive, the end of the archive, and the snapshots from newest to oldest. Each candidate is read
 //! to check that it contains the objects as they were before their deletion started.
 
+use std::fmt::Display;
+
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::plural::counted;
@@ -13,12 +15,13 @@ use tokio::task::spawn_blocking;
 
 use super::keys::namespace_and_crd_keys;
 use crate::archive::{
-    Finder, FoundMoment, MomentName, deleted_keys_created_after, read_object_lifecycle_history,
-    start_of_last_deletion,
+    Finder, FoundMoment, MomentName, SearchScope, deleted_keys_created_after,
+    read_object_lifecycle_history, start_of_last_deletion,
 };
 use crate::snapshots::get::{
     self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
+use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
 const ARCHIVE_SEARCH_PERIODS: [TimeDelta; 4] =
@@ -33,7 +36,8 @@ const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 pub struct ChosenPoint {
     /// The pinned name of the recovery point: `@rREVISION@TIMELINE` or a snapshot ID.
     pub name: String,
-    /// A notice that explains why this recovery point was chosen.
+    /// A notice that explains why this recovery point was chosen. It is a warning if an unusable
+    /// backup may have a later version of the objects.
     pub notice: Notice,
 }
 
@@ -54,11 +58,20 @@ pub async fn choose_point(
     snapshot_only: bool,
     encryption: &EncryptionConfig,
 ) -> Result<Option<ChosenPoint>, Error> {
-    let search = RecoveryPointSearch { finder, selector, encryption };
-    if !snapshot_only && let Some(point) = search.search_archive().await? {
-        return Ok(Some(point));
+    let mut search = RecoveryPointSearch { finder, selector, encryption, skipped: Vec::new() };
+    let mut point = if snapshot_only { None } else { search.search_archive().await? };
+    if point.is_none() {
+        point = search.search_snapshots().await?;
     }
-    search.search_snapshots().await
+
+    if let Some(point) = &mut point
+        && !search.skipped.is_empty()
+    {
+        let skipped = search.skipped.iter().take(MAX_LISTED_KEYS).map(|it| it.notice().text);
+        let text = format!("{}. {}", point.notice.text, skipped.collect::<Vec<_>>().join(". "));
+        point.notice = NoticeKind::UndeleteResolved.with(text).into_warning();
+    }
+    Ok(point)
 }
 
 /// A search for a recovery point that contains the selected objects.
@@ -66,6 +79,8 @@ struct RecoveryPointSearch<'a> {
     finder: &'a Finder<'a>,
     selector: &'a Selector,
     encryption: &'a EncryptionConfig,
+    /// The unusable backups that would have been preferred.
+    skipped: Vec<SkippedData>,
 }
 
 /// The share of the requested names that a recovery point contains, excluding terminating objects.
@@ -80,10 +95,11 @@ enum RequestedNamesFound {
 impl RecoveryPointSearch<'_> {
     /// Searches the change archive for the revision before the objects were deleted. Falls back to
     /// the end of the archive if that contains all of the objects.
-    async fn search_archive(&self) -> Result<Option<ChosenPoint>, Error> {
-        let Self { finder, .. } = self;
-        let Some(end) = default_if_corrupt_or_missing(finder.find(MomentName::Now, None).await)?
-        else {
+    async fn search_archive(&mut self) -> Result<Option<ChosenPoint>, Error> {
+        let finder = self.finder;
+        let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(None)).await;
+        let end = search.report_skipped(|skipped| self.skipped.push(skipped));
+        let Some(end) = self.skip_if_corrupt(MomentName::Now, end)? else {
             return Ok(None);
         };
 
@@ -99,6 +115,9 @@ impl RecoveryPointSearch<'_> {
             let since =
                 finder.now.checked_sub_signed(period).unwrap_or(DateTime::<Utc>::UNIX_EPOCH);
             let history = read_object_lifecycle_history(finder, &selector, since).await?;
+            if let Some(damage) = history.damaged.first() {
+                self.record(SkippedData::corrupt("the change archive", damage));
+            }
             let deletions = start_of_last_deletion(&history, &names);
 
             let is_whole_archive = history.since > since || period == TimeDelta::MAX;
@@ -123,14 +142,16 @@ impl RecoveryPointSearch<'_> {
 
     /// Returns the recovery point just before `deletion`, or `None` if it has none of the objects.
     async fn point_before_deletion(
-        &self,
+        &mut self,
         deletion: &KeyChange,
         history: &KeyHistoryReport,
         names: &[Selector],
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
         let found = self.find_in_timeline_of(deletion, revision).await;
-        let Some(point) = default_if_corrupt_or_missing(found)? else { return Ok(None) };
+        let Some(point) = self.skip_if_corrupt(MomentName::Revision(revision), found)? else {
+            return Ok(None);
+        };
         if self.names_found_at(&point).await? == RequestedNamesFound::None {
             return Ok(None);
         }
@@ -148,8 +169,8 @@ impl RecoveryPointSearch<'_> {
     }
 
     /// Returns the newest snapshot that contains all of the objects or, failing that, some of them.
-    async fn search_snapshots(&self) -> Result<Option<ChosenPoint>, Error> {
-        let Self { finder, .. } = self;
+    async fn search_snapshots(&mut self) -> Result<Option<ChosenPoint>, Error> {
+        let finder = self.finder;
         let listing = finder.repository.list(finder.cluster).await?;
 
         let mut partial_match = None;
@@ -157,7 +178,8 @@ impl RecoveryPointSearch<'_> {
             let coverage =
                 async { self.names_found_in(KeySource::snapshot(finder, id).await?).await };
             let point = |reason| ChosenPoint::new(id.to_string(), reason);
-            match default_if_corrupt_or_missing(coverage.await)? {
+            let coverage = coverage.await;
+            match self.skip_if_corrupt(id, coverage)? {
                 RequestedNamesFound::All => {
                     return Ok(Some(point("the newest snapshot that contains these objects")));
                 }
@@ -187,10 +209,34 @@ impl RecoveryPointSearch<'_> {
         }
     }
 
-    async fn names_found_at(&self, point: &FoundMoment) -> Result<RequestedNamesFound, Error> {
+    async fn names_found_at(&mut self, point: &FoundMoment) -> Result<RequestedNamesFound, Error> {
         let coverage =
             async { self.names_found_in(KeySource::moment(self.finder, point).await?).await };
-        default_if_corrupt_or_missing(coverage.await)
+        let coverage = coverage.await;
+        self.skip_if_corrupt(point.pinned_name(), coverage)
+    }
+
+    /// Converts the error for a missing or corrupt candidate into an empty result, and records a
+    /// corrupt one.
+    fn skip_if_corrupt<T: Default>(
+        &mut self,
+        name: impl Display,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        match result {
+            Err(Error::NotCovered { .. }) => Ok(T::default()),
+            Err(error) if error.exit_code() == ExitCode::Damaged => {
+                self.record(SkippedData::corrupt(name, error));
+                Ok(T::default())
+            }
+            result => result,
+        }
+    }
+
+    fn record(&mut self, skipped: SkippedData) {
+        if self.skipped.iter().all(|it| it.entry.name != skipped.entry.name) {
+            self.skipped.push(skipped);
+        }
     }
 
     /// Reads `source` to determine how many of the requested names it contains.
@@ -259,13 +305,4 @@ fn describe_omitted_keys(keys: &[&str]) -> Option<String> {
             listed.join(", ")
         )
     })
-}
-
-/// Converts the error for a corrupt or missing recovery point into an empty result.
-fn default_if_corrupt_or_missing<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
-    match result {
-        Err(Error::NotCovered { .. }) => Ok(T::default()),
-        Err(error) if error.exit_code() == ExitCode::Damaged => Ok(T::default()),
-        result => result,
-    }
 }

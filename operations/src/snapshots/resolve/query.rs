@@ -10,11 +10,12 @@ use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Sn
 
 use crate::Error;
 use crate::archive::{
-    BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, SearchScope, decryptable_copy,
+    BuiltMoment, Choice, Finder, FoundMoment, MakeFile, MomentName, SearchScope, decryptable_copy,
 };
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 use crate::support::byte_size::ByteSize;
+use crate::support::skipped::SkippedData;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
@@ -108,7 +109,10 @@ impl<'a> Query<'a> {
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<FoundMoment>, Error> {
         let found = match self.point_in_time {
-            Some(point) => finder.find_in_scope(point, self.scope()).await,
+            Some(point) => {
+                let search = finder.find_in_scope(point, self.scope()).await;
+                search.report_skipped(|skipped| notices.push(skipped.notice()))
+            }
             None => Ok(None),
         };
         notices.extend(self.discarded_revision_note(finder, found.as_ref().err()).await);
@@ -135,7 +139,8 @@ impl<'a> Query<'a> {
     ) -> Result<Stored<BuiltMoment>, Error> {
         let built = match self.point_in_time {
             Some(point) => {
-                finder.build_in_scope(point, self.scope(), history, file, progress).await
+                let search = finder.build_in_scope(point, self.scope(), history, file, progress);
+                search.await.report_skipped(|skipped| notices.push(skipped.notice()))
             }
             None => Ok(None),
         };
@@ -192,6 +197,12 @@ impl<'a> Query<'a> {
         let mut snapshot = find_snapshot(finder, name, notices).await?;
         if name.is_relative() {
             snapshot.prefer_decryptable_copy(finder).await;
+        }
+        let latest = name.is_latest().then_some(MomentName::Now);
+        if let Some(wanted) = MomentName::from_snapshot_name(name).or(latest) {
+            let choice = Choice::of_snapshot(wanted, Some(snapshot.id));
+            let skipped = finder.skipped_snapshots(&snapshot.listing, choice).await?;
+            notices.extend(skipped.iter().map(SkippedData::notice));
         }
         let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
 

@@ -5,9 +5,7 @@
 //! wins every tie, and reports its own error if no repository has a match.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{
-    Candidate, Error as RepositoryError, Identities, Repository, SnapshotName, newest,
-};
+use etcdr_repository::{Candidate, Identities, Repository, SnapshotName, newest};
 use etcdr_schemas::lineage::{BreakKind, State, relate};
 use etcdr_schemas::{ClusterId, ClusterName, Message, Notice, NoticeKind, Revision, message};
 
@@ -16,6 +14,7 @@ use crate::Error;
 use crate::archive::Finder;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{self, query_secondaries};
+use crate::support::skipped::SkippedData;
 
 /// The repository to read a name from.
 #[derive(Debug, Clone)]
@@ -49,6 +48,8 @@ struct RecoveryPointMatch {
     is_point_in_time: bool,
     /// For `latest~N`, the newest N + 1 snapshots.
     recent_snapshots: Vec<Candidate>,
+    /// The unusable objects that may be newer.
+    skipped: Vec<SkippedData>,
 }
 
 /// The result of probing the primary repository.
@@ -139,6 +140,7 @@ pub(crate) async fn select_repository(
         }
     }
 
+    selection.notices.extend(skipped_in_other_repositories(&primary, &matches, &choice));
     if let Some(snapshot) = choice.snapshot {
         selection.name = SnapshotName::from(snapshot.id);
     }
@@ -149,6 +151,23 @@ pub(crate) async fn select_repository(
         selection.secondary = Some(name.clone());
     }
     selection
+}
+
+/// Returns warnings for the unusable objects in the repositories that were not chosen, if they may
+/// be newer than the chosen match. The chosen repository reports its own when it is read.
+fn skipped_in_other_repositories(
+    primary: &PrimaryLookupResult,
+    secondaries: &[SecondaryRepositoryMatch],
+    choice: &RepositoryChoice<'_>,
+) -> Vec<Notice> {
+    let primary = if let PrimaryLookupResult::Match(found) = primary { Some(found) } else { None };
+    let Some(chosen) = choice.secondary.map(|it| &it.best_match).or(primary) else {
+        return Vec::new();
+    };
+    let all = primary.into_iter().chain(secondaries.iter().map(|it| &it.best_match));
+    let skipped = all.flat_map(|it| &it.skipped).filter(|it| !chosen.skipped.contains(it));
+    let newer = skipped.filter(|it| it.may_be_newer_than(Some(chosen.revision)));
+    newer.map(SkippedData::notice).collect()
 }
 
 /// Chooses the newest match, or the snapshot that is `offset` positions older.
@@ -235,6 +254,7 @@ impl RecoveryPointMatch {
             revision: snapshot.id.revision(),
             is_point_in_time: false,
             recent_snapshots: recent,
+            skipped: Vec::new(),
         }
     }
 
@@ -300,12 +320,7 @@ fn diverged_secondary_warning(
 }
 
 fn is_no_match_error(error: &Error) -> bool {
-    is_not_found(error) || matches!(error, Error::NotCovered { .. })
-}
-
-const fn is_not_found(error: &Error) -> bool {
-    use RepositoryError::{UnknownCluster, UnknownSnapshot};
-    matches!(error, Error::Repository(UnknownSnapshot { .. } | UnknownCluster { .. }))
+    error.is_unknown_name() || matches!(error, Error::NotCovered { .. })
 }
 
 /// Looks up a name without downloading any snapshot.
@@ -328,7 +343,7 @@ impl RecoveryPointLookup<'_> {
         };
         let primary = match self.run(&repository).await {
             Ok(best_match) => PrimaryLookupResult::Match(best_match),
-            Err(error) if is_not_found(&error) => PrimaryLookupResult::NoMatchingSnapshot,
+            Err(error) if error.is_unknown_name() => PrimaryLookupResult::NoMatchingSnapshot,
             Err(Error::NotCovered { .. }) => PrimaryLookupResult::NotInChangeArchive,
             Err(Error::Repository(error)) if error.store_fault().is_some() => {
                 return (PrimaryLookupResult::Unavailable, None);
@@ -344,8 +359,12 @@ impl RecoveryPointLookup<'_> {
         let no_identities = Identities::none();
         let finder =
             Finder::new(repository, cluster, self.identities.unwrap_or(&no_identities), now);
+        let mut skipped = Vec::new();
         let point = match query.point_in_time {
-            Some(point) => Box::pin(finder.find_in_scope(point, query.scope())).await?,
+            Some(point) => {
+                let search = Box::pin(finder.find_in_scope(point, query.scope())).await;
+                search.report_skipped(|it| skipped.push(it))?
+            }
             None => None,
         };
 
@@ -369,8 +388,11 @@ impl RecoveryPointLookup<'_> {
         let snapshot =
             Candidate::from_manifest(&manifest, listing.stored_at.get(&id).copied(), now);
         let state = Box::new(State::from_manifest(&manifest));
-        let snapshot_match =
-            RecoveryPointMatch { state, ..RecoveryPointMatch::from_snapshot(snapshot, recent) };
+        let snapshot_match = RecoveryPointMatch {
+            state,
+            skipped,
+            ..RecoveryPointMatch::from_snapshot(snapshot, recent)
+        };
         Ok(match point {
             Some(point) => RecoveryPointMatch {
                 unix_seconds: point.at.map_or(snapshot_match.unix_seconds, |time| time.timestamp()),

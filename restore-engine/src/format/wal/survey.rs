@@ -50,6 +50,7 @@ pub struct Survey {
     voters: Voters,
     is_from_restore: bool,
     access_change_bytes: usize,
+    read_failure: Option<String>,
 }
 
 /// Consecutive entries with an unbroken checksum chain.
@@ -123,13 +124,14 @@ impl Survey {
             Ok(segments) => {
                 survey.segment_paths = segments.into_iter().map(|(_, path)| path).collect();
             }
-            Err(error) => survey.current_sequence.ended_by = Some(Damage::from_error(&error)),
+            Err(error) => survey.current_sequence.ended_by = Some(survey.record_error(&error)),
         }
 
         let mut crc = 0;
         for segment in 0..survey.segment_paths.len() {
             crc = survey.read_segment(segment, crc).unwrap_or_else(|error| {
-                survey.end_sequence(Damage::from_error(&error));
+                let damage = survey.record_error(&error);
+                survey.end_sequence(damage);
                 0
             });
         }
@@ -163,6 +165,13 @@ impl Survey {
     pub fn first_damage(&self) -> Option<&Damage> {
         let ends = self.all_sequences().filter_map(|run| run.ended_by.as_ref());
         ends.into_iter().find(|damage| damage.reason != StopReason::Gap)
+    }
+
+    /// Returns the last I/O error, if a part of the WAL exists but could not be read. Unlike
+    /// corruption, this proves nothing about the entries.
+    #[must_use]
+    pub fn read_failure(&self) -> Option<&str> {
+        self.read_failure.as_deref()
     }
 
     /// Returns `true` if a restore wrote the start of the WAL. The restored keys were then never in
@@ -387,6 +396,14 @@ impl Survey {
 // Building the survey.
 
 impl Survey {
+    /// Returns the break that `error` causes, and remembers an I/O error.
+    fn record_error(&mut self, error: &Error) -> Damage {
+        if error.is_io_failure() {
+            self.read_failure = Some(error.to_string());
+        }
+        Damage::from_error(error)
+    }
+
     /// Reads every intact part of a segment. Returns the checksum at its end, or 0 after damage.
     fn read_segment(&mut self, segment_index: usize, preceding_crc: u32) -> Result<u32> {
         let mut start = RecordPosition { offset: 0, preceding_crc };
@@ -397,7 +414,7 @@ impl Survey {
         loop {
             let damage = match self.read_records(segment_index, &mut segment, &mut start) {
                 Ok(()) => damage_at_segment_end(&segment, &finder)?,
-                Err(error) => Some(Damage::from_error(&error)),
+                Err(error) => Some(self.record_error(&error)),
             };
             let Some(damage) = damage else {
                 self.current_sequence.may_be_embedded_in_value = false;

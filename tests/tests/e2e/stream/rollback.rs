@@ -325,12 +325,18 @@ fn suggested_recovery_point(agent: &Agent) -> Option<String> {
     let mut warnings = status["warnings"].as_array()?.iter();
     let warning = warnings.find(|warning| warning["code"] == "revision.went_back")?;
     let text = warning["text"].as_str().unwrap();
-    let name = text.split('`').find_map(|part| part.strip_prefix("etcdr restore "));
-    Some(name.unwrap().to_owned())
+    // The cluster is serving, and may be the side to keep.
+    assert!(
+        text.contains("`etcdr recover`") && !warning.to_string().contains("etcdr restore"),
+        "{warning}"
+    );
+    let is_pinned =
+        |word: &&str| word.starts_with("@r") || word.parse::<etcdr_schemas::SnapshotId>().is_ok();
+    Some(text.split([' ', '.']).find(is_pinned).unwrap().to_owned())
 }
 
-/// After a loss, the agent's status shows the command that restores the last change. After a second
-/// loss, the command refers to the restored cluster, which has a different ID.
+/// After a loss, the agent's status names the last change. After a second loss, the name refers to
+/// the restored cluster, which has a different ID.
 #[test]
 #[ignore = "extended: slow"]
 fn agent_suggests_restore_of_last_change_after_each_loss() {

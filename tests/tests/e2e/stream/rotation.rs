@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::process::run_to_exit;
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use hyper::Method;
 
 use super::forks::rotate_key;
 use super::outages::timeline_count;
-use super::{start_archiving, wait_for_archive};
+use super::{restore_exact, segment_keys, start_archiving, wait_for_archive};
 
 #[test]
 fn new_key_restores_from_a_replica_that_has_both_copies() {
@@ -92,4 +93,64 @@ fn archive_follows_a_replaced_credentials_file() {
     cluster.ctl(&["put", "/a", "after"]);
     wait_for_archive(&cluster, &agents);
     assert_eq!(timeline_count(&backup), 1, "{}", agents[0].log());
+}
+
+/// The agent keeps running, and the timeline has more segments under the old keys than a reader
+/// tries at its start.
+#[test]
+#[ignore = "extended: slow"]
+fn new_keys_alone_restore_now_once_the_agent_has_saved() {
+    let mut backup = BackupFixture::new();
+    let signing_key = backup.path("keys/signing.key");
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
+        config["repository"]["signing_key"] = signing_key.clone().into();
+    });
+    let write = || {
+        cluster.ctl(&["put", "/a", "value"]);
+        wait_for_archive(&cluster, &agents)
+    };
+    let before = (0..18).map(|_| write()).max().unwrap();
+
+    backup.run(&["keygen", "--dir", "new"]).assert_ok();
+    backup.run(&["key", "replace", "new/recipient.txt"]).assert_ok();
+    std::fs::rename(backup.path("new/signing.key"), signing_key).unwrap();
+    let agent = format!("unix://{}", backup.path("one.sock"));
+    backup.run(&["snapshot", "save", "--agent", &agent, "--warnings-ok"]).assert_ok();
+
+    // Each restore runs on a host that has never seen the repository.
+    let restore = |keys: &str, code| {
+        let home = tempfile::tempdir().unwrap();
+        let mut restore = backup.command(&["restore", "now", "--bump-revision=0", "-o", "json"]);
+        restore.arg(format!("--identity={keys}/identity.txt")).env("HOME", home.path());
+        restore.arg(format!("--public-key={keys}/signing.pub"));
+        restore.arg("--data-dir").arg(home.path().join("etcd"));
+        run_to_exit(&mut restore, &[]).assert_code(code)
+    };
+    assert_eq!(restore("new", 0).json()["hash_kv"]["revision"], before);
+    let after = write();
+    assert_eq!(restore("new", 0).json()["hash_kv"]["revision"], after);
+    restore("keys", 21).assert_stderr(segment_keys(&backup, "live").last().unwrap());
+}
+
+#[test]
+fn timeline_under_an_untrusted_key_is_named_if_it_is_newer() {
+    let mut backup = BackupFixture::new();
+    let signing_key = backup.path("keys/signing.key");
+    let (cluster, agents) = start_archiving(&mut backup, |config| {
+        config["repository"]["signing_key"] = signing_key.into();
+    });
+    cluster.ctl(&["put", "/a", "trusted"]);
+    let trusted = wait_for_archive(&cluster, &agents);
+    backup.run(&["keygen", "--dir", "new"]).assert_ok();
+    backup.run(&["snapshot", "save", "--signing-key=new/signing.key", "--warnings-ok"]).assert_ok();
+    cluster.ctl(&["put", "/a", "untrusted"]);
+    wait_for_archive(&cluster, &agents);
+
+    backup.set_env("XDG_STATE_HOME", &backup.path("new-host"));
+    backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("new/signing.pub"));
+    let receipt = restore_exact(&backup, "now", "m0");
+    assert_eq!(receipt["hash_kv"]["revision"], trusted);
+    let names: Vec<_> =
+        receipt["unevaluated"].as_array().unwrap().iter().map(|it| &it["name"]).collect();
+    assert_eq!(names, [segment_keys(&backup, "live").last().unwrap().as_str()]);
 }

@@ -15,7 +15,7 @@ use crate::recovery::recover::context::Context;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::journal::{Journal, Origin};
 use crate::recovery::recover::host::member::LocalMember;
-use crate::recovery::recover::preflight::RESTORED_HISTORY;
+use crate::recovery::recover::preflight::source::RESTORED_HISTORY;
 use crate::recovery::restore;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};
 

@@ -67,6 +67,13 @@ pub struct Journal {
     /// `true` if the restore omits the leased keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drops_leased_keys: bool,
+    /// The revision of this host's member when it was stopped, or before that when it was examined.
+    /// `None` in the journals of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_revision: Option<Revision>,
+    /// The time at which the recovery was abandoned, because the cluster had advanced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_at: Option<DateTime<Utc>>,
 }
 
 /// The source of a recovery's data.
@@ -123,6 +130,8 @@ impl Journal {
         Self {
             is_plain_etcd: false,
             drops_leased_keys: false,
+            own_revision: None,
+            abandoned_at: None,
             began_at,
             request,
             origin,
@@ -145,6 +154,11 @@ impl Journal {
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
         self.done != RecoveryPhase::Started
+    }
+
+    /// Returns `true` if resuming this recovery would still replace the data in `data_dir`.
+    pub(crate) fn awaits_replacement(&self, data_dir: &Path) -> bool {
+        self.done == RecoveryPhase::Decided && receipt_in(data_dir, self).is_none()
     }
 
     /// Returns `true` if the data directory still contains its original database.

@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::structure::{is_damage_beyond_freelist, structure};
 use etcdr_restore_engine::kubernetes::{Metadata, Selector};
 use etcdr_restore_engine::local::LocalFile;
@@ -20,6 +22,7 @@ use tokio::task::spawn_blocking;
 use crate::recovery::records::RecordSummary;
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
+use crate::support::skipped::SkippedData;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
 /// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
@@ -37,7 +40,7 @@ pub(crate) struct LocalDatabase {
     pub(crate) path: PathBuf,
     /// The revision of the database, or `None` if the file cannot be opened.
     pub(crate) revision: Option<Revision>,
-    /// A description of the first corruption found in the database, if any.
+    /// The reason why the database is unusable: its first corruption, or a read error.
     pub(crate) corruption: Option<String>,
     /// Whether only the stored freelist is corrupt, which does not prevent a restore.
     pub(crate) has_only_corrupt_freelist: bool,
@@ -56,6 +59,8 @@ pub(crate) struct LocalDatabase {
     pub(crate) etcd_replays_more: bool,
     /// The records after the replay of the WAL, if the replay changed the database.
     pub(crate) replayed_records: Option<Arc<RecordSummary>>,
+    /// The parts that may have writes beyond [`LocalDatabase::restorable_revision`].
+    pub(crate) skipped: Vec<SkippedData>,
 }
 
 /// The result of trying to replay the WAL of a data directory.
@@ -66,7 +71,7 @@ pub(crate) enum WalReplayState {
     NotExamined,
     /// A running etcd has locked the WAL.
     Locked,
-    /// There is no database on which the WAL can be replayed.
+    /// No replay succeeded. [`LocalDatabase::skipped`] has the error, unless no base exists.
     Unusable,
     /// The replay succeeded.
     Replayed(WalReplaySummary),
@@ -100,7 +105,7 @@ impl LocalDatabase {
     /// Reads the metadata of a database, without checking its pages.
     pub(crate) fn open(path: PathBuf) -> Self {
         let default_wal_dir = path.ancestors().nth(2).map(|member| member.join("wal"));
-        let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && wal.is_dir());
+        let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && may_exist(wal));
         let mut database = Self { wal_dir, path, ..Self::default() };
 
         match inspect_database(&database.path) {
@@ -108,9 +113,24 @@ impl LocalDatabase {
                 database.revision = Some(source.facts.revision);
                 database.load_members_and_alarms(&source);
             }
-            Err(error) => database.corruption = Some(error.to_string()),
+            Err(error) => database.record_error(&error),
         }
         database
+    }
+
+    /// Marks the database as unusable.
+    fn record_error(&mut self, error: &EngineError) {
+        self.corruption = Some(error.to_string());
+        if error.is_io_failure() {
+            self.skipped.push(SkippedData::unreadable_file(self.path.display(), error));
+        } else if matches!(error, EngineError::Newer { .. } | EngineError::Stopped) {
+            self.skipped.push(SkippedData::from_error(self.path.display(), error));
+        }
+    }
+
+    /// Returns `true` if a part that could not be read may have more writes.
+    pub(crate) fn has_unreadable_part(&self) -> bool {
+        self.skipped.iter().any(SkippedData::is_unreadable)
     }
 
     /// Reads the database again if it could not be opened. An etcd that starts without data creates
@@ -120,6 +140,7 @@ impl LocalDatabase {
             && let Ok(source) = inspect_database(&self.path)
         {
             (self.revision, self.corruption) = (Some(source.facts.revision), None);
+            self.skipped.clear();
             self.load_members_and_alarms(&source);
             self.check_integrity().await;
         }
@@ -135,13 +156,18 @@ impl LocalDatabase {
     /// database nor a WAL.
     pub(crate) fn from_data_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
         let path = data_dir.join(DATABASE).canonicalize();
-        let path = path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))).ok()?;
+        let path = match path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))) {
+            Ok(path) => path,
+            Err(_) if may_exist(data_dir) => data_dir.join(DATABASE),
+            Err(_) => return None,
+        };
         let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
-        let has_wal = wal::segment_names(&wal_dir).is_ok() || data_dir.join("member/wal").is_dir();
+        let has_wal = wal::segment_names(&wal_dir).err().is_none_or(|error| error.is_io_failure())
+            || may_exist(&data_dir.join("member/wal"));
 
-        (path.exists() || has_wal).then(|| Self {
+        (may_exist(&path) || has_wal).then(|| Self {
             cluster_id: old_member(data_dir, Some(&wal_dir)).and_then(|member| member.cluster_id),
-            wal_dir: Some(wal_dir).filter(|directory| directory.is_dir()),
+            wal_dir: Some(wal_dir).filter(|directory| may_exist(directory)),
             ..Self::open(path)
         })
     }
@@ -156,9 +182,14 @@ impl LocalDatabase {
         // A running etcd can reuse pages while they are being read, so report corruption only if a
         // second check also finds it.
         let path = self.path.clone();
-        let check = move || first_corruption(&path).and_then(|_| first_corruption(&path));
-        let corruption =
-            spawn_blocking(check).await.unwrap_or_else(|error| Some((error.to_string(), false)));
+        let check = move || match first_corruption(&path) {
+            Ok(None) => Ok(None),
+            _ => first_corruption(&path),
+        };
+        let corruption = match spawn_blocking(check).await.unwrap_or(Err(EngineError::Stopped)) {
+            Ok(corruption) => corruption,
+            Err(error) => return self.record_error(&error),
+        };
         self.has_only_corrupt_freelist =
             corruption.as_ref().is_some_and(|(_, is_freelist)| *is_freelist);
         self.corruption = corruption.map(|(message, _)| message);
@@ -168,15 +199,19 @@ impl LocalDatabase {
         }
     }
 
-    /// Reads the cluster ID and the last Raft term and index from the WAL.
-    pub(crate) async fn read_wal_metadata(&mut self) {
-        let Some(wal_dir) = self.wal_dir.clone() else { return };
-        if let Ok(Some(position)) =
-            spawn_blocking(move || Survey::from_dir(&wal_dir).position()).await
-        {
+    /// Reads the cluster ID and the last Raft term and index from the WAL. Returns the error if a
+    /// part of the WAL cannot be read.
+    pub(crate) async fn read_wal_metadata(&mut self) -> Option<String> {
+        let wal_dir = self.wal_dir.clone()?;
+        let survey = match spawn_blocking(move || Survey::from_dir(&wal_dir)).await {
+            Ok(survey) => survey,
+            Err(error) => return Some(error.to_string()),
+        };
+        if let Some(position) = survey.position() {
             self.cluster_id = Some(position.cluster_id);
             self.raft_position = Some((position.last_term, position.last_index));
         }
+        survey.read_failure().map(str::to_owned)
     }
 
     /// Returns the revision of the database, or `None` if its records are corrupt.
@@ -236,18 +271,19 @@ fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSour
     RestoreSource::inspect(String::new(), LocalFile::open(database)?, None, true)
 }
 
-/// Checks the structure of a database, and describes the first corruption or read error. The flag
-/// is `true` if only the freelist is corrupt.
-fn first_corruption(database: &Path) -> Option<(String, bool)> {
-    match LocalFile::open(database).and_then(|file| structure(file, &NoProgress)) {
-        Ok(checked) => {
-            let is_only_freelist = !checked.findings.iter().any(is_damage_beyond_freelist);
-            let mut findings = checked.findings.into_iter();
-            let first = findings.find(|finding| finding.severity == Severity::Damage)?;
-            Some((first.message, is_only_freelist))
-        }
-        Err(error) => Some((error.to_string(), false)),
-    }
+/// Returns `false` only if `path` is known not to exist, unlike [`Path::exists`].
+fn may_exist(path: &Path) -> bool {
+    let is_absence = |kind| matches!(kind, ErrorKind::NotFound | ErrorKind::NotADirectory);
+    !path.metadata().is_err_and(|error| is_absence(error.kind()))
+}
+
+/// Checks the structure of a database, and describes the first corruption. The flag is `true` if
+/// only the freelist is corrupt.
+fn first_corruption(database: &Path) -> Result<Option<(String, bool)>, EngineError> {
+    let findings = structure(LocalFile::open(database)?, &NoProgress)?.findings;
+    let is_only_freelist = !findings.iter().any(is_damage_beyond_freelist);
+    let first = findings.into_iter().find(|finding| finding.severity == Severity::Damage);
+    Ok(first.map(|first| (first.message, is_only_freelist)))
 }
 
 /// Returns the UID of the `kube-system` namespace in a database or a backup.

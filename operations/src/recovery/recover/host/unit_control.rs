@@ -80,8 +80,9 @@ impl<'a> UnitControl<'a> {
         Ok(())
     }
 
+    /// Removing either file lets the unit start.
     pub(crate) fn is_held(&self) -> bool {
-        self.hold_marker().exists()
+        self.hold_marker().exists() && self.hold_drop_in().exists()
     }
 
     /// Keeps the unit from starting. An assertion makes a start fail visibly, unlike a condition.

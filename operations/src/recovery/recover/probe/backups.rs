@@ -4,7 +4,9 @@ use std::future::ready;
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Loss, Repository, SnapshotName};
+use etcdr_repository::{
+    Error as RepositoryError, Listing, Loss, RecentSnapshots, Repository, SnapshotName,
+};
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
@@ -15,8 +17,8 @@ use super::files::{SavedFiles, is_same_host_name};
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
-    Finder, FoundMoment, LastChange, MassDeletion, MomentName, deletion_history, forked_changes,
-    last_mass_deletion,
+    Choice, Finder, FoundMoment, LastChange, MassDeletion, MomentName, SearchScope,
+    deletion_history, forked_changes, last_mass_deletion, read_loss_before,
 };
 use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
@@ -30,6 +32,7 @@ use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{Reference, Source};
+use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
 /// The maximum age of a mass deletion that is considered recent.
@@ -83,6 +86,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) saved_data_dirs: Vec<PathBuf>,
     /// Sentences for the report about drills and read errors.
     pub(crate) notes: Vec<String>,
+    /// The unusable backups that may be newer than the newest recovery point.
+    pub(crate) skipped: Vec<SkippedData>,
 }
 
 /// A rollback, reset or fork after which the cluster has been backed up again.
@@ -96,7 +101,7 @@ pub(crate) struct RecordedLoss {
 }
 
 impl AvailableBackups {
-    /// Reads the backups from the repository. After an error, the result contains a note about the
+    /// Reads the backups from the repository. After an error, the result contains the
     /// error and everything that was read before it.
     pub(crate) async fn read(
         request: &RecoveryRequest,
@@ -114,7 +119,15 @@ impl AvailableBackups {
         } else {
             Box::pin(backups.try_read(request, context, host)).await
         };
-        backups.notes.extend(result.err().map(|it| format!("Cannot read the backups: {it}")));
+        match result {
+            Err(error) if backups.recovery_points.is_empty() && !error.is_unknown_name() => {
+                backups
+                    .skipped
+                    .push(SkippedData::unreachable(repository_name(context.settings), &error));
+            }
+            Err(error) => backups.notes.push(format!("Cannot read the backups: {error}")),
+            Ok(()) => {}
+        }
         backups
     }
 
@@ -185,53 +198,35 @@ impl AvailableBackups {
         let now = (context.clock)();
         let repository = open_repository(request, settings).await?;
 
-        let listed = timeline::read_backups(settings, &repository, now).await?;
-        let Backups { periods, snapshots, .. } = &listed;
-        let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
+        // A key that cannot be read is reported below, after the steps that need none.
+        let identities = settings.identities().unwrap_or_default();
+        let finder = Finder::new(&repository, cluster, &identities, now)
+            .with_memory(Memory::from_settings(settings));
+        let listing = repository.list(cluster).await?;
+        let archived = self.find_newest_point(&finder, None).await;
+        let (snapshot_id, snapshots) =
+            match timeline::read_backups(settings, &repository, now).await {
+                Ok(listed) => {
+                    let id = self.read_overview(context, host, &finder, &listed, archived.as_ref());
+                    (Box::pin(id).await?, listed.snapshots.iter().map(|it| it.id).collect())
+                }
+                Err(error) => {
+                    let id = self.read_without_overview(settings, &finder, &listing, &error);
+                    (Some(Box::pin(id).await?), listing.ids.clone())
+                }
+            };
+        if archived.is_none() {
+            let choice = Choice::of_snapshot(MomentName::Now, snapshot_id);
+            self.skipped.extend(finder.skipped_snapshots(&listing, choice).await?);
+        }
+        let Some(snapshot_id) = snapshot_id else {
             self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
             return Ok(());
         };
 
-        let identities = settings.identities().unwrap_or_default();
-        let finder = Finder::new(&repository, cluster, &identities, now)
-            .with_memory(Memory::from_settings(settings));
-        let archived = periods.iter().filter_map(|period| period.last);
-        self.highest_revision = archived.chain(snapshots.iter().map(|it| it.revision)).max();
-        let mut snapshot_id =
-            self.read_recovery_points(&finder, &listed, last_period, newest.id).await?;
-
-        // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
-        let candidates = newest_manifest_per_cluster(&finder, snapshots).await?;
-        self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
-        if snapshots.iter().all(|summary| summary.other_cluster) {
-            let is_own = |member: &Member| runs_on_this_host(context, host, member);
-            let clusters: Vec<_> = candidates
-                .iter()
-                .map(|manifest| (manifest.revision, &manifest.members[..]))
-                .collect();
-            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
-                .and_then(|index| candidates.get(index))
-            {
-                snapshot_id = chosen.id;
-                self.read_newest_point_of_cluster(&finder, chosen).await;
-            }
-        } else if self.loss.is_none() && last_period.last < Some(newest.revision) {
-            // The cluster that a restore replaced is still being archived.
-            let restored = candidates.iter().find(|it| it.id == newest.id && it.suspect.is_empty());
-            if let Some(restored) = restored {
-                self.read_newest_point_of_cluster(&finder, restored).await;
-            }
-        }
-
         self.last_archived_change = finder.last_change().await.unwrap_or_default();
         self.start_deletion_search(request, &finder).await;
         self.read_forks(&finder).await;
-        self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
-            Some(drilled_at) => {
-                format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
-            }
-            None => "No trusted drill report was found".to_owned(),
-        });
 
         let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
         let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
@@ -247,7 +242,113 @@ impl AvailableBackups {
         if identities.is_empty() {
             return Ok(());
         }
-        self.read_host_files(request, context, &finder, snapshots, host).await
+        self.read_host_files(request, context, &finder, &snapshots, host).await
+    }
+
+    /// Returns the end of the change archive, and records what may be newer.
+    async fn find_newest_point(
+        &mut self,
+        finder: &Finder<'_>,
+        cluster_id: Option<ClusterId>,
+    ) -> Option<FoundMoment> {
+        let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(cluster_id));
+        self.skipped.clear();
+        match Box::pin(search).await.report_skipped(|skipped| self.skipped.push(skipped)) {
+            Ok(point) => return point,
+            // The skipped objects explain the error.
+            Err(_) if !self.skipped.is_empty() => {}
+            Err(error) if error.repository_error().is_some_and(|it| it.store_fault().is_some()) => {
+                self.skipped.push(SkippedData::from_error(MomentName::Now, &error));
+            }
+            // Several clusters share the name. The caller asks for one of them.
+            Err(Error::Repository(RepositoryError::TwoClusters { .. })) => {}
+            Err(error) => self.notes.push(format!("Cannot use the change archive: {error}")),
+        }
+        None
+    }
+
+    /// Derives the recovery points from all backups. Returns the snapshot that other data is
+    /// compared with, or `None` if there is no usable one.
+    async fn read_overview(
+        &mut self,
+        context: &Context<'_>,
+        host: Option<&Host>,
+        finder: &Finder<'_>,
+        listed: &Backups,
+        archived: Option<&FoundMoment>,
+    ) -> Result<Option<SnapshotId>, Error> {
+        let Backups { periods, snapshots, .. } = listed;
+        let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
+            return Ok(None);
+        };
+        let ends = periods.iter().filter_map(|period| period.last);
+        self.highest_revision = ends.chain(snapshots.iter().map(|it| it.revision)).max();
+        let mut snapshot_id =
+            self.read_recovery_points(finder, listed, (last_period, archived), newest.id).await?;
+
+        // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
+        let candidates = newest_manifest_per_cluster(finder, snapshots).await?;
+        self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
+        if snapshots.iter().all(|summary| summary.other_cluster) {
+            let is_own = |member: &Member| runs_on_this_host(context, host, member);
+            let clusters: Vec<_> = candidates
+                .iter()
+                .map(|manifest| (manifest.revision, &manifest.members[..]))
+                .collect();
+            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
+                .and_then(|index| candidates.get(index))
+            {
+                snapshot_id = chosen.id;
+                self.read_newest_point_of_cluster(finder, chosen).await;
+            }
+        } else if self.loss.is_none() && last_period.last < Some(newest.revision) {
+            // The cluster that a restore replaced is still being archived.
+            let restored = candidates.iter().find(|it| it.id == newest.id && it.suspect.is_empty());
+            if let Some(restored) = restored {
+                self.read_newest_point_of_cluster(finder, restored).await;
+            }
+        }
+
+        self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
+            Some(drilled_at) => {
+                format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
+            }
+            None => "No trusted drill report was found".to_owned(),
+        });
+        Ok(Some(snapshot_id))
+    }
+
+    /// Reads only the newest recovery point, because `error` prevents an overview of all backups.
+    /// Returns the newest readable snapshot.
+    async fn read_without_overview(
+        &mut self,
+        settings: &Settings,
+        finder: &Finder<'_>,
+        listing: &Listing,
+        error: &Error,
+    ) -> Result<SnapshotId, Error> {
+        let Finder { repository, cluster, now, .. } = *finder;
+        let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
+        recent.load_until_usable().await?;
+        let newest = match recent.manifests().find(|it| it.kind == ImageKind::Full) {
+            Some(manifest) => manifest.clone(),
+            None => {
+                let id =
+                    repository.resolve_in(cluster, listing, &SnapshotName::latest(), now).await?.id;
+                repository.manifest(cluster, &id).await?.manifest
+            }
+        };
+        self.read_newest_point_of_cluster(finder, &newest).await;
+        self.highest_revision = recent.manifests().map(|manifest| manifest.revision).max();
+
+        // Only the overview can choose between several clusters, or the sides of a loss.
+        let loss = read_loss_before(repository, (listing, true), &newest, now).await;
+        if loss.is_some_and(|loss| loss.is_reported()) || recent.clusters().ambiguous().is_some() {
+            self.skipped.push(SkippedData::from_error(repository_name(settings), error));
+        } else {
+            self.notes.push(format!("Cannot read all of the backups: {error}"));
+        }
+        Ok(newest.id)
     }
 
     /// Reads this host's saved files, and the data directories that they name.
@@ -256,15 +357,14 @@ impl AvailableBackups {
         request: &RecoveryRequest,
         context: &Context<'_>,
         finder: &Finder<'_>,
-        snapshots: &[SnapshotSummary],
+        snapshots: &[SnapshotId],
         host: Option<&Host>,
     ) -> Result<(), Error> {
         self.host_files = find_saved_host_files(context, finder, snapshots, host).await?;
 
         // The agent also saves the settings with which the member has started empty.
         let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());
-        let position =
-            before_loss.and_then(|last| snapshots.iter().position(|it| it.id == last.id));
+        let position = before_loss.and_then(|last| snapshots.iter().position(|id| *id == last.id));
         let mut earlier = None;
         if let Some(snapshots) = position.and_then(|position| snapshots.get(position..))
             && request.action == Action::Recover
@@ -284,12 +384,11 @@ impl AvailableBackups {
         &mut self,
         finder: &Finder<'_>,
         listed: &Backups,
-        last_period: &TimelinePeriod,
+        (last_period, archived): (&TimelinePeriod, Option<&FoundMoment>),
         newest: SnapshotId,
     ) -> Result<SnapshotId, Error> {
-        let archived = finder.find(MomentName::Now, None).await.ok().flatten();
         let last_snapshot = last_period.snapshots.last().map(SnapshotId::to_string);
-        self.pinned_newest = archived.as_ref().map(FoundMoment::pinned_name).or(last_snapshot);
+        self.pinned_newest = archived.map(FoundMoment::pinned_name).or(last_snapshot);
         self.recovery_points = vec![RecoverMoment {
             name: MomentName::Now.to_string(),
             at: last_period.to,
@@ -328,7 +427,7 @@ impl AvailableBackups {
 
     /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
     async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
-        let point = finder.find(MomentName::Now, snapshot.cluster_id).await.ok().flatten();
+        let point = self.find_newest_point(finder, snapshot.cluster_id).await;
         let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
         let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
 
@@ -369,17 +468,23 @@ impl AvailableBackups {
 
     /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
     async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
-        // This fails without a decryption key. The error is ignored, because the note about the
-        // newest snapshot reports the same problem.
-        let history = deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await;
-        self.recent_mass_deletion = history.ok().as_ref().and_then(last_mass_deletion);
-
+        match deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await {
+            Ok(history) => self.recent_mass_deletion = last_mass_deletion(&history),
+            // The note about the newest snapshot reports that there is no decryption key.
+            Err(_) if finder.identities.is_empty() => {}
+            Err(Error::NotCovered { .. }) => {}
+            Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
+        }
         if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
             let first = Revision(before.0.saturating_add(1));
             let pinned = finder.pin_change(None, first, at).await.ok().flatten();
             self.pinned_before_deletion = pinned.map(|name| name.with_revision(before).to_string());
         }
     }
+}
+
+fn repository_name(settings: &Settings) -> String {
+    format!("repository {}", settings.config.repository.display_name())
 }
 
 /// Marks the primary repository as unreachable if `action` can do without it and it does not
@@ -482,13 +587,13 @@ fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> Stri
 async fn find_saved_host_files(
     context: &Context<'_>,
     finder: &Finder<'_>,
-    snapshots: &[SnapshotSummary],
+    snapshots: &[SnapshotId],
     host: Option<&Host>,
 ) -> Result<Option<SavedFiles>, Error> {
     let is_complete = host.is_some_and(|host| host.missing_files().is_empty());
     let limit =
         if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
-    let ids = snapshots.iter().map(|summary| summary.id).take(limit);
+    let ids = snapshots.iter().copied().take(limit);
 
     let is_this_host = |saved: &Host| match host {
         Some(host) => saved.peer_urls == host.peer_urls,
@@ -513,9 +618,9 @@ async fn find_saved_host_files(
     }
 
     // `prune` keeps the last files of a lost host, however many snapshots follow them.
-    let read = async |summary: &SnapshotSummary| {
-        let saver = repository.manifest(cluster, &summary.id).await.ok()?.manifest.files?.host?;
-        is_same_host_name(&saver, &context.host_name).then_some(summary.id)
+    let read = async |id: &SnapshotId| {
+        let saver = repository.manifest(cluster, id).await.ok()?.manifest.files?.host?;
+        is_same_host_name(&saver, &context.host_name).then_some(*id)
     };
     let older = stream::iter(snapshots.iter().skip(limit)).map(read).buffered(MAX_CONCURRENT_READS);
     let older = older.filter_map(ready).take(MAX_SNAPSHOTS_IF_FILES_PRESENT).collect().await;

@@ -59,7 +59,7 @@ impl StopDeclarations {
         }
 
         repository.declare_loss(&settings.config.cluster, &loss, signing_key.as_ref()).await?;
-        Ok(self.read_stopped_members(settings, now).await?.contains(&own.id))
+        Ok(self.read_stopped_members(settings, None, now).await?.contains(&own.id))
     }
 
     /// Deletes this host's declaration from the repository.
@@ -71,10 +71,12 @@ impl StopDeclarations {
         Ok(repository.withdraw_loss(&settings.config.cluster, cluster_id, own.id).await?)
     }
 
-    /// Returns the IDs of the members whose declarations have not expired.
+    /// Returns the IDs of the members whose declarations are later than `since` and have not
+    /// expired.
     pub(crate) async fn read_stopped_members(
         &self,
         settings: &Settings,
+        since: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Result<Vec<MemberId>, Error> {
         let Some(cluster_id) = self.cluster_id else { return Ok(Vec::new()) };
@@ -82,6 +84,7 @@ impl StopDeclarations {
             open_optional(settings).await?.losses(&settings.config.cluster, cluster_id).await?;
         let valid =
             losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_STOP_DECLARATION_AGE);
+        let valid = valid.filter(|loss| Some(loss.declared_at) > since);
         Ok(valid.map(|loss| loss.member_id).collect())
     }
 }

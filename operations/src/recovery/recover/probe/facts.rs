@@ -50,6 +50,8 @@ pub(crate) struct RecoveryFacts {
     pub(crate) former_database: Option<LocalDatabase>,
     /// The database that `--from` or `--undo` refers to.
     pub(crate) requested_database: Option<LocalDatabase>,
+    /// `true` if `--from` names a file, rather than a directory.
+    pub(crate) is_file_requested: bool,
 
     /// The state of this host's member.
     pub(crate) own_member_state: MemberState,
@@ -79,12 +81,29 @@ pub(crate) struct RecoveryFacts {
 
     /// The journal of the last recovery on this host, finished or not.
     pub(crate) journal: Option<Journal>,
+    pub(crate) journal_state: JournalState,
     /// The database that this same command replaced when it first ran, if it is being repeated.
     pub(crate) original_database: Option<PathBuf>,
     /// `true` if this host was stopped for a recovery and still has its original data.
     pub(crate) is_stopped_with_original_data: bool,
     /// `true` if a recovery holds etcd down.
     pub(crate) is_etcd_manifest_parked: bool,
+}
+
+/// The effect that the last recovery can still have on this host's data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum JournalState {
+    /// There is no journal, or its recovery has already replaced the data.
+    Settled,
+    /// Resuming the recovery replaces the data.
+    Pending,
+    /// The recovery must not be resumed.
+    Abandoned {
+        /// The evidence that the cluster has advanced, as a clause.
+        reason: String,
+        /// `true` if the API server's manifest is still parked.
+        holds_api_server: bool,
+    },
 }
 
 impl RecoveryFacts {
@@ -101,6 +120,7 @@ impl RecoveryFacts {
             database_copies: Vec::new(),
             former_database: None,
             requested_database: None,
+            is_file_requested: false,
             own_member_state: MemberState::ConnectionRefused,
             is_own_member_starting: false,
             api_server_problems: Vec::new(),
@@ -115,6 +135,7 @@ impl RecoveryFacts {
             peer_split: None,
             is_archive_advancing: false,
             journal: None,
+            journal_state: JournalState::Settled,
             original_database: None,
             is_stopped_with_original_data: false,
             is_etcd_manifest_parked: false,
@@ -363,10 +384,8 @@ impl RecoveryFacts {
     pub(crate) fn highest_seen_revision(&self) -> Option<Revision> {
         let member_revisions =
             self.member_states().filter_map(MemberState::status).map(|status| status.revision);
-        let disk_revision =
-            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
         let saved = self.backups.highest_revision.max(self.backup_revision());
-        member_revisions.max().max(disk_revision).max(saved)
+        member_revisions.max().max(self.own_highest_revision()).max(saved)
     }
 
     /// Returns the ID of the cluster that this host's data belongs to.
@@ -461,8 +480,22 @@ impl RecoveryFacts {
         original.filter(|_| restores_same_data && now - journal.began_at < MAX_REPETITION_AGE)
     }
 
-    /// Returns the journal if the last recovery was interrupted.
+    /// Returns the highest revision of this host's member or of its data, even if that is foreign.
+    pub(crate) fn own_highest_revision(&self) -> Option<Revision> {
+        let on_disk =
+            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
+        on_disk.max(self.own_member_state.status().map(|status| status.revision))
+    }
+
+    /// Returns the journal if the last recovery was interrupted, and may be resumed.
     pub(crate) fn unfinished_journal(&self) -> Option<&Journal> {
-        self.journal.as_ref().filter(|journal| journal.is_unfinished())
+        self.journal.as_ref().filter(|it| it.is_unfinished() && self.abandoned_journal().is_none())
+    }
+
+    /// Returns the journal if this run has found that the cluster has overtaken it.
+    pub(crate) fn abandoned_journal(&self) -> Option<&Journal> {
+        self.journal
+            .as_ref()
+            .filter(|_| matches!(self.journal_state, JournalState::Abandoned { .. }))
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;
-use etcdr_schemas::report::{History, SalvageBase};
-use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::report::{History, Salvage, SalvageBase, StopReason};
+use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, SnapshotId};
 
 use crate::Error;
 use crate::recovery::records::RecordSummary;
@@ -22,10 +22,13 @@ use crate::recovery::salvage::notices::{etcd_replays_more, is_intact_database};
 use crate::recovery::salvage::plan::prefers_snapshot;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};
+use crate::support::skipped::SkippedData;
 
 /// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
 /// this.
 const ETCD_FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLAY_SPACE_ADVICE: &str = "Check the disk. The replay also needs room for the database in \
+    the temporary directory, which TMPDIR selects.";
 
 /// Replays the WAL, and returns the resulting database. Any temporary file is created on the same
 /// disk as `near`.
@@ -69,12 +72,16 @@ const fn is_file_lock_error(error: &Error) -> bool {
     matches!(error, Error::Engine(EngineError::Busy { .. }))
 }
 
-/// Returns the warnings from a replay, except those that compare it with the backups. The
-/// description of the source already covers them.
+/// Returns the warnings from a replay, except those that compare it with the backups or
+/// name an unreadable part. The description of the source already covers them.
 pub(crate) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
-    let comparisons = [NoticeKind::SalvageBackupNewer, NoticeKind::RevisionWentBack];
+    let covered = [
+        NoticeKind::SalvageBackupNewer,
+        NoticeKind::RevisionWentBack,
+        NoticeKind::SourceUnevaluated,
+    ];
     let is_relevant =
-        |notice: &&Notice| notice.is_warning() && !comparisons.iter().any(|kind| notice.is(*kind));
+        |notice: &&Notice| notice.is_warning() && !covered.iter().any(|kind| notice.is(*kind));
     opened.notices().iter().filter(is_relevant).cloned().collect()
 }
 
@@ -86,7 +93,8 @@ pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
     else {
         return;
     };
-    database.read_wal_metadata().await;
+    let read_failure = database.read_wal_metadata().await;
+    let mut errors = Vec::new();
 
     let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
     let local_result = match build_database_from_wal(context, &local_replay, None).await {
@@ -95,21 +103,30 @@ pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
             database.reopen_if_unreadable().await;
             return;
         }
-        result => result.ok(),
+        result => result.map_err(|error| errors.push(error)).ok(),
     };
     let local = local_result.as_ref().and_then(OpenedSource::salvage).cloned();
     let is_complete = local.as_ref().is_some_and(is_intact_database)
         && local_result.as_ref().is_some_and(|opened| wal_replay_warnings(opened).is_empty());
 
     let mut best = local_result.map(|opened| (opened, None));
-    if !is_complete
-        && let Some(id) = newest_snapshot(context, database).await
-        && let Ok(opened) =
-            build_database_from_wal(context, &WalReplay { snapshot: Some(id), ..replay }, None)
-                .await
-        && opened.salvage().is_some_and(|it| prefers_snapshot(local.as_ref(), it.last_index))
-    {
-        best = Some((opened, Some(id)));
+    if !is_complete {
+        let is_better = |it: &Salvage| prefers_snapshot(local.as_ref(), it.last_index);
+        match Box::pin(replay_on_newest_snapshot(context, database, &replay)).await {
+            Ok(Some((opened, id))) if opened.salvage().is_some_and(is_better) => {
+                best = Some((opened, Some(id)));
+            }
+            Ok(_) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+
+    let salvage = best.as_ref().and_then(|(opened, _)| opened.salvage());
+    // The WAL has every write that an unreadable database can have.
+    if salvage.is_some_and(reaches_end_of_wal) {
+        database.skipped.clear();
+    } else {
+        database.skipped.extend(skipped_wal(&replay.wal_dir, salvage, read_failure, &errors));
     }
 
     let summarize = |(opened, snapshot)| Some((summarize_replay(&opened, snapshot)?, opened));
@@ -144,14 +161,60 @@ fn summarize_replay(
     })
 }
 
-/// Returns the newest snapshot of the etcd cluster that `database` belongs to.
-async fn newest_snapshot(context: &Context<'_>, database: &LocalDatabase) -> Option<SnapshotId> {
-    if context.repository_outage().await.is_some() {
-        return None;
+/// Returns `true` if no acknowledged write follows the replayed ones. etcd never acknowledges a
+/// torn record.
+fn reaches_end_of_wal(salvage: &Salvage) -> bool {
+    salvage.stop.as_ref().is_none_or(|stop| stop.reason == StopReason::TornRecord)
+}
+
+/// Explains why the best replay, if there is one, lacks the end of the WAL. `errors` are those of
+/// the failed replays. Returns `None` if the WAL is missing, or simply fits no base.
+fn skipped_wal(
+    wal_dir: &Path,
+    best: Option<&Salvage>,
+    read_failure: Option<String>,
+    errors: &[Error],
+) -> Option<SkippedData> {
+    let name = wal_dir.display();
+    if let Some(error) = read_failure {
+        return Some(SkippedData::unreadable_file(name, error));
     }
-    let name = Reference::Name(SnapshotName::latest_of(database.cluster_id?));
-    match context.resolver(context.settings).find(&name).await.result {
-        Ok(Source::Snapshot(_, snapshot)) => Some(snapshot.id),
-        _ => None,
+
+    let is_conclusive =
+        |error: &&Error| matches!(error.exit_code(), ExitCode::Damaged | ExitCode::NotCovered);
+    let failure = errors.iter().find(|error| !is_conclusive(error));
+    if let Some(error) = failure.filter(|_| !best.is_some_and(is_intact_database)) {
+        return Some(match error.repository_error() {
+            Some(error) => SkippedData::from_error(name, error),
+            None => SkippedData::unreadable(name, error, REPLAY_SPACE_ADVICE),
+        });
     }
+
+    let stop = best?.stop.as_ref()?;
+    matches!(stop.reason, StopReason::CorruptRecord | StopReason::DataAfterEnd)
+        .then(|| SkippedData::corrupt(name, &stop.message))
+}
+
+/// Replays the WAL on the newest snapshot of the etcd cluster that `database` belongs to. Returns
+/// `None` if there is no such snapshot.
+async fn replay_on_newest_snapshot(
+    context: &Context<'_>,
+    database: &LocalDatabase,
+    replay: &WalReplay,
+) -> Result<Option<(OpenedSource, SnapshotId)>, Error> {
+    let repository = &context.settings.config.repository;
+    let has_snapshots = !repository.url.is_empty() && !repository.has_files();
+    let Some(cluster_id) = database.cluster_id.filter(|_| has_snapshots) else { return Ok(None) };
+    if let Some(outage) = context.repository_outage().await {
+        return Err(outage);
+    }
+
+    let name = Reference::Name(SnapshotName::latest_of(cluster_id));
+    let id = match context.resolver(context.settings).find(&name).await.result {
+        Ok(Source::Snapshot(_, snapshot)) => snapshot.id,
+        Err(error) if !error.is_unknown_name() => return Err(error),
+        _ => return Ok(None),
+    };
+    let replay = WalReplay { snapshot: Some(id), ..replay.clone() };
+    Ok(Some((build_database_from_wal(context, &replay, None).await?, id)))
 }

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
+use crate::recovery::recover::host::journal::Origin;
 use crate::recovery::recover::host::local::LocalDatabase;
+use crate::recovery::recover::omissions::Omissions;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::plan::target::was_restored_after_revision;
-use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::facts::{JournalState, RecoveryFacts};
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
 
@@ -61,10 +63,8 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     }));
     findings.extend(facts.splits().flat_map(Split::describe));
     findings.extend(describe_host_problems(facts));
-    if let Some(journal) = facts.unfinished_journal() {
-        let started = journal.began_at.format("%F %T UTC");
-        findings.push(format!("A recovery that started at {started} has not finished"));
-    } else if facts.is_stopped_with_original_data {
+    findings.extend(describe_journal(facts));
+    if facts.unfinished_journal().is_none() && facts.is_stopped_with_original_data {
         findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
     findings.extend(facts.foreign_backups.iter().map(|saved| {
@@ -79,6 +79,41 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     }
     findings.extend(facts.backups.notes.iter().cloned());
     findings
+}
+
+/// Describes an interrupted recovery and its source, and what remains of an abandoned one.
+fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
+    let Some(journal) = facts.unfinished_journal().or(facts.abandoned_journal()) else {
+        return Vec::new();
+    };
+    let subject = format!("A recovery that started at {}", journal.began_at.format("%F %T UTC"));
+    let source = match &journal.origin {
+        Origin::Moment(name) => name.clone(),
+        Origin::Database { path, .. } => path.display().to_string(),
+        Origin::Cluster(url) => format!("the cluster at {url}"),
+    };
+
+    let JournalState::Abandoned { reason, holds_api_server } = &facts.journal_state else {
+        let effect = if facts.journal_state == JournalState::Pending {
+            format!("Continuing it discards the writes on this host that {source} lacks")
+        } else {
+            format!("Its source is {source}. The old data has already been moved aside")
+        };
+        return vec![format!("{subject} has not finished. {effect}")];
+    };
+
+    let silent = facts.current_peers().filter(|peer| !peer.state.is_running());
+    let silent: Vec<_> = silent.map(|peer| peer.member.name.as_str()).collect();
+    let remains = [
+        facts.is_etcd_manifest_parked.then(|| "It still holds etcd down on this host".to_owned()),
+        holds_api_server.then(|| "It has left the API server's manifest parked".to_owned()),
+        (!silent.is_empty()).then(|| format!(
+            "{} may still be held down or waiting to join. Their recorded stops no longer count",
+            silent.join(" and ")
+        )),
+    ];
+    let abandoned = format!("{subject}, from {source}, is abandoned, because {reason}");
+    [abandoned].into_iter().chain(remains.into_iter().flatten()).collect()
 }
 
 /// Describes the loss of data that the backups record or a member shows, and the last recovery
@@ -171,6 +206,9 @@ fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String 
     };
 
     let revision = database.restorable_revision().unwrap_or_default();
+    if !database.skipped.is_empty() {
+        return format!("{directory} {state} revision {revision}, and may have had later writes");
+    }
     let local = State::new(None, revision, None);
     let saved = facts.backup_revision().filter(|_| facts.splits().next().is_none());
     let distances = saved
@@ -198,7 +236,11 @@ pub(crate) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
 }
 
 /// Describes the source of a restore, and the revisions that restoring it discards.
-pub(crate) fn describe_restore_source(facts: &RecoveryFacts, source: &RestoreSource) -> String {
+pub(crate) fn describe_restore_source(
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    omissions: &Omissions,
+) -> String {
     let name = source.name();
     if let Some(side) = source.discarded_side(facts) {
         let changes = side.describe_changes();
@@ -216,6 +258,7 @@ pub(crate) fn describe_restore_source(facts: &RecoveryFacts, source: &RestoreSou
                  revision {highest}"
             )
         }
+        0 if !omissions.is_empty() => "but newer data may exist".to_owned(),
         0 => "the most recent data known to this host".to_owned(),
         1 => "so restoring it discards 1 newer revision".to_owned(),
         count => format!("so restoring it discards {count} newer revisions"),

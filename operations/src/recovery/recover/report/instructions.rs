@@ -15,10 +15,11 @@ use crate::recovery::recover::plan::{
     needs_stop_declaration,
 };
 use crate::recovery::recover::preflight::clients::ClientImpact;
+use crate::recovery::recover::preflight::source::CheckedSource;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::{MemberState, Peer};
 use crate::recovery::recover::probe::platform::EtcdPlatform;
-use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::recovery::recover::request::{Action, JoinOptions, RecoveryRequest};
 
 /// Returns the commands that execute a plan whose preflight checks have passed.
 pub(crate) fn plan_instructions(
@@ -61,6 +62,46 @@ pub(crate) fn client_aware_instructions(
         }
         add_client_declarations(&mut instructions, request, impact);
     }
+    instructions
+}
+
+/// Returns the commands that proceed without the `unreadable` data. They name their source, or
+/// accept the loss of this host's writes.
+pub(crate) fn instructions_without(
+    unreadable: &str,
+    (request, facts): (&RecoveryRequest, &RecoveryFacts),
+    plan: &RecoveryPlan,
+    checked: Option<&CheckedSource>,
+) -> Vec<RecoverInstruction> {
+    let join = |url: &String, options| {
+        Action::Join(url.clone(), JoinOptions { rollback: true, ..options })
+    };
+    let mut plan = plan.clone();
+    let (action, loss) = match (checked, &plan.task) {
+        (Some(CheckedSource { source, .. }), _) => {
+            plan.task = RecoveryTask::Restore(vec![source.clone()]);
+            let limit = source.revision.map_or(source.name(), |it| format!("revision {it}"));
+            (source.to_action(), format!("after {limit}"))
+        }
+        (None, RecoveryTask::JoinCluster(url, options)) => {
+            (join(url, *options), "that only this host has".into())
+        }
+        (None, RecoveryTask::ResumeInterrupted(journal))
+            if let Origin::Cluster(url) = &journal.origin =>
+        {
+            (join(url, journal.join), "that only this host has".into())
+        }
+        _ => return Vec::new(),
+    };
+
+    let why = format!(
+        "Make {unreadable} usable, and run this command again. If that is impossible, the following \
+         gives up any writes {loss}."
+    );
+    let request = &RecoveryRequest { action, ..request.clone() };
+    let impact = checked.map(|checked| checked.impact.clone()).unwrap_or_default();
+    let mut instructions = client_aware_instructions(request, facts, &plan, &impact);
+    instructions.insert(0, instruction_without_host(&why, []));
     instructions
 }
 

@@ -180,6 +180,6 @@ fn revision_bump_is_not_counted_as_writes() {
     };
 
     assert_eq!(source.discarded_revision_count(&facts), 0);
-    assert!(describe_restore_source(&facts, &source).contains("discards"));
+    assert!(describe_restore_source(&facts, &source, &Default::default()).contains("discards"));
     assert!(!describe_facts(&facts).concat().contains("1000000000"));
 }

@@ -1,0 +1,120 @@
+//! Decides which skipped data a recovery names, and whether that data stops it, without side
+//! effects.
+
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::Revision;
+use etcdr_schemas::report::Unevaluated;
+
+use super::host::local::LocalDatabase;
+use super::probe::facts::RecoveryFacts;
+use super::request::{Action, JoinOptions};
+use crate::support::skipped::{SkipReason, SkippedData};
+
+/// The unusable data that may be newer than the result of a recovery.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Omissions {
+    /// The data that etcdr would have considered for the result.
+    candidates: Vec<SkippedData>,
+    /// The data that the operator has ruled out by naming the source.
+    ruled_out: Vec<SkippedData>,
+}
+
+impl Omissions {
+    /// Returns the omissions of a restore that reaches `revision`. `in_source` is the data that was
+    /// skipped while the source was resolved and verified.
+    pub(crate) fn of_restore(
+        action: &Action,
+        facts: &RecoveryFacts,
+        revision: Option<Revision>,
+        in_source: &[SkippedData],
+    ) -> Self {
+        let own = skipped_in(facts.database.as_ref());
+        let requested = skipped_in(facts.requested_database.as_ref());
+        let backups = facts.backups.skipped.as_slice();
+        let (candidates, ruled_out): (&[_], &[_]) = match action {
+            Action::Recover => (&[own, backups, in_source], &[]),
+            Action::RestoreBackup(name) if means_newest(name) => (&[own, in_source], &[]),
+            Action::RestoreBackup(name) if name.is_relative() && name.timeline().is_none() => {
+                (&[in_source], &[own, backups])
+            }
+            Action::RestoreDirectory(_) | Action::Undo if !facts.is_file_requested => {
+                (&[requested], &[own, backups])
+            }
+            _ => (&[], &[requested, own, backups, in_source]),
+        };
+
+        let mut names = Vec::new();
+        let mut select = |lists: &[&[SkippedData]]| {
+            let mut skipped = lists.concat();
+            skipped.retain(|it| {
+                let is_new = it.may_be_newer_than(revision) && !names.contains(&it.entry.name);
+                names.extend(is_new.then(|| it.entry.name.clone()));
+                is_new
+            });
+            skipped
+        };
+        Self { candidates: select(candidates), ruled_out: select(ruled_out) }
+    }
+
+    /// Returns the omissions of a join that discards `data`. A cluster that still has this member
+    /// also has all of its committed writes.
+    pub(crate) fn of_join(
+        facts: &RecoveryFacts,
+        data: Option<&LocalDatabase>,
+        options: JoinOptions,
+    ) -> Self {
+        let is_member = facts.serving_peer().is_some_and(|(_, it)| !facts.is_excluded_by(it));
+        let skipped = skipped_in(data).to_vec();
+        if is_member && !options.wait {
+            Self::default()
+        } else if options.rollback {
+            Self { ruled_out: skipped, ..Self::default() }
+        } else {
+            Self { candidates: skipped, ..Self::default() }
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &SkippedData> {
+        self.candidates.iter().chain(&self.ruled_out)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// Returns `true` if the result may be older than the operator has asked for.
+    pub(crate) const fn affect_result(&self) -> bool {
+        !self.candidates.is_empty()
+    }
+
+    /// Returns `true` if a preview must warn. A named source does not need the repository.
+    pub(crate) fn need_attention(&self) -> bool {
+        self.affect_result() || self.iter().any(SkippedData::is_unreadable)
+    }
+
+    /// Returns the names of the data without which the recovery must not proceed, if there is any.
+    pub(crate) fn blockers(&self) -> Option<String> {
+        let unreadable = self.candidates.iter().filter(|it| it.is_unreadable());
+        let names: Vec<_> = unreadable.map(|it| it.entry.name.as_str()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    /// Returns one finding for each omission.
+    pub(crate) fn describe(&self) -> impl Iterator<Item = String> {
+        self.iter().map(|it| it.notice().text)
+    }
+
+    pub(crate) fn unevaluated(&self) -> Vec<Unevaluated> {
+        let unevaluated = self.iter().filter(|it| it.reason != SkipReason::Corrupt);
+        unevaluated.map(|it| it.entry.clone()).collect()
+    }
+}
+
+/// Returns `true` if the name leaves it to etcdr to find the newest data.
+pub(crate) const fn means_newest(name: &SnapshotName) -> bool {
+    name.is_now() || name.is_latest()
+}
+
+fn skipped_in(database: Option<&LocalDatabase>) -> &[SkippedData] {
+    database.map_or(&[], |database| &database.skipped)
+}

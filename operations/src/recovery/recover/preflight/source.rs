@@ -1,0 +1,366 @@
+//! Finds the first source of a restore that passes verification.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use etcdr_repository::{Identities, SnapshotName};
+use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
+use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
+use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind};
+
+use super::clients::ClientImpact;
+use super::encryption;
+use crate::Error;
+use crate::archive::accounts::stale_accounts_warning;
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
+use crate::backup_cache::is_unreadable_object;
+use crate::recovery::recover::context::Context;
+use crate::recovery::recover::error::RecoverError;
+use crate::recovery::recover::host::journal::Journal;
+use crate::recovery::recover::omissions::means_newest;
+use crate::recovery::recover::plan::{RestoreSource, SourceLocation};
+use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::health::MIN_FREE_BYTES;
+use crate::recovery::recover::probe::replay;
+use crate::recovery::recover::request::Action;
+use crate::recovery::recover::wait::PollTimer;
+use crate::recovery::restore::{Fallback, OpenedSource, previous_snapshot};
+use crate::snapshots::get::KeySource;
+use crate::snapshots::resolve::{self, BuildOptions, Reference};
+use crate::support::skipped::{SkipReason, SkippedData, is_about_skipped_data};
+
+/// The history of a restored point in time: only the current version of each key. The restore marks
+/// all revision history as compacted, and replaying that history could exceed etcd's quota.
+pub(crate) const RESTORED_HISTORY: History = History::Current;
+
+/// The maximum number of unusable sources to skip before giving up.
+const MAX_SOURCE_FALLBACKS: usize = 5;
+
+/// A source that has passed its checks, under a name that keeps referring to the same data.
+pub(crate) struct CheckedSource {
+    pub(crate) source: RestoreSource,
+    pub(crate) impact: ClientImpact,
+    /// The verified database of a point in time, if it was built for a data directory.
+    pub(crate) built: Option<resolve::Source<BuiltMoment>>,
+    /// The reason why a time may not have the users and roles of that time.
+    pub(crate) accounts_warning: Option<String>,
+}
+
+/// The search for a usable source.
+pub(super) struct SourceSearch<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) facts: &'a RecoveryFacts,
+    /// The directory for which a point in time is built, if it is to be restored.
+    pub(super) data_dir: Option<&'a Path>,
+    /// The data that could not be used so far.
+    pub(super) skipped: Vec<SkippedData>,
+}
+
+impl SourceSearch<'_> {
+    /// Checks the source of an interrupted restore again.
+    pub(super) async fn source_of(&self, journal: &Journal) -> Result<CheckedSource, Error> {
+        let Self { context, facts, data_dir, .. } = *self;
+        let source = RestoreSource::from_journal(journal).ok_or(RecoverError::NoSource)?;
+        let secondary = journal.repository.as_deref().and_then(|it| context.settings.at(it).ok());
+        let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
+        let mut notices = Vec::new();
+        let checked = check_source(context, facts, &source, data_dir, &mut notices).await;
+        context.report_warnings(&notices);
+        checked
+    }
+
+    /// Checks the sources in order, and returns the first usable one, or else the first error.
+    ///
+    /// A corrupt source is skipped only if etcdr chose it. An unreadable one is skipped to find
+    /// the source that the operator can name instead.
+    pub(super) async fn first_usable(
+        &mut self,
+        action: &Action,
+        mut sources: Vec<RestoreSource>,
+    ) -> Result<CheckedSource, Error> {
+        let Self { context, facts, data_dir, .. } = *self;
+        let is_automatic = *action == Action::Recover;
+        let wants_newest =
+            is_automatic || matches!(action, Action::RestoreBackup(it) if means_newest(it));
+        let mut first_error = None;
+        let mut tried = Vec::new();
+
+        while tried.len() <= MAX_SOURCE_FALLBACKS && !sources.is_empty() {
+            let source = sources.remove(0);
+            let mut notices = Vec::new();
+            let checked = check_source(context, facts, &source, data_dir, &mut notices).await;
+            let (skipped, others) = SkippedData::take_from(notices);
+            context.report_warnings(&others);
+            let error = match checked {
+                Ok(checked) => {
+                    self.skipped.extend(skipped);
+                    return Ok(checked);
+                }
+                Err(error) => error,
+            };
+
+            match self.record_failure(&source, &error, skipped) {
+                Some(SkipReason::Corrupt) if is_automatic => {
+                    sources.extend(older_backup(context, &source, &error).await);
+                    let text = format!("skipping {}: {error}", source.name());
+                    if !sources.is_empty() {
+                        context.report_notice(&NoticeKind::RecoverSourceSkipped.with(text));
+                    }
+                }
+                Some(SkipReason::Unreadable) if wants_newest => {
+                    sources.extend(Box::pin(self.readable_backups(&source)).await);
+                }
+                _ => return Err(error),
+            }
+            first_error.get_or_insert(error);
+            tried.push(source.location);
+            sources.retain(|source| !tried.contains(&source.location));
+            sources.sort_by_key(|source| Reverse(source.revision));
+        }
+        Err(first_error.unwrap_or(RecoverError::NoSource.into()))
+    }
+
+    /// Records the objects that made a source fail, or else the source itself. Returns `None` if
+    /// the source is not at fault, as when the disk is full.
+    fn record_failure(
+        &mut self,
+        source: &RestoreSource,
+        error: &Error,
+        mut skipped: Vec<SkippedData>,
+    ) -> Option<SkipReason> {
+        let is_at_fault = error.exit_code() == ExitCode::Damaged
+            || error.repository_error().is_some_and(is_unreadable_object)
+            || matches!(error, Error::NotCovered { .. }) && !skipped.is_empty();
+        if is_at_fault && skipped.is_empty() {
+            let failed = SkippedData::from_error(source.name(), error);
+            let reaches = source.revision.filter(|_| !failed.is_unreadable());
+            skipped.push(failed.reaching(reaches));
+        }
+
+        let is_unreadable = skipped.iter().any(SkippedData::is_unreadable);
+        self.skipped.extend(skipped);
+        is_at_fault.then_some(if is_unreadable {
+            SkipReason::Unreadable
+        } else {
+            SkipReason::Corrupt
+        })
+    }
+
+    /// Returns the backups that may be readable although `failed` is not. They are only offered to
+    /// the operator, so an error merely shortens the list.
+    async fn readable_backups(&self, failed: &RestoreSource) -> Vec<RestoreSource> {
+        let Context { settings, clock, .. } = self.context;
+        let SourceLocation::Backup(name) = &failed.location else { return Vec::new() };
+        let Ok(repository) = settings.open().await else { return Vec::new() };
+        let (cluster, identities) = (&settings.config.cluster, Identities::none());
+        let cluster_id = name.cluster_id().or(self.facts.backups.cluster_id);
+
+        let mut names = Vec::new();
+        if name.is_now() {
+            let finder = Finder::new(&repository, cluster, &identities, clock());
+            names.extend(
+                finder.newest_point_without(cluster_id, &self.skipped).await.ok().flatten(),
+            );
+        }
+        let snapshot = match name.part().and_then(|id| id.parse().ok()) {
+            Some(id) => previous_snapshot(&repository, cluster, &id, clock()).await.ok().flatten(),
+            None => self.facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.id),
+        };
+        names.into_iter().chain(snapshot.map(Into::into)).map(RestoreSource::from_name).collect()
+    }
+}
+
+/// Returns the backup that precedes a corrupt one, or `None` if there is none or the corrupt source
+/// is not a backup.
+async fn older_backup(
+    context: &Context<'_>,
+    corrupt: &RestoreSource,
+    error: &Error,
+) -> Option<RestoreSource> {
+    let SourceLocation::Backup(name) = &corrupt.location else { return None };
+    let mut fallback = Fallback::new(name.clone(), false);
+
+    let scratch = std::env::temp_dir();
+    let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
+    context.report_warnings(&fallback.notices());
+    has_older.ok()?.then(|| RestoreSource::from_name(fallback.name))
+}
+
+/// Verifies a source, or only resolves its name if the operator restores it manually.
+async fn check_source(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    notices: &mut Vec<Notice>,
+) -> Result<CheckedSource, Error> {
+    if facts.member.is_some() {
+        let verification = Box::pin(verify_source(context, facts, source, data_dir, notices));
+        let mut wait = PollTimer::start(context.on_event);
+        return wait.run_attempt("the verification of the source", verification).await;
+    }
+
+    let mut source = source.clone();
+    if let SourceLocation::Backup(name) = &mut source.location {
+        let resolver = context.resolver(context.settings);
+        let found = Box::pin(resolver.find(&Reference::Name(name.clone()))).await;
+        notices.extend(found.notices.into_iter().filter(is_about_skipped_data));
+        // Only a time lets the restore choose between snapshots that differ in their accounts.
+        let is_settled = |point: &FoundMoment| name.time().is_none_or(|it| point.base.time() < it);
+        let found = found.result?;
+        if !matches!(&found, resolve::Source::PointInTime(_, point) if !is_settled(point))
+            && let Some(pinned) = pinned_name(&found, |point| point)
+        {
+            *name = pinned;
+        }
+    }
+    Ok(CheckedSource {
+        source,
+        impact: ClientImpact::default(),
+        built: None,
+        accounts_warning: None,
+    })
+}
+
+/// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
+pub(super) fn check_disk_space(facts: &RecoveryFacts, database_bytes: u64) -> Result<(), Error> {
+    let needed = database_bytes.saturating_add(MIN_FREE_BYTES);
+    match facts.host_health.free_disk_bytes {
+        Some(free) if free < needed => Err(Error::NoRoom { needed, free }),
+        _ => Ok(()),
+    }
+}
+
+/// Verifies every record of a source, and checks the disk space and the encryption keys. Returns
+/// the source with its pinned name and its verified revision.
+async fn verify_source(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    notices: &mut Vec<Notice>,
+) -> Result<CheckedSource, Error> {
+    let resolver = context.resolver(context.settings);
+    let new_file = context.new_file;
+    let new_file = move || new_file(None);
+    let replayed = replay_wal(context, facts, source).await?;
+    let reference = match &source.location {
+        SourceLocation::Backup(name) => Reference::Name(name.clone()),
+        SourceLocation::Database { file, .. } => {
+            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
+            Reference::Path(replayed_file.unwrap_or(file).to_owned())
+        }
+    };
+
+    let data_dir = data_dir.filter(|dir| can_build_next_to(context, facts, dir));
+    let create_file = context.new_file;
+    let create_file = move || match data_dir {
+        Some(dir) => create_file(Some(dir)),
+        None => create_file(None).map(resolve::encrypted),
+    };
+    let options = BuildOptions {
+        history: RESTORED_HISTORY,
+        file: &create_file,
+        progress: &resolver.progress,
+    };
+    let resolution = resolver.build(&reference, options).await;
+    notices.extend(resolution.notices);
+    let built = resolution.result?;
+    let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
+
+    let verify = || resolver.verify_borrowed(&built, Level::Semantic, &new_file, &context.stop);
+    let mut report = verify().await?;
+    if matches!(reference, Reference::Path(_)) && first_corruption(&report).is_some() {
+        // A running etcd can reuse pages while they are being read, so report corruption only if a
+        // second check also finds it.
+        report = verify().await?;
+    }
+    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
+        let finding = format!("{code}: {place}: {message}");
+        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
+    }
+
+    let open_keys = || async {
+        if let resolve::Source::PointInTime(_, built) = &built {
+            return Ok(KeySource::from_file(built.written.reader()?));
+        }
+        let resolved = resolver.find(&reference).await.result?;
+        resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
+    };
+    check_disk_space(facts, report.plain_size.unwrap_or_default())?;
+    if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
+        let config = encryption::load_encryption_config(facts)?;
+        encryption::check_decryptable(config, open_keys().await?).await?;
+    }
+
+    let revision = match source.location {
+        SourceLocation::Backup(_) => report.revision,
+        SourceLocation::Database { .. } => report.revision.max(source.revision),
+    };
+    let source =
+        RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
+    let impact = match facts.unit() {
+        Some(_) => ClientImpact::read(facts, &source, open_keys().await?).await?,
+        None => ClientImpact::default(),
+    };
+    let is_reusable = data_dir.is_some() && matches!(built, resolve::Source::PointInTime(..));
+    let accounts_warning = accounts_warning(&built)?;
+    Ok(CheckedSource { source, impact, built: is_reusable.then_some(built), accounts_warning })
+}
+
+/// Returns the warning about the accounts at a time. The pinned revision would not repeat it.
+fn accounts_warning(source: &resolve::Source<BuiltMoment>) -> Result<Option<String>, Error> {
+    match source {
+        resolve::Source::PointInTime(_, built) if matches!(built.found.name, MomentName::At(_)) => {
+            Ok(stale_accounts_warning(&built.found, &built.written)?)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Returns `true` if the disk of `data_dir` is writable and has ample room for a database. etcd may
+/// still be running on that disk, and would exit if it filled up.
+fn can_build_next_to(context: &Context<'_>, facts: &RecoveryFacts, data_dir: &Path) -> bool {
+    let saved_bytes = facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.db_size);
+    saved_bytes.is_some_and(|bytes| check_disk_space(facts, bytes.saturating_mul(2)).is_ok())
+        && (context.new_file)(Some(data_dir)).is_ok()
+}
+
+/// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
+/// example because etcd is running on it.
+async fn replay_wal(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+) -> Result<Option<OpenedSource>, Error> {
+    let SourceLocation::Database { replay: Some(replay), file, .. } = &source.location else {
+        return Ok(None);
+    };
+    let database =
+        facts.requested_database.iter().chain(&facts.database).find(|it| it.path == *file);
+    if database.is_some_and(|database| database.wal_replay_summary().is_none()) {
+        return Ok(None);
+    }
+
+    let opened = replay::build_database_from_wal(context, replay, None).await?;
+    context.report_warnings(&replay::wal_replay_warnings(&opened));
+    Ok(Some(opened))
+}
+
+fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
+    report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
+}
+
+/// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
+/// if the source should keep its original name.
+fn pinned_name<P>(
+    source: &resolve::Source<P>,
+    to_point: impl Fn(&P) -> &FoundMoment,
+) -> Option<SnapshotName> {
+    match source {
+        resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
+        resolve::Source::External(file) => Some(file.file.facts.id.into()),
+        resolve::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
+        _ => None,
+    }
+}
