@@ -12,6 +12,7 @@ help:
 	@echo "make check-extended the same and the lints, as CI runs them after test"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
 	@echo "make test-long      the tests that take the most CPU time"
+	@echo "make test-sweep     every fault on every file that a restore or a recovery opens"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
@@ -40,6 +41,9 @@ test-extended test-all test-stale test-kube test-systemd: setup
 
 test-versions test-long: setup-quick
 	scripts/test $(@:test-%=%)
+
+test-sweep: setup-quick
+	scripts/test long sweep::whole
 
 test-azure: setup-quick
 	scripts/test-azure
@@ -83,4 +87,4 @@ setup: setup-quick
 	scripts/kube-packages
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-long test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-long test-sweep test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

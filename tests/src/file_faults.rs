@@ -1,13 +1,17 @@
 //! Makes the files of a running process fail, fill up or hang, through a preloaded library.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use crate::process::{command, run_to_exit};
+use crate::process::{CommandOutput, command, run_to_exit};
 
 /// The library reads the current fault from `FAULT_FILE`: a letter, followed by the text that the
 /// affected paths contain. Standard error has the path `stderr`, and an `fsync` has the path
-/// `fsync(PATH)`.
+/// `fsync(PATH)`. The letter `u` is followed by an inode number instead. If the file `FAULT_LOG`
+/// exists, each opened path is appended to it.
 const LIBRARY_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -16,6 +20,7 @@ const LIBRARY_SOURCE: &str = r#"
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 #define NEXT(name, type, ...) ((type (*)(__VA_ARGS__))dlsym(RTLD_NEXT, name))
@@ -26,15 +31,28 @@ static int fails(const char *path, int needs_space) {
         int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
         if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
         errno = saved;
+        if (fault[0] == 'u') break;
         if (!fault[0] || !strstr(path, fault + 1)) break;
         if (fault[0] == 'e') return errno = EIO;
         if (fault[0] == 'f') return needs_space ? errno = ENOSPC : 0;
     }
     return 0;
 }
+static int is_unreadable(const char *path) {
+    char fault[32] = {0};
+    struct stat status;
+    int saved = errno;
+    int log = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
+    if (log >= 0) dprintf(log, "%s\n", path), close(log);
+    int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
+    if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
+    int matches = fault[0] == 'u' && !stat(path, &status) && status.st_ino == atoll(fault + 1);
+    errno = matches ? EIO : saved;
+    return matches;
+}
 int fault_open(const char *path, int flags, int mode) __asm__("open64");
 int fault_open(const char *path, int flags, int mode) {
-    if (fails(path, flags & O_CREAT)) return -1;
+    if (is_unreadable(path) || fails(path, flags & O_CREAT)) return -1;
     return NEXT("open64", int, const char *, int, ...)(path, flags, mode);
 }
 int fault_statx(int dir, const char *path, int flags, int mask, void *out) __asm__("statx");
@@ -42,6 +60,7 @@ int fault_statx(int dir, const char *path, int flags, int mask, void *out) {
     return fails(path, 0) ? -1 : syscall(SYS_statx, dir, path, flags, mask, out);
 }
 void *opendir(const char *path) {
+    if (is_unreadable(path)) return NULL;
     return fails(path, 0) ? NULL : NEXT("opendir", void *, const char *)(path);
 }
 int mkdir(const char *path, mode_t mode) {
@@ -121,8 +140,33 @@ impl FileFaults {
             FileFault::Full => 'f',
             FileFault::Hang => 'h',
         };
+        self.set(&format!("{letter}{part}"));
+    }
+
+    /// Makes opening one file or directory fail, even after it is renamed. A new file at the same
+    /// path is not affected.
+    ///
+    /// # Panics
+    /// Panics if `path` does not exist.
+    pub fn make_unreadable(&self, path: &Path) {
+        self.set(&format!("u{}", path.metadata().expect("an existing file").ino()));
+    }
+
+    /// Runs `command` under the current fault. Also returns the paths that it has tried to open.
+    ///
+    /// # Panics
+    /// Panics if the command hangs, or if its log cannot be written.
+    pub fn run_traced(&self, command: &mut Command) -> (CommandOutput, BTreeSet<PathBuf>) {
+        let log = self.control_file.with_extension("opened");
+        fs::write(&log, "").expect("a log");
+        command.env("LD_PRELOAD", &self.library).env("FAULT_FILE", &self.control_file);
+        let output = run_to_exit(command.env("FAULT_LOG", &log), &[]);
+        (output, fs::read_to_string(log).expect("a log").lines().map(PathBuf::from).collect())
+    }
+
+    fn set(&self, fault: &str) {
         let staged = self.control_file.with_extension("next");
-        fs::write(&staged, format!("{letter}{part}")).expect("a control file");
+        fs::write(&staged, fault).expect("a control file");
         fs::rename(staged, &self.control_file).expect("a control file");
     }
 

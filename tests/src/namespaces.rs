@@ -3,9 +3,10 @@
 use std::env;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use crate::backup::etcdr_binary;
-use crate::process::{command, run, run_to_exit};
+use crate::process::{PROCESS_TIMEOUT, command, run, run_with_timeout};
 use crate::skip;
 
 /// The environment variable that marks the child process started by [`run_isolated`].
@@ -42,6 +43,14 @@ pub fn available() -> bool {
 /// # Panics
 /// Panics if `body` panics.
 pub fn run_isolated(body: impl FnOnce()) {
+    run_isolated_within(PROCESS_TIMEOUT, body);
+}
+
+/// Like [`run_isolated`], for a test that runs many commands.
+///
+/// # Panics
+/// Panics if `body` panics or takes longer than `timeout`.
+pub fn run_isolated_within(timeout: Duration, body: impl FnOnce()) {
     if env::var_os(ISOLATED_ENV_VAR).is_some() {
         return body();
     }
@@ -69,6 +78,10 @@ pub fn run_isolated(body: impl FnOnce()) {
         .arg(etc_dir.path());
     unshare.envs(env::vars_os()).env("ETCDR_BIN", etcdr_binary()).env(ISOLATED_ENV_VAR, "1");
 
-    let output = run_to_exit(&mut unshare, &[]).assert_ok();
+    let output = run_with_timeout(&mut unshare, &[], timeout).assert_ok();
+    #[expect(clippy::print_stderr, reason = "libtest captures it, like that of any other test")]
+    {
+        eprint!("{}", output.stderr);
+    }
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
 }

@@ -211,7 +211,11 @@ pub fn run_long_job(command: &mut Command) -> CommandOutput {
     run_with_timeout(command, &[], LONG_JOB_TIMEOUT)
 }
 
-fn run_with_timeout(command: &mut Command, input: &[u8], timeout: Duration) -> CommandOutput {
+pub(crate) fn run_with_timeout(
+    command: &mut Command,
+    input: &[u8],
+    timeout: Duration,
+) -> CommandOutput {
     let command_line = format_command_line(command);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =

@@ -9,7 +9,7 @@ mod commands;
 mod kills;
 mod lying_store;
 mod running_agent;
-mod scenario;
+pub(crate) mod scenario;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

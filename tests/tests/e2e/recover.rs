@@ -3,8 +3,10 @@
 mod host;
 mod lineages;
 mod other_platforms;
+mod overtaken;
 mod preflight;
 mod salvage;
 mod second_day;
 mod several_hosts;
 mod single_host;
+mod sweep;

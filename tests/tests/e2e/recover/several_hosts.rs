@@ -15,7 +15,7 @@ use crate::docs::assert_guide_shows;
 
 /// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
 /// value "one".
-fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
+pub(super) fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
     run_isolated(|| {
         let log = tempfile::NamedTempFile::new().unwrap();
         let Some(network) = Bridge::new(3, log.path()) else { return };

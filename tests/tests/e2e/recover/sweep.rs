@@ -1,0 +1,107 @@
+//! Runs each command that chooses, copies or deletes data with one fault at a time.
+//!
+//! A run without a fault shows which files a command opens, so a new read is covered without a new
+//! test. `oracle` has the conditions that every run must meet. The gate applies each fault to the
+//! newest file of each kind, and `make test-sweep` applies it to all files.
+
+mod commands;
+mod faults;
+mod oracle;
+mod scene;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use etcdr_tests::namespaces::run_isolated_within;
+
+use self::commands::{Case, DIAGNOSES, Kind, OTHERS, RECOVERIES, RESTORES};
+use self::faults::{Fault, Target};
+use self::oracle::Trial;
+use self::scene::Scene;
+
+const TIMEOUT: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Sample,
+    Whole,
+}
+
+fn sweep(cases: &[Case], depth: Depth) {
+    run_isolated_within(TIMEOUT, || {
+        let mut scene = Scene::new();
+        let mut violations = Vec::new();
+        for case in cases {
+            let line = case.command_line();
+            case.prepare(&scene);
+            let baseline = case.run(&mut scene, &line);
+            let expected = (case.code, Some(case.expected.revision(&scene)));
+            if (baseline.output.code, baseline.revision) != expected {
+                let commands::Run { revision, output, .. } = &baseline;
+                violations
+                    .push(format!("### `{line}` gives {revision:?} without a fault: {output:?}"));
+                continue;
+            }
+
+            assert!(
+                case.kind != Kind::Prune || !baseline.deleted.is_empty(),
+                "{:?}",
+                baseline.output
+            );
+
+            let mut trials = faults::plan(&scene, case, &baseline.opened);
+            if depth == Depth::Sample {
+                keep_sample(case, &mut trials);
+            }
+            assert!(!trials.is_empty(), "`{line}` opens no file");
+            for (target, fault) in &trials {
+                let trial = Trial { case, baseline: &baseline, target, fault: *fault };
+                violations.extend(trial.check(&mut scene).err().map(|violation| {
+                    format!("### `{line}`, {} {fault:?}: {violation}", target.path)
+                }));
+            }
+            eprintln!("{} faults for `{line}`", trials.len());
+        }
+        assert!(
+            violations.is_empty(),
+            "{} violations\n{}",
+            violations.len(),
+            violations.join("\n")
+        );
+    });
+}
+
+/// Keeps each fault once for each role that the command needs, and one fault for each other role.
+/// A command that starts etcd gets each fault and each needed role once.
+fn keep_sample(case: &Case, trials: &mut Vec<(Target, Fault)>) {
+    let (mut pairs, mut roles, mut faults) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    trials.retain(|(Target { role, .. }, fault)| {
+        let is_new_role = roles.insert(*role);
+        match (case.needs(*role), case.starts_etcd()) {
+            (true, false) => pairs.insert((*role, *fault)),
+            (true, true) => faults.insert(*fault) || is_new_role,
+            (false, starts_etcd) => is_new_role && !starts_etcd,
+        }
+    });
+}
+
+macro_rules! sweeps {
+    ($($name:ident: $cases:ident),+) => {
+        mod sample {
+            $(#[test]
+            #[ignore = "extended: slow"]
+            fn $name() {
+                super::sweep(super::$cases, super::Depth::Sample);
+            })+
+        }
+        mod whole {
+            $(#[test]
+            #[ignore = "long: hundreds of commands"]
+            fn $name() {
+                super::sweep(super::$cases, super::Depth::Whole);
+            })+
+        }
+    };
+}
+
+sweeps!(restores: RESTORES, diagnoses: DIAGNOSES, recoveries: RECOVERIES, other_commands: OTHERS);
