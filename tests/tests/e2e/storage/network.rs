@@ -59,10 +59,11 @@ fn transfer_that_outlasts_the_request_timeout_completes_while_it_makes_progress(
         let s3 = S3Server::start();
         let link = Proxy::start(&s3.address, Fault::Slow(100_000));
         let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&link.address));
-        configure_repository(&mut backup, "request_timeout: 6s, retries: 0");
+        // The last 5 s of an upload wait in buffers, where their progress does not show.
+        configure_repository(&mut backup, "request_timeout: 12s, retries: 0");
 
         let cluster = one_member_cluster(&mut backup);
-        cluster.ctl_with_stdin(&["put", "/large"], &Rng(34).bytes(1_000_000));
+        cluster.ctl_with_stdin(&["put", "/large"], &Rng(34).bytes(1_500_000));
         backup.run(&["verify", &backup.save()]).assert_ok();
     });
 }
