@@ -267,6 +267,14 @@ impl Cli {
         }
     }
 
+    pub(crate) fn reloads_on_hangup(&self) -> bool {
+        match &self.command {
+            Command::Agent(args) => args.is_daemon(),
+            Command::Node(args) => args.runs_supervisor(),
+            _ => false,
+        }
+    }
+
     /// Rejects flags that the command would ignore, because the user expects them to take effect.
     pub(crate) fn reject_ignored_flags(&self, matches: &ArgMatches) -> Result<(), CliError> {
         match &self.command {

@@ -135,9 +135,9 @@ fn main() -> process::ExitCode {
     let stop = StopFlag::default();
     let interruption = exit::ForcedExitHandle::new(format);
     let on_signal = interruption.clone();
-    if let Err(error) =
-        signals::spawn_listener(stop.clone(), move || on_signal.exit_unless_finished())
-    {
+    if let Err(error) = signals::spawn_listener(stop.clone(), cli.reloads_on_hangup(), move || {
+        on_signal.exit_unless_finished();
+    }) {
         return exit::report_error(&error.into(), format);
     }
 

@@ -1,5 +1,8 @@
 //! Handles SIGINT, SIGTERM and SIGHUP on a dedicated thread, so that a command exits within a
 //! second regardless of what it is doing.
+//!
+//! A signal that was ignored at the start, as under `nohup`, gets no handler. Child processes then
+//! ignore it too.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -41,13 +44,19 @@ pub(crate) fn install_handlers() {
 /// Starts the thread that raises `stop` when a signal arrives.
 ///
 /// The thread calls `exit_process` after [`EXIT_TIMEOUT_AFTER_SIGNAL`] or on a second signal. An
-/// agent shuts down on its own, and gets its configured grace period instead.
+/// agent shuts down on its own, and gets its configured grace period instead. A daemon reloads on
+/// SIGHUP even if that signal was ignored.
 pub(crate) fn spawn_listener(
     stop: StopFlag,
+    is_daemon: bool,
     exit_process: impl FnOnce() + Send + 'static,
 ) -> io::Result<()> {
     let handlers = EARLY_HANDLERS.lock().unwrap_or_else(PoisonError::into_inner).take();
     let SignalHandlers { runtime, mut signals } = handlers.map_or_else(SignalHandlers::new, Ok)?;
+    if is_daemon && signals.hangup.is_none() {
+        let _runtime_guard = runtime.enter();
+        signals.hangup = Some(signal(SignalKind::hangup())?);
+    }
 
     let listen = move || {
         runtime.block_on(async {
@@ -78,21 +87,41 @@ impl SignalHandlers {
     fn new() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let runtime_guard = runtime.enter();
+        let ignored = ignored_signals().unwrap_or(0);
+        let catch = |kind: SignalKind| {
+            let is_ignored = ignored & (1 << (kind.as_raw_value() - 1)) != 0;
+            (!is_ignored).then(|| signal(kind)).transpose()
+        };
         let signals = SignalStreams {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
+            interrupt: catch(SignalKind::interrupt())?,
+            terminate: catch(SignalKind::terminate())?,
+            hangup: catch(SignalKind::hangup())?,
         };
         drop(runtime_guard);
         Ok(Self { runtime, signals })
     }
 }
 
+/// Returns the mask of the signals that this process ignores, or `None` without `/proc`.
+fn ignored_signals() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}
+
+/// Waits for a signal, or forever if it is ignored.
+async fn receive(signal: Option<&mut Signal>) {
+    match signal {
+        Some(signal) => _ = signal.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// The streams of the signals that etcdr handles.
 struct SignalStreams {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
+    interrupt: Option<Signal>,
+    terminate: Option<Signal>,
+    hangup: Option<Signal>,
 }
 
 impl SignalStreams {
@@ -101,9 +130,9 @@ impl SignalStreams {
     async fn wait_for_stop(&mut self, stop: &StopFlag) {
         loop {
             tokio::select! {
-                _ = self.interrupt.recv() => return,
-                _ = self.terminate.recv() => return,
-                _ = self.hangup.recv() => if !stop.hang_up() {
+                () = receive(self.interrupt.as_mut()) => return,
+                () = receive(self.terminate.as_mut()) => return,
+                () = receive(self.hangup.as_mut()) => if !stop.hang_up() {
                     // A command that has just started may not have registered its listener yet.
                     tokio::time::sleep(HANGUP_RETRY_DELAY).await;
                     if !stop.hang_up() {

@@ -62,6 +62,8 @@ impl<'a> Launcher<'a> {
     fn command(&self, job: &Job) -> Result<Command> {
         let mut command = Command::new("nice");
         command.args(["-n", niceness(job.lane)]);
+        // In the background or under `nohup`, etcdr would ignore the signals that tests send.
+        command.args(["env", "--default-signal=INT,HUP"]);
         // A compiler cache may leave its server running.
         if job.lane != Lane::Background {
             command.arg(&self.runner).arg("contain");

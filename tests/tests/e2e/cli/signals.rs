@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::process::{run_to_exit, wrap_command};
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
@@ -65,6 +66,26 @@ fn fill_placeholders(word: &str, placeholders: &[(&str, &String)]) -> String {
         word = word.replace(name, value);
     }
     word
+}
+
+#[test]
+fn signal_that_was_ignored_at_the_start_stays_ignored() {
+    for (signal, handling, code) in
+        [("HUP", "ignore", 0), ("INT", "ignore", 0), ("HUP", "default", 130)]
+    {
+        let backup = BackupFixture::new();
+        // The command has its handlers once it has opened the pipe, and then waits for its key.
+        let script = format!(
+            "mkfifo pipe; env --{handling}-signal={signal} \"$@\" & exec 3>pipe
+             kill -{signal} $!; [ {code} != 0 ] || {{ sleep 1; cat \"$0\" >&3; exec 3>&-; }}
+             wait $!"
+        );
+        let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
+        backup.run(&["snapshot", "import", &file]).assert_ok();
+        let export = backup.command(&["snapshot", "export", "latest", "out", "--identity=pipe"]);
+        let mut shell = wrap_command(&export, &["sh", "-c", &script, "keys/identity.txt"]);
+        run_to_exit(shell.current_dir(backup.dir()), &[]).assert_code(code);
+    }
 }
 
 mod timing {
