@@ -352,7 +352,8 @@ pub struct RepositoryConfig {
     pub request_timeout: Span,
     /// How long to retry a request after a transient error, with random delays of up to 3 seconds.
     /// If the storage backend is unreachable and has never responded, etcdr gives up after 15
-    /// seconds.
+    /// seconds. Once it has responded, the time counts from the first failure of a request.
+    /// Metadata that a disk fails to read is retried for 2 seconds.
     pub retry_for: Span,
     /// Set to 0 to disable retries of storage requests. Any other value enables them, limited by
     /// `retry_for`.

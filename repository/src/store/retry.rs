@@ -128,6 +128,7 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     let mut pending = retry_policy.slow_request_watch.start_request(bytes);
     let mut tries = 0;
+    let mut failing_since = Duration::ZERO;
     loop {
         let error = match pending.await_reporting_delays(catch_panic_and_flatten(operation())).await
         {
@@ -146,8 +147,15 @@ pub(crate) async fn with_transfer_retries<T, F: Future<Output = Result<T>>>(
             retry_policy.throttled_requests.fetch_add(1, Ordering::Relaxed);
         }
 
+        // One silent connection to a working backend would otherwise use up the time for retries.
+        if tries == 1 && retry_policy.store_has_responded.load(Ordering::Relaxed) {
+            failing_since = pending.elapsed();
+        }
+
         let delay = retry_policy.backoff.pause(tries, random_jitter());
-        if pending.elapsed() + delay >= retry_policy.retry_duration_for(&error, bytes) {
+        if pending.elapsed().saturating_sub(failing_since) + delay
+            >= retry_policy.retry_duration_for(&error, bytes)
+        {
             return Err(stop_retrying(retry_policy, pending, error));
         }
 
@@ -516,6 +524,26 @@ mod tests {
             assert!(error.to_string().contains("(gave up after"), "{error}");
             let tries = tries.into_inner();
             assert!((8..=200).contains(&tries), "{tries} tries are a loop, or too few");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_connection_is_replaced_once_if_the_backend_has_responded() {
+        for (has_responded, silent_tries, succeeds) in
+            [(true, 1, true), (true, 2, false), (false, 1, false)]
+        {
+            let policy = default_policy();
+            policy.store_has_responded.store(has_responded, Ordering::Relaxed);
+            let tries = AtomicU32::new(0);
+            let request = || async {
+                if tries.fetch_add(1, Ordering::Relaxed) < silent_tries {
+                    std::future::pending::<()>().await;
+                }
+                Ok(())
+            };
+            let result =
+                with_retries(&policy, || with_timeout(&policy, "read", &"k", request())).await;
+            assert_eq!(result.is_ok(), succeeds, "{has_responded}, {silent_tries}");
         }
     }
 
