@@ -49,9 +49,17 @@ pub(super) fn last_error_in_pod_log(logs: &Path, prefix: &str) -> Option<String>
     let mut bytes = Vec::new();
     file.take(MAX_LOG_BYTES).read_to_end(&mut bytes).ok()?;
 
-    // The container runtime puts the time, the stream and a tag before each line.
     let text = String::from_utf8_lossy(&bytes);
-    text.lines().rev().find_map(|line| fatal_error(line.splitn(4, ' ').nth(3)?, false))
+    text.lines().rev().find_map(|line| fatal_error(&container_output(line)?, false))
+}
+
+/// Returns what the container wrote. Docker wraps each line in a JSON object, and the other
+/// runtimes put the time, the stream and a tag before it.
+fn container_output(line: &str) -> Option<String> {
+    match serde_json::from_str::<Value>(line) {
+        Ok(entry) => entry["log"].as_str().map(str::to_owned),
+        Err(_) => line.splitn(4, ' ').nth(3).map(str::to_owned),
+    }
 }
 
 /// Returns the text of a log line if etcd exits after writing it.
@@ -170,6 +178,10 @@ mod tests {
 
         write("etcd-cp1_a/etcd/1.log", 3, "ready");
         assert_eq!(last_error(), None);
+
+        let docker = json!({"log": "panic: in Docker\n", "stream": "stderr"});
+        fs::write(root.path().join("etcd-cp1_a/etcd/2.log"), docker.to_string()).unwrap();
+        assert_eq!(last_error().unwrap(), "panic: in Docker");
     }
 
     #[test]
