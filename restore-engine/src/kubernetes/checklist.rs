@@ -148,11 +148,39 @@ pub(crate) fn post_restore_checklist(
             ],
         ),
     ]);
+    steps.extend(pod_network_step(&counts));
+    steps.extend(jobs_step(&counts));
     steps.push(orphaned_infrastructure_step(&counts));
     steps.extend(housekeeping_steps(&counts));
-    steps.extend(compaction_step(facts));
+    steps.extend(compaction_step(&counts));
     steps.push(events_step(&counts, keeps_leases));
     steps
+}
+
+fn pod_network_step(counts: &ObjectCounts<'_>) -> Option<CheckStep> {
+    counts.may_have("address records").then(|| {
+        checklist_step(
+            "Check the pod network for duplicate addresses",
+            "The address records of Calico and Cilium roll back, while running pods keep their \
+             addresses. An address can then leak or be assigned twice. Delete the pods that share \
+             one, except those on the host network. Calico also has `calicoctl ipam check`.",
+            &["kubectl get pods -A -o wide --sort-by=.status.podIP"],
+        )
+    })
+}
+
+fn jobs_step(counts: &ObjectCounts<'_>) -> Option<CheckStep> {
+    (counts.may_have("jobs") || counts.may_have("cronjobs")).then(|| {
+        checklist_step(
+            "Check for Jobs and CronJobs that must not run twice",
+            &format!(
+                "A Job that finished after the snapshot runs again, and a CronJob can repeat its \
+                 last run.{}",
+                counts.summary(&[("jobs", "Job"), ("cronjobs", "CronJob")])
+            ),
+            &["kubectl get jobs,cronjobs -A"],
+        )
+    })
 }
 
 fn orphaned_infrastructure_step(counts: &ObjectCounts<'_>) -> CheckStep {
@@ -213,9 +241,8 @@ fn housekeeping_steps(counts: &ObjectCounts<'_>) -> [CheckStep; 3] {
 
 /// Returns the step about `compact_rev_key`, unless the restored data lacks that key. In that case,
 /// the API servers are not the ones that compact etcd.
-fn compaction_step(facts: Option<&KubernetesFacts>) -> Option<CheckStep> {
-    let has_key = |facts: &KubernetesFacts| facts.objects.contains_key(COMPACT_REV_KEY);
-    facts.is_none_or(has_key).then(|| {
+fn compaction_step(counts: &ObjectCounts<'_>) -> Option<CheckStep> {
+    counts.may_have(COMPACT_REV_KEY).then(|| {
         checklist_step(
             "Expect one failed compaction",
             "If compact_rev_key exists, it contains a revision from before the restore. The API \
@@ -303,6 +330,10 @@ fn checklist_step(title: &str, explanation: &str, commands: &[&str]) -> CheckSte
 struct ObjectCounts<'a>(Option<&'a KubernetesFacts>);
 
 impl ObjectCounts<'_> {
+    fn may_have(&self, name: &str) -> bool {
+        self.0.is_none_or(|facts| facts.objects.contains_key(name))
+    }
+
     /// Returns a sentence with the counts of `kinds`, to append to a step. Each kind is a pair of
     /// its name in the facts and the noun to display.
     fn summary(&self, kinds: &[(&str, &str)]) -> String {
@@ -348,6 +379,8 @@ mod tests {
                 "k8s\0\x12\x06\x12\x04\x12\x02v1",
             ),
             ("compact_rev_key", "12"),
+            ("/registry/cronjobs/a/b", ""),
+            ("/registry/crd.projectcalico.org/ipamblocks/b", ""),
         ] {
             collector.add_key(key.as_bytes(), value.as_bytes());
         }
@@ -357,9 +390,11 @@ mod tests {
             facts.objects.iter().map(|(name, count)| (name.as_str(), *count)).collect();
         let expected = [
             ("API server leases", 1),
+            ("address records", 1),
             ("apiservices", 2),
             ("bootstrap tokens", 1),
             ("compact_rev_key", 1),
+            ("cronjobs", 1),
             ("node leases", 1),
             ("nodes", 2),
         ];
@@ -385,7 +420,10 @@ mod tests {
             steps.iter().map(|step| format!("{} {}\n", step.title, step.why)).collect::<String>()
         };
         let empty_facts = KubernetesFacts::default();
-        assert!(!checklist_text(Some(&empty_facts), true).contains("compaction"));
+        for topic in ["compaction", "pod network", "CronJobs"] {
+            assert!(!checklist_text(Some(&empty_facts), true).contains(topic));
+            assert!(checklist_text(None, true).contains(topic));
+        }
         assert!(checklist_text(None, true).contains("compact_rev_key"));
         assert!(checklist_text(Some(&empty_facts), true).contains("events expire"));
         assert!(checklist_text(Some(&empty_facts), false).contains("until you delete them"));

@@ -41,6 +41,8 @@ pub(crate) struct RestoreKeyRule {
 /// count.
 pub(crate) const COMPACT_REV_KEY: &str = "compact_rev_key";
 
+const CUSTOM_RESOURCES: &str = "staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver";
+
 const fn key_rule(
     prefix: &'static str,
     description: &'static str,
@@ -53,7 +55,7 @@ const fn key_rule(
 
 /// The rules for all Kubernetes keys that a restore excludes or counts.
 #[rustfmt::skip]
-pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 16] = {
+pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 20] = {
     use RestoreKeyAction::{CountForChecklist, CountIfAggregatedApi, Exclude};
     [
         key_rule("masterleases/", "the address of each API server, lease 15 s",
@@ -92,6 +94,14 @@ pub(crate) const RESTORE_KEY_RULES: [RestoreKeyRule; 16] = {
         key_rule("secrets/kube-system/bootstrap-token-", "tokens of nodes that join, which expire",
             "1.6", CountForChecklist("bootstrap tokens"),
             "staging/src/k8s.io/cluster-bootstrap/token/api"),
+        key_rule("jobs/", "Jobs, which run again if they had not finished", "1.2",
+            CountForChecklist("jobs"), "pkg/registry/batch/job/storage"),
+        key_rule("cronjobs/", "CronJobs, with the time of their last run", "1.5",
+            CountForChecklist("cronjobs"), "pkg/registry/batch/cronjob/storage"),
+        key_rule("crd.projectcalico.org/ipamblocks/", "the pod addresses that Calico has assigned",
+            "1.7", CountForChecklist("address records"), CUSTOM_RESOURCES),
+        key_rule("cilium.io/ciliumnodes/", "the pod addresses that Cilium has given to each node",
+            "1.7", CountForChecklist("address records"), CUSTOM_RESOURCES),
         // The only key that is not under one of the prefixes.
         key_rule(COMPACT_REV_KEY, "the revision that API servers compacted last", "1.6",
             CountForChecklist(COMPACT_REV_KEY),
@@ -171,7 +181,7 @@ mod tests {
     #[test]
     fn each_rule_matches_only_its_keys() {
         use RestoreKeyAction::{CountForChecklist, CountIfAggregatedApi, Exclude};
-        let cases: [(&str, &str, RestoreKeyAction); 16] = [
+        let cases: [(&str, &str, RestoreKeyAction); 20] = [
             ("/registry/masterleases/10.0.0.1", "/registry/masterleases/", Exclude),
             ("/registry/peerserverleases/apiserver-x", "/registry/peerserverlease/x", Exclude),
             (
@@ -230,6 +240,18 @@ mod tests {
                 "/registry/secrets/kube-system/bootstrap-token-abcdef",
                 "/registry/secrets/default/bootstrap-token-abcdef",
                 CountForChecklist("bootstrap tokens"),
+            ),
+            ("/registry/jobs/a/b", "/registry/jobsets/a/b", CountForChecklist("jobs")),
+            ("/registry/cronjobs/a/b", "/cronjobs/a/b", CountForChecklist("cronjobs")),
+            (
+                "/registry/crd.projectcalico.org/ipamblocks/b",
+                "/registry/crd.projectcalico.org/ippools/p",
+                CountForChecklist("address records"),
+            ),
+            (
+                "/registry/cilium.io/ciliumnodes/n",
+                "/registry/cilium.io/ciliumnodeconfigs/a/n",
+                CountForChecklist("address records"),
             ),
             ("compact_rev_key", "/registry/compact_rev_key", CountForChecklist(COMPACT_REV_KEY)),
         ];
