@@ -17,6 +17,7 @@ pub(super) mod replay;
 pub(super) mod split;
 mod startup;
 pub(super) mod unit_probe;
+mod writable;
 
 use std::io::Write as _;
 use std::path::Path;

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::{ProcessFilter, certificate_expires, verifies_etcd_certificates};
 use etcdr_restore_engine::restore::free_space;
-use rustix::fs::{Access, access};
-use rustix::io::Errno;
 
 use super::files::SavedFiles;
+use super::writable::refuses_writes;
 use crate::backup::host_files::agent_config;
 use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::recovery::recover::host::host_control::Recovery;
@@ -48,7 +47,7 @@ pub(crate) struct HostHealth {
     pub(crate) lost_address: Option<IpAddr>,
     /// The configured mount point of etcd's data, if it is not mounted.
     pub(crate) unmounted_disk: Option<PathBuf>,
-    /// A directory of etcd's that is on a read-only file system.
+    /// A directory of etcd's that is on a read-only or failed file system.
     pub(crate) read_only_directory: Option<PathBuf>,
     /// The expired certificates that the member uses, each with the flag that names it.
     pub(crate) expired_member_certificates: Vec<(&'static str, PathBuf)>,
@@ -118,7 +117,8 @@ impl HostHealth {
     pub(crate) fn check_member(&mut self, member: &LocalMember, now: DateTime<Utc>) {
         self.lost_address = member.lost_address();
         self.unmounted_disk = missing_mount(member.directories());
-        self.read_only_directory = member.directories().find(|it| is_read_only(it)).map(Into::into);
+        self.read_only_directory =
+            member.directories().find(|it| refuses_writes(it)).map(Into::into);
 
         self.accepts_any_certificate = !verifies_etcd_certificates();
         let uses = [
@@ -174,12 +174,6 @@ impl HostHealth {
 
 fn is_expired(certificate: &Path, now: DateTime<Utc>) -> bool {
     certificate_expires(certificate).is_ok_and(|expires_at| expires_at < now.timestamp())
-}
-
-/// Returns `true` if `directory` is on a read-only file system, or would be once it is created.
-fn is_read_only(directory: &Path) -> bool {
-    let existing = directory.ancestors().find(|ancestor| ancestor.is_dir());
-    existing.is_some_and(|it| access(it, Access::WRITE_OK) == Err(Errno::ROFS))
 }
 
 /// Returns the free space in bytes on the disk that contains `directory`, or that will contain it
