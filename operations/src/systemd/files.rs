@@ -59,15 +59,17 @@ pub(crate) struct UnitFiles<'a> {
     pub(crate) reads_disk: bool,
     /// The saved files, which stand in for files that are missing from the disk.
     pub(crate) saved: &'a [HostFile],
+    /// `true` if a masked unit has the definition that its mask hides.
+    pub(crate) ignores_masks: bool,
 }
 
 impl<'a> UnitFiles<'a> {
     pub(crate) const fn on_disk(host_name: &'a str) -> Self {
-        Self { host_name, reads_disk: true, saved: &[] }
+        Self { host_name, reads_disk: true, saved: &[], ignores_masks: false }
     }
 
     pub(crate) const fn saved(host_name: &'a str, saved: &'a [HostFile]) -> Self {
-        Self { host_name, reads_disk: false, saved }
+        Self { host_name, reads_disk: false, saved, ignores_masks: false }
     }
 
     /// Returns the text of a file, or `None` if there is no such file.
@@ -125,7 +127,10 @@ impl<'a> UnitFiles<'a> {
         let in_unit_dirs = |name: &String| UNIT_DIRS.map(|dir| Path::new(dir).join(name));
         let read = |path: PathBuf| Ok::<_, UnitError>(self.read(&path)?.map(|text| (path, text)));
 
-        let fragment = names.iter().flat_map(in_unit_dirs).find_map(|path| read(path).transpose());
+        let mut fragments =
+            names.iter().flat_map(in_unit_dirs).filter_map(|path| read(path).transpose());
+        let fragment = fragments
+            .find(|it| !(self.ignores_masks && it.as_ref().is_ok_and(|(_, text)| text.is_empty())));
         let Some(fragment) = fragment.transpose()?.filter(|(_, text)| !text.is_empty()) else {
             return Ok(Vec::new());
         };

@@ -115,7 +115,7 @@ pub struct RecoverCause {
     /// - The disk: `not_mounted`, `data_moved`, `disk_read_only`, `disk_full`.
     ///
     /// - The service: `held`, `runtime_stopped`, `kubelet_stopped`, `duplicate_manifest`,
-    ///   `image_unavailable`, `stopped`.
+    ///   `image_unavailable`, `unit_masked`, `user_missing`, `stopped`.
     ///
     /// - etcd: `certificates_expired`, `flag_rejected`, `exited`, `unknown`.
     ///

@@ -26,6 +26,9 @@ pub(crate) enum Cause {
     /// The member's data is in this directory, but its settings name another.
     DataMoved(PathBuf),
     DiskReadOnly(PathBuf),
+    UnitMasked(String),
+    /// The unit runs etcd as this user, who does not exist.
+    UserMissing(String),
     /// This unit of the container runtime is not running.
     RuntimeStopped(&'static str),
     KubeletStopped,
@@ -79,6 +82,8 @@ impl Cause {
             Self::NotMounted(_) => "not_mounted",
             Self::DataMoved(_) => "data_moved",
             Self::DiskReadOnly(_) => "disk_read_only",
+            Self::UnitMasked(_) => "unit_masked",
+            Self::UserMissing(_) => "user_missing",
             Self::RuntimeStopped(_) => "runtime_stopped",
             Self::KubeletStopped => "kubelet_stopped",
             Self::CertificatesExpired(_) => "certificates_expired",
@@ -104,8 +109,10 @@ impl Cause {
                 directory.display()
             ),
             Self::DiskReadOnly(directory) => {
-                format!("{} is on a read-only file system", directory.display())
+                format!("{} is on a read-only or failed file system", directory.display())
             }
+            Self::UnitMasked(unit) => format!("{unit} is masked"),
+            Self::UserMissing(user) => format!("etcd's user, {user}, does not exist"),
             Self::RuntimeStopped(unit) => format!("the container runtime, {unit}, is not running"),
             Self::KubeletStopped => "the kubelet is not running".to_owned(),
             Self::CertificatesExpired(files) => {
@@ -199,6 +206,8 @@ fn service_causes(facts: &RecoveryFacts) -> impl Iterator<Item = Cause> {
 
     let causes = [
         health.read_only_directory.clone().map(Cause::DiskReadOnly),
+        service.masked_unit.filter(|_| is_down).map(Cause::UnitMasked),
+        service.missing_user.filter(|_| is_down).map(Cause::UserMissing),
         service.stopped_runtime.filter(|_| is_down).map(Cause::RuntimeStopped),
         (health.is_kubelet_stopped && is_down).then_some(Cause::KubeletStopped),
         (!expired.is_empty()).then_some(Cause::CertificatesExpired(expired)),
@@ -264,6 +273,8 @@ pub(crate) fn find_blocker(facts: &RecoveryFacts, is_join: bool) -> Option<Cause
 
     let blockers = [
         health.read_only_directory.clone().map(Cause::DiskReadOnly),
+        service.masked_unit.map(Cause::UnitMasked),
+        service.missing_user.map(Cause::UserMissing),
         service
             .stopped_runtime
             .filter(|_| !service.kubelet_starts_runtime)

@@ -52,13 +52,17 @@ pub(crate) struct ServiceStatus {
     pub(crate) stopped_runtime: Option<&'static str>,
     /// `true` if starting the kubelet also starts that unit.
     pub(crate) kubelet_starts_runtime: bool,
+    /// The name of etcd's unit, if it is masked.
+    pub(crate) masked_unit: Option<String>,
+    /// The user of etcd's unit, if it does not exist.
+    pub(crate) missing_user: Option<String>,
 }
 
 impl ServiceStatus {
     /// Reads the state of a unit, and the journal of its last start if that failed.
     pub(super) async fn of_unit(unit: &Unit) -> Self {
         let properties =
-            "--property=ActiveState,MainPID,ExecMainPID,ExecMainStartTimestampMonotonic";
+            "--property=LoadState,ActiveState,MainPID,ExecMainPID,ExecMainStartTimestampMonotonic";
         let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
         let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name));
         let started = get("ExecMainStartTimestampMonotonic=").and_then(|it| it.parse().ok());
@@ -79,7 +83,13 @@ impl ServiceStatus {
             }
             _ => ProcessState::Unknown,
         };
-        Self { process, ..Self::default() }
+        let masked_unit = (get("LoadState=") == Some("masked")).then(|| unit.name.clone());
+        Self {
+            process,
+            masked_unit,
+            missing_user: find_missing_user(unit).await,
+            ..Self::default()
+        }
     }
 
     /// Reads the state of a static pod in `manifests` from the kubelet's log and its own.
@@ -155,6 +165,15 @@ impl ServiceCommands {
 async fn query(program: &str, arguments: &[&str]) -> String {
     let output = response_timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
     output.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns the unit's user if the user database responds, and does not have it.
+async fn find_missing_user(unit: &Unit) -> Option<String> {
+    // systemd accepts a numeric ID without an entry.
+    let user = unit.user.as_ref().filter(|user| user.parse::<u32>().is_err())?;
+    let arguments = ["passwd", "--", user];
+    response_timeout(QUERY_TIMEOUT, run_program("getent", &arguments)).await.ok()?.err()?;
+    (!query("getent", &["passwd", "0"]).await.is_empty()).then(|| user.clone())
 }
 
 /// Returns the kubelet's last error about the etcd pod of `node`, unless etcd itself is crashing.

@@ -38,9 +38,23 @@ pub(crate) fn find_unit(
     let files = saved.as_ref().map_or(&[][..], |saved| &saved.files);
     let earlier = saved_unit(files, host_name, search.name);
 
+    // A unit may be masked because something else runs etcd now, so the backups or `--unit` must
+    // show that it runs this member.
+    let mut view = UnitFiles::on_disk(host_name);
+    if !matches!(found, Ok(Some(_)))
+        && let Ok(Some(masked)) = search.find_in_view(&UnitFiles { ignores_masks: true, ..view })
+    {
+        if search.name.is_some() || earlier.as_ref().is_some_and(|it| it.name == masked.name) {
+            view.ignores_masks = true;
+            found = Ok(Some(masked));
+        } else if masked.settings.has_peer_urls() && earlier.is_none() {
+            return Err(format!("{} is masked. If it runs this member, unmask it", masked.name));
+        }
+    }
+
     let is_configured = matches!(&found, Ok(Some(unit)) if unit.settings.has_peer_urls());
     if earlier.is_some() && !is_configured {
-        found = search.find_in_view(&UnitFiles { saved: files, ..UnitFiles::on_disk(host_name) });
+        found = search.find_in_view(&UnitFiles { saved: files, ..view });
     } else if let (Some(earlier), Some(saved)) = (earlier, saved.as_mut()) {
         saved.files.retain(|file| !earlier.definition_files.contains(&file.path));
     } else if matches!(found, Ok(Some(_)))

@@ -8,6 +8,7 @@ use etcdr_schemas::report::{RecoverCause, RecoverInstruction};
 
 use super::manual::host_instruction;
 use crate::recovery::recover::cause::{Cause, StartCheck, check_start};
+use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::host::status::ServiceCommands;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberState;
@@ -98,6 +99,17 @@ impl Remedy<'_> {
             Cause::RuntimeStopped(unit) => {
                 let why = "The data is intact. Start the container runtime";
                 return vec![start(why, &format!("systemctl start {unit} && "))];
+            }
+            Cause::UnitMasked(unit) => {
+                let unmask = format!(
+                    "systemctl unmask {0} && systemctl unmask --runtime {0} && ",
+                    quote(unit)
+                );
+                return vec![start("The data is intact. Unmask and start etcd", &unmask)];
+            }
+            Cause::UserMissing(user) => {
+                let why = "The data is intact. Create the user, and give it etcd's files:";
+                (why.to_owned(), self.create_user_command(user))
             }
             Cause::NotMounted(point) => {
                 let again = request.render_command(Subcommand::Recover.command());
@@ -195,6 +207,14 @@ impl Remedy<'_> {
             ),
         };
         (why.to_owned(), command)
+    }
+
+    fn create_user_command(&self, user: &str) -> String {
+        let member = self.facts.member.iter();
+        let directories =
+            quote_paths(&member.flat_map(LocalMember::directories).collect::<Vec<_>>());
+        let [entry, owner] = [format!("u {user} -"), format!("{user}:")].map(|it| quote(&it));
+        format!("systemd-sysusers --inline {entry} && chown -RH {owner} {directories}")
     }
 
     /// Returns the step for the other hosts, unless the cluster is serving. Each host must check

@@ -82,6 +82,8 @@ const BLOCKED: FactsChange = |f| {
 const NO_RUNTIME: FactsChange = |f| f.service.as_mut().unwrap().stopped_runtime = Some("crio");
 const NO_KUBELET: FactsChange = |f| f.host_health.is_kubelet_stopped = true;
 const NO_IMAGE: FactsChange = |f| set_process(f, ProcessState::ImageUnavailable("etcd:9".into()));
+const MASKED: FactsChange = |f| f.service.as_mut().unwrap().masked_unit = Some("e".into());
+const NO_USER: FactsChange = |f| f.service.as_mut().unwrap().missing_user = Some("u".into());
 const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
 const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
 const BEHIND: FactsChange = |f| f.database = Some(database("/d", 80));
@@ -89,7 +91,7 @@ const RESTORED_LATER: FactsChange =
     |f| f.backups.highest_revision = Some(Revision(RESTORED_REVISION));
 
 /// Each cause, the changes that produce it, and a part of its first command.
-const CAUSES: [(&str, &[FactsChange], &str); 16] = [
+const CAUSES: [(&str, &[FactsChange], &str); 18] = [
     ("stopped", &[], "systemctl"),
     ("stopped", &[|f| fail_with(f, "flag provided but not defined: -removed")], "systemctl"),
     ("not_mounted", &[NO_DATA, |f| f.host_health.unmounted_disk = Some("/d".into())], "mount /d"),
@@ -97,6 +99,8 @@ const CAUSES: [(&str, &[FactsChange], &str); 16] = [
     ("disk_read_only", &[READ_ONLY, |f| fail_with(f, "read-only")], "remount,rw"),
     ("disk_full", &[|f| f.host_health.free_disk_bytes = Some(1)], "df -h /d"),
     ("runtime_stopped", &[NO_RUNTIME, NO_KUBELET], "systemctl start crio"),
+    ("unit_masked", &[MASKED], "systemctl unmask e "),
+    ("user_missing", &[NO_USER], "systemd-sysusers"),
     ("kubelet_stopped", &[NO_KUBELET], "systemctl"),
     ("certificates_expired", &[RUNNING, PEERS_WAIT, |f| set_expired(f, "peer-cert-file")], ""),
     ("duplicate_manifest", &[|f| f.host_health.duplicate_manifests = vec!["/b".into()]], "mv "),
@@ -328,11 +332,13 @@ fn restore_and_join_are_refused_only_on_proof() {
     let starts_runtime: FactsChange = |f| f.service.as_mut().unwrap().kubelet_starts_runtime = true;
     let both = |code| [Some(code); 2];
     // The changes, and the cause that blocks a restore and a join.
-    let cases: [(&[FactsChange], [Option<&str>; 2]); 18] = [
+    let cases: [(&[FactsChange], [Option<&str>; 2]); 20] = [
         (&[], [None; 2]),
         (&[NO_KUBELET], [None; 2]),
         (&[|f| fail_with(f, "panic: corrupt WAL")], [None; 2]),
         (&[READ_ONLY], both("disk_read_only")),
+        (&[RUNNING, MASKED], both("unit_masked")),
+        (&[NO_DATA, NO_USER], both("user_missing")),
         (&[NO_DATA, NO_RUNTIME], both("runtime_stopped")),
         (&[RUNNING, NO_RUNTIME], both("runtime_stopped")),
         (&[NO_RUNTIME, starts_runtime], [None; 2]),
