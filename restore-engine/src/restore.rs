@@ -26,6 +26,7 @@ mod normalize;
 mod old_member;
 mod rebuild;
 mod receipt;
+mod space;
 mod staged_dir;
 mod staging;
 mod targets;
@@ -36,7 +37,8 @@ pub use build::SourceBytes;
 pub use old_member::requests_after;
 pub use old_member::{OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries};
 pub use receipt::{receipt_paths, receipt_text};
-pub use targets::{TargetNotices, free_space};
+pub use space::{RequiredSpace, free_space};
+pub use targets::TargetNotices;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -51,7 +53,7 @@ const MEMBER_DIR_MODE: u32 = 0o700;
 /// # Errors
 /// Returns the [`Error`] with which [`restore`] would reject a target before reading the source.
 pub fn preflight(plan: &Plan) -> Result<TargetNotices> {
-    targets::require_free_space(plan, None)?;
+    RequiredSpace::for_plan(plan, None)?.check()?;
     examine_targets(plan).map(|(_, remarks)| remarks)
 }
 
@@ -110,7 +112,7 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
         SourceBytes::File(path) => Some(path.as_path()),
         SourceBytes::Chunks(_) => None,
     };
-    targets::require_free_space(plan, source_file)?;
+    RequiredSpace::for_plan(plan, source_file)?.check()?;
     let staging = RestoreStaging::prepare(disk, plan)?;
 
     let databases = create_member_dirs(disk, &staging.members)?;

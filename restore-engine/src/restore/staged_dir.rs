@@ -12,7 +12,7 @@ use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use super::targets::{SNAP_DIR, TargetDir, TargetDirState, data_entries, is_unmovable_entry};
+use super::targets::{SNAP_DIR, TargetDir, TargetDirState, data_entries};
 use crate::disk::durable::{
     Disk, MOVED_ASIDE_NAME_MARKER, containing_dir, move_aside_path, move_aside_path_in,
     sibling_path,
@@ -134,7 +134,7 @@ impl StagedDir {
         for entry in old_entries {
             let will_be_swapped =
                 exchange.as_ref().is_some_and(|exchange| exchange.target_path == entry);
-            if !will_be_swapped && !is_unmovable_entry(&self.target_dir.unmovable_entries, &entry) {
+            if !will_be_swapped && self.target_dir.moves(&entry) {
                 renames.rename(&entry, &aside.join(entry.file_name().unwrap_or_default()))?;
             }
         }

@@ -7,6 +7,7 @@
 //! together, so that the whole cluster appears at once. In every case, the restored data is not
 //! visible at the target until the last rename.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -109,6 +110,7 @@ impl RestoreStaging {
             path: common_dir,
             state,
             unmovable_entries: Vec::new(),
+            other_entries: BTreeSet::new(),
         };
         let content = self.create_staging_dir(target_dir, None, true)?;
         for target in &plan.targets {

@@ -1,12 +1,12 @@
-//! Checks the target directories of a restore for existing data, obstacles and free space, and
-//! collects warnings about them.
+//! Checks the target directories of a restore for existing data and obstacles, and collects
+//! warnings about them.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use chrono::NaiveDateTime;
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
 
 use crate::check::v2_store::v2_keys_warning;
@@ -18,7 +18,7 @@ use crate::disk::local::{
 use crate::error::{Error, Obstacle, Result, quote};
 use crate::format::bolt::Db;
 use crate::format::{facts, wal};
-use crate::plan::{Plan, SLACK_PER_MEMBER, Target};
+use crate::plan::{Plan, Target};
 
 /// Examines all targets, and fails if one cannot be written or replaced. Returns the layout of each
 /// target, and warnings and notes for the user.
@@ -27,7 +27,8 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetN
     let mut remarks = TargetNotices::default();
     for target in &plan.targets {
         let layout = examine_target(target)?;
-        let occupied = layout.dirs.iter().find(|target_dir| target_dir.state.is_occupied());
+        let occupied =
+            layout.dirs.iter().find(|dir| dir.state.is_occupied() || !dir.other_entries.is_empty());
         if let Some(target_dir) = occupied {
             if !plan.replace_existing_data {
                 return Err(Error::Occupied { path: target_dir.path.clone() });
@@ -77,9 +78,35 @@ pub(super) struct TargetDir {
     pub(super) state: TargetDirState,
     /// The entries that stay in place because they are or contain mount points or symbolic links.
     pub(super) unmovable_entries: Vec<OsString>,
+    /// The entries that are not etcd's, such as certificates or snapshots. They stay in place.
+    pub(super) other_entries: BTreeSet<OsString>,
 }
 
 impl TargetDir {
+    /// Returns `true` if a restore moves this entry of the directory aside.
+    pub(super) fn moves(&self, entry: &Path) -> bool {
+        !is_unmovable_entry(&self.unmovable_entries, entry)
+            && entry.file_name().is_none_or(|name| !self.other_entries.contains(name))
+    }
+
+    /// Leaves a data directory in place if it has more than etcd's files.
+    fn keep_other_entries(&mut self, relative_wal_dir: Option<&Path>) -> Result<()> {
+        let entries = unless_damaged(data_entries(&self.path))?.unwrap_or_default();
+        let names = entries.iter().filter_map(|entry| entry.file_name());
+        let others = names.filter(|name| !is_etcd_entry(name, relative_wal_dir));
+        self.other_entries = others.map(OsStr::to_owned).collect();
+
+        if !self.other_entries.is_empty() {
+            let has_old_data = entries.iter().any(|entry| self.moves(entry));
+            self.state = if has_old_data {
+                TargetDirState::OccupiedUnmovable
+            } else {
+                TargetDirState::Empty
+            };
+        }
+        Ok(())
+    }
+
     /// Returns `true` if only the WAL is written to this directory.
     pub(super) fn is_wal_only(&self) -> bool {
         let relative_path = self.relative_path.as_ref();
@@ -118,6 +145,18 @@ impl TargetLayout {
     }
 }
 
+/// Returns `true` if an entry of a data directory belongs to the old member. With `proxy` left in
+/// place, etcd refuses to start, and with `tombstone`, k3s discards the restored data.
+fn is_etcd_entry(name: &OsStr, relative_wal_dir: Option<&Path>) -> bool {
+    let text = name.to_string_lossy();
+    let is_wal = relative_wal_dir.is_some_and(|dir| dir.iter().next().is_none_or(|it| it == name));
+    // A join leaves `member.TIME` and its note, and the supervisor marks the disk.
+    let time = text.strip_prefix("member.").unwrap_or_default().trim_end_matches(".json");
+    let is_from_etcdr =
+        NaiveDateTime::parse_from_str(time, "%Y%m%dT%H%M%SZ").is_ok() || text == ".etcdr-disk";
+    is_wal || is_from_etcdr || matches!(&*text, "member" | "proxy" | "tombstone")
+}
+
 impl TargetDirState {
     /// Returns `true` if the directory has contents that must be moved aside.
     pub(super) const fn is_occupied(self) -> bool {
@@ -130,6 +169,10 @@ fn examine_target(target: &Target) -> Result<TargetLayout> {
     let data_dir = resolve_symlink(&target.data_dir)?;
     let relative_wal_dir = find_relative_wal_dir(&data_dir, target.wal_dir.as_deref());
     let mut dirs = find_dirs_to_replace(&data_dir, relative_wal_dir.as_deref())?;
+    if let Some(root) = dirs.iter_mut().find(|dir| dir.path == data_dir && dir.state.is_occupied())
+    {
+        root.keep_other_entries(relative_wal_dir.as_deref())?;
+    }
     if let (None, Some(wal)) = (&relative_wal_dir, &target.wal_dir) {
         dirs.push(examine_dir(None, resolve_symlink(wal)?, Vec::new(), false)?);
     }
@@ -282,6 +325,7 @@ fn examine_dir(
             path,
             state: TargetDirState::Absent,
             unmovable_entries,
+            other_entries: BTreeSet::new(),
         });
     }
     if !path.is_dir() {
@@ -296,11 +340,11 @@ fn examine_dir(
         true if is_pinned_dir || !can_be_renamed(&path)? => TargetDirState::OccupiedUnmovable,
         true => TargetDirState::Occupied,
     };
-    Ok(TargetDir { relative_path, path, state, unmovable_entries })
+    Ok(TargetDir { relative_path, path, state, unmovable_entries, other_entries: BTreeSet::new() })
 }
 
 /// Returns `true` if the file name of `entry` is one of `pinned_entries`.
-pub(super) fn is_unmovable_entry(pinned_entries: &[OsString], entry: &Path) -> bool {
+fn is_unmovable_entry(pinned_entries: &[OsString], entry: &Path) -> bool {
     entry.file_name().is_some_and(|name| pinned_entries.iter().any(|pinned| pinned == name))
 }
 
@@ -446,7 +490,7 @@ fn require_no_nested_mounts(target_dir: &TargetDir, remaining_entries: &mut usiz
     let io_error = |source| Error::io("access", &target_dir.path, source);
     let mount = mount_of(&target_dir.path).map_err(io_error)?;
     for entry in unless_damaged(data_entries(&target_dir.path))?.unwrap_or_default() {
-        if !is_unmovable_entry(&target_dir.unmovable_entries, &entry) {
+        if target_dir.moves(&entry) {
             require_same_mount(&entry, mount, remaining_entries)?;
         }
     }
@@ -475,90 +519,14 @@ fn require_same_mount(
     Ok(())
 }
 
-// The free space check, which runs before anything is written.
-
 /// The directory of the database and raft snapshots, relative to the data directory. It may be on
 /// its own disk.
 pub(super) const SNAP_DIR: &str = "member/snap";
 /// The default WAL directory, relative to the data directory. It may be on its own disk.
 pub(super) const WAL_DIR: &str = "member/wal";
 
-/// The free space that a restore needs on one file system.
-struct SpaceRequirement {
-    path: PathBuf,
-    database_bytes: u64,
-    reserve_bytes: u64,
-}
-
-/// Checks that every target file system has enough free space for all directories on it.
-///
-/// A rebuild temporarily needs twice the database size, before the other members' copies are made.
-/// A `source_file` on the first target's file system is moved into place and needs no extra space.
-pub(super) fn require_free_space(plan: &Plan, source_file: Option<&Path>) -> Result<()> {
-    let mut requirements: BTreeMap<u64, SpaceRequirement> = BTreeMap::new();
-    let size = plan.source.facts.db_size;
-    for target in &plan.targets {
-        let requirement =
-            space_requirement_for(&mut requirements, &target.data_dir.join(SNAP_DIR))?;
-        requirement.database_bytes = requirement.database_bytes.saturating_add(size);
-        let default_wal_dir = target.data_dir.join(WAL_DIR);
-        let requirement = space_requirement_for(
-            &mut requirements,
-            target.wal_dir.as_ref().unwrap_or(&default_wal_dir),
-        )?;
-        requirement.reserve_bytes = requirement.reserve_bytes.saturating_add(SLACK_PER_MEMBER);
-    }
-
-    let needs_copy = plan.pending_rebuild().is_some() && !plan.may_patch_rebuild();
-    if let Some(first) = plan.targets.first().filter(|_| needs_copy) {
-        let requirement = space_requirement_for(&mut requirements, &first.data_dir.join(SNAP_DIR))?;
-        requirement.database_bytes = requirement.database_bytes.max(size.saturating_mul(2));
-    }
-    if let (Some(source_file), Some(first)) = (source_file, plan.targets.first()) {
-        let first = first.data_dir.join(SNAP_DIR);
-        if device_id(source_file)? == device_id(&first)? {
-            let requirement = space_requirement_for(&mut requirements, &first)?;
-            requirement.database_bytes = requirement.database_bytes.saturating_sub(size);
-        }
-    }
-
-    for SpaceRequirement { path, database_bytes, reserve_bytes } in requirements.into_values() {
-        let needed = database_bytes.saturating_add(reserve_bytes);
-        let available = free_space(&path)?;
-        if available < needed {
-            return Err(Error::NoSpace { path, needed, available });
-        }
-    }
-    Ok(())
-}
-
-/// Returns the number of bytes available on the file system that contains `path`, which must exist.
-///
-/// # Errors
-/// Returns [`Error::Local`] if the file system cannot be queried.
-pub fn free_space(path: &Path) -> Result<u64> {
-    let stat = rustix::fs::statvfs(path).map_err(|e| Error::io("access", path, e.into()))?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
-}
-
-/// Returns the requirement for the file system of `path`, inserting an empty one if necessary.
-fn space_requirement_for<'a>(
-    requirements: &'a mut BTreeMap<u64, SpaceRequirement>,
-    path: &Path,
-) -> Result<&'a mut SpaceRequirement> {
-    let requirement =
-        SpaceRequirement { path: existing_ancestor(path), database_bytes: 0, reserve_bytes: 0 };
-    Ok(requirements.entry(device_id(path)?).or_insert(requirement))
-}
-
-/// Returns the ID of the device that contains `path`, or that will contain it once it is created.
-fn device_id(path: &Path) -> Result<u64> {
-    let path = existing_ancestor(path);
-    Ok(path.metadata().map_err(|e| Error::io("access", &path, e))?.dev())
-}
-
 /// Returns the nearest existing directory at or above `path`.
-fn existing_ancestor(path: &Path) -> PathBuf {
+pub(super) fn existing_ancestor(path: &Path) -> PathBuf {
     path.ancestors()
         .find(|dir| !dir.as_os_str().is_empty() && dir.exists())
         .map_or_else(|| PathBuf::from("."), Path::to_path_buf)
@@ -591,6 +559,7 @@ fn add_target_notices(
 ) -> Result<()> {
     for target_dir in &layout.dirs {
         remarks.add_notices(restored_in_place_notice(target_dir));
+        remarks.add_notices(other_entries_notice(target_dir));
         remarks.add_notices(kept_attributes_notice(target_dir)?);
     }
     add_wal_notices(layout, target, remarks);
@@ -609,6 +578,19 @@ fn restored_in_place_notice(target_dir: &TargetDir) -> Option<Notice> {
             "{} is restored in place, because it is or contains a mount point or symbolic link. \
              Its old contents are moved to a subdirectory.",
             target_dir.path.display()
+        ))
+    })
+}
+
+fn other_entries_notice(TargetDir { path, other_entries, .. }: &TargetDir) -> Option<Notice> {
+    const MAX_NAMES: usize = 10;
+    let names = other_entries.iter().take(MAX_NAMES).map(|name| quote(&name.to_string_lossy()));
+    let names = names.collect::<Vec<_>>().join(", ");
+    let more = if other_entries.len() > MAX_NAMES { ", and others" } else { "" };
+    (!other_entries.is_empty()).then(|| {
+        NoticeKind::RestoreOtherFilesKept.with(format!(
+            "These files are not etcd's, and stay in {}: {names}{more}.",
+            path.display()
         ))
     })
 }

@@ -323,11 +323,51 @@ fn every_layout_is_preserved_or_rejected_without_changes() {
     }
 }
 
+#[test]
+fn only_the_files_of_etcd_are_moved_aside() {
+    let layouts: [(SetUpLayout, Option<&str>); 5] = [
+        (|_| (), None),
+        (|it| it.move_and_link("m", "disk/m"), None),
+        (|it| fs::rename(it.path("m/member/wal"), it.path("m/log")).unwrap(), Some("m/log")),
+        (|it| fs::rename(it.path("m/member/wal"), it.path("ssd")).unwrap(), Some("ssd")),
+        (|it| fs::remove_dir_all(it.path("m/member")).unwrap(), None),
+    ];
+    for (number, (set_up_layout, wal_dir)) in layouts.into_iter().enumerate() {
+        for moved in [&[][..], &["m/proxy", "m/tombstone"]] {
+            let fixture = Fixture::new();
+            set_up_layout(&fixture);
+            let kept = ["m/tls/key", "m/member.bak"];
+            fs::create_dir(fixture.path("m/tls")).unwrap();
+            for file in kept.iter().chain(moved) {
+                fs::write(fixture.path(file), "").unwrap();
+            }
+            let old_files = fixture.marker_files();
+            let (data_dir, wal_dir) = (fixture.path("m"), wal_dir.map(|dir| fixture.path(dir)));
+            let restore =
+                |replace| run_restore(&plan_restore(&data_dir, wal_dir.as_deref(), replace));
+            assert!(matches!(restore(false), Err(Error::Occupied { .. })), "{number}");
+
+            let receipt = restore(true).unwrap();
+            assert!(
+                receipt.plan.notes.iter().any(|it| it.ends_with("member.bak, tls.")),
+                "{number}"
+            );
+            assert!(kept.iter().all(|file| fixture.path(file).exists()), "{number}");
+            assert!(!moved.iter().any(|file| fixture.path(file).exists()), "{number}");
+            assert!(!old_files.iter().any(|file| fixture.path(file).exists()), "{number}");
+            assert_eq!(fixture.marker_files().len(), old_files.len(), "{number}");
+            let verdict = check::data_dir(&data_dir, wal_dir.as_deref(), &NoProgress).unwrap();
+            assert_eq!(verdict.findings, [], "{number}");
+        }
+    }
+}
+
 /// A kill at any step loses no old file, and a single error leaves the old files in place.
 #[test]
 #[ignore = "extended: exhaustive loop"]
 fn old_data_survives_a_failure_at_any_step_in_linked_layouts() {
-    let layouts: [SetUpLayout; 3] = [
+    let layouts: [SetUpLayout; 4] = [
+        |fixture| fs::write(fixture.path("m/etcd.crt"), "").unwrap(),
         |fixture| fixture.move_and_link("m/member/wal", "disk/wal"),
         |fixture| {
             fixture.move_and_link("m/member/snap", "disk/snap");

@@ -291,8 +291,8 @@ fn golden_snapshots_restore_in_every_file_form() {
 fn occupied_target_is_rejected_or_moved_aside() {
     let dir = TempDir::new().unwrap();
     let data_dir = dir.path().join("m");
-    fs::create_dir(&data_dir).unwrap();
-    fs::write(data_dir.join("precious"), "old").unwrap();
+    fs::create_dir_all(data_dir.join("member")).unwrap();
+    fs::write(data_dir.join("member/precious"), "old").unwrap();
     let before = read_tree(dir.path());
     let file = snapshot();
 
@@ -306,7 +306,7 @@ fn occupied_target_is_rejected_or_moved_aside() {
     assert!(is_complete(&data_dir));
     let aside = dir.path().join("m.etcdr-moved-20261122T070000Z");
     assert_eq!(receipt.moved_aside[0].to, aside.display().to_string());
-    assert_eq!(fs::read_to_string(aside.join("precious")).unwrap(), "old");
+    assert_eq!(fs::read_to_string(aside.join("member/precious")).unwrap(), "old");
 }
 
 #[test]
@@ -666,8 +666,8 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
         for failing_step in 0.. {
             let dir = TempDir::new().unwrap();
             let data_dir = dir.path().join("m");
-            fs::create_dir(&data_dir).unwrap();
-            fs::write(data_dir.join("precious"), "old").unwrap();
+            fs::create_dir_all(data_dir.join("member")).unwrap();
+            fs::write(data_dir.join("member/precious"), "old").unwrap();
             let mut request =
                 request(&file, ONE_MEMBER_CLUSTER, vec![target("m", data_dir.clone())]);
             request.options.replace = true;
@@ -690,8 +690,9 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
 
             let result = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
             let entries = read_tree(dir.path());
-            let has_old_data =
-                |path: &Path| entries.contains(&(path.join("precious"), Some(b"old".to_vec())));
+            let has_old_data = |path: &Path| {
+                entries.contains(&(path.join("member/precious"), Some(b"old".to_vec())))
+            };
 
             let aside = dir.path().join("m.etcdr-moved-20261122T070000Z");
             let context =

@@ -336,6 +336,8 @@ notice_kinds! {
     RestoreOlderAuth = "restore.older_auth", Warning;
     /// Kubernetes data under another `--etcd-prefix` was restored as ordinary keys.
     RestoreOtherEtcdPrefix = "restore.other_etcd_prefix", Warning;
+    /// The data directory has files that are not etcd's, which stay in place.
+    RestoreOtherFilesKept = "restore.other_files_kept", Note;
     /// Other members must be restored on their own hosts.
     RestoreOtherMembers = "restore.other_members", Note;
     /// The new files belong to the current user.

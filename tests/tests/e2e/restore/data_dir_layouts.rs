@@ -92,7 +92,7 @@ type MountCase = (&'static str, &'static str, bool);
 
 /// Mount layouts for the old data directory `d`. `disk A` moves the contents of A to a new file
 /// system that is mounted at A. `bind A B` moves the contents of B to A, and bind-mounts A at B.
-const MOUNT_CASES: [MountCase; 9] = [
+const MOUNT_CASES: [MountCase; 10] = [
     ("a disk for the log", "disk d/member/wal", false),
     ("a directory of one disk for the log", "bind ssd d/member/wal", false),
     ("a disk for the database", "disk d/member/snap", false),
@@ -100,7 +100,8 @@ const MOUNT_CASES: [MountCase; 9] = [
     ("a disk for all", "disk d", false),
     ("a directory of one disk for all", "bind real d", false),
     ("a disk for all and one for the log", "disk d; disk d/member/wal", false),
-    ("something else mounted inside", "mkdir d/more; disk d/more", true),
+    ("something else mounted inside", "mkdir d/member/more; disk d/member/more", true),
+    ("something else mounted beside member", "mkdir d/more; disk d/more", false),
     (
         "the database is a mount",
         "touch db; mount --bind d/member/snap/db db && \
