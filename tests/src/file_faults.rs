@@ -149,6 +149,12 @@ impl FileFaults {
     /// # Panics
     /// Panics if `path` does not exist.
     pub fn make_unreadable(&self, path: &Path) {
+        if path.is_file() {
+            // Once the file has been replaced, another one could get its inode number.
+            let link = self.control_file.with_extension("inode");
+            drop(fs::remove_file(&link));
+            fs::hard_link(path, link).expect("a file on the same file system");
+        }
         self.set(&format!("u{}", path.metadata().expect("an existing file").ino()));
     }
 

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::comparison;
 use crate::exit::CliError;
-use crate::failure::{FailureContext as _, Result};
+use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
@@ -70,8 +70,8 @@ pub(super) struct Args {
     /// - Timestamps record when the agent received each change, according to the agent's clock.
     ///
     /// - Users, roles and the authentication setting come from the snapshot that the restore starts
-    ///   from. For a time, etcdr uses the accounts of the last snapshot before it, and warns if they
-    ///   may have changed in between (`restore.older_auth`).
+    ///   from. For a time, etcdr uses the accounts of the last snapshot before it, and warns if
+    ///   they may have changed in between (`restore.older_auth`).
     ///
     /// - During a restore, etcdr builds a temporary database next to the target directory, and
     ///   deletes that database afterward. `--dry-run`, `verify` and `inspect` build an encrypted
@@ -190,8 +190,10 @@ pub(super) struct Args {
     /// The data directory can be a symbolic link or a mount point, and so can its subdirectories
     /// `member`, `member/snap` and `member/wal`. etcdr keeps the link or mount point, and replaces
     /// only the files in the directory. The old files move to a `.etcdr-moved-…` subdirectory. If
-    /// anything else is mounted below the data directory, even with a bind mount, the restore
-    /// fails.
+    /// anything else is mounted below `member`, even with a bind mount, the restore fails.
+    ///
+    /// Files in the data directory that are not etcd's, such as certificates or snapshots, stay at
+    /// their paths. Only etcd's files then move to such a subdirectory.
     ///
     /// New files get the owner, mode, ACL and SELinux label of the files that they replace, and new
     /// directories get all extended attributes of the old directories. If etcdr does not have
@@ -236,6 +238,16 @@ pub(super) struct Args {
     like_etcdutl: bool,
 }
 
+/// The engine checks a stream of bytes, and does not know the file that it comes from.
+fn with_name_of_corrupt_file(failure: Failure, path: &Path) -> Failure {
+    let path = path.display().to_string();
+    if failure.diagnosis.code == ExitCode::Damaged && !failure.to_string().contains(&path) {
+        failure.context(format!("cannot restore {path}"))
+    } else {
+        failure
+    }
+}
+
 /// Parses the value of `--bump-revision`.
 fn parse_revision_bump(text: &str) -> Result<Bump, String> {
     match text {
@@ -256,8 +268,10 @@ impl Args {
                     "Pass the name of a snapshot, or use --file to specify a file.",
                 )
             };
-            let reference = Reference::Path(self.file.clone().ok_or_else(missing_source)?);
-            return self.restore_from_source(global, &reference, &[], &[], &stop).await;
+            let path = self.file.as_ref().ok_or_else(missing_source)?;
+            let reference = Reference::Path(path.clone());
+            let result = self.restore_from_source(global, &reference, &[], &[], &stop).await;
+            return result.map_err(|failure| with_name_of_corrupt_file(failure, path));
         };
 
         let selected =
@@ -450,16 +464,8 @@ impl Args {
         };
 
         // On success, the notices are printed later, together with the plan's notices.
-        let opened = opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet));
-        let (opened, built) = match (reference, &opened) {
-            // The engine does not know where a stream of bytes comes from.
-            (Reference::Path(path), Err(error))
-                if !error.to_string().contains(&*path.to_string_lossy()) =>
-            {
-                opened.with_context(|| format!("cannot restore {}", path.display()))?
-            }
-            _ => opened?,
-        };
+        let (opened, built) =
+            opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet))?;
         if built.is_some() && self.dry_run {
             let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(

@@ -37,8 +37,8 @@ pub(crate) struct ObjectSource<'a> {
     identities: Identities,
     /// The number of objects to read concurrently.
     pub(crate) concurrency: usize,
-    /// Whether an unavailable snapshot is cached as unusable, instead of ending the decision. Only a
-    /// caller that reports the skipped snapshots may set this.
+    /// Whether an unavailable snapshot is cached as unusable, instead of ending the decision. Only
+    /// a caller that reports the skipped snapshots may set this.
     pub(crate) skips_unavailable_snapshots: bool,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.

@@ -51,9 +51,14 @@ impl Host {
     /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if etcd's data
     /// directory cannot be determined from it.
     pub fn read(directories: &[&Path]) -> io::Result<Option<Self>> {
+        let read_named = |path: &Path| {
+            StaticPod::read(path).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidData => error,
+                kind => io::Error::new(kind, format!("cannot read {}: {error}", path.display())),
+            })
+        };
         let read_manifest = |name: &str| {
-            let mut results =
-                directories.iter().map(|directory| StaticPod::read(&directory.join(name)));
+            let mut results = directories.iter().map(|directory| read_named(&directory.join(name)));
             results.find_map(Result::transpose).transpose()
         };
         let Some(etcd) = read_manifest(ETCD)? else { return Ok(None) };

@@ -120,8 +120,7 @@ async fn in_directory<T: Send + 'static>(
 /// has none.
 fn list_local_uploads(root: &FsPath, directory: &FsPath) -> Result<Vec<IncompleteUpload>> {
     let mut uploads = Vec::new();
-    collect_uploads(root, directory, MAX_DIRECTORY_DEPTH, &mut uploads)
-        .map_err(|source| file_system_error("list", directory.display(), source))?;
+    collect_uploads(root, directory, MAX_DIRECTORY_DEPTH, &mut uploads)?;
     Ok(uploads)
 }
 
@@ -153,22 +152,23 @@ fn collect_uploads(
     directory: &FsPath,
     depth: usize,
     uploads: &mut Vec<IncompleteUpload>,
-) -> io::Result<()> {
+) -> Result<()> {
+    let to_error = |source| file_system_error("list", directory.display(), source);
     let entries = match fs::read_dir(directory) {
         // The backend removes a directory along with its last object.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
+        entries => entries.map_err(to_error)?,
     };
 
     for entry in entries {
-        let entry = entry?;
+        let entry = entry.map_err(to_error)?;
         if uploads.len() == MAX_LISTED_UPLOADS {
             return Ok(());
         }
-        if depth > 0 && entry.file_type()?.is_dir() {
+        if depth > 0 && entry.file_type().map_err(to_error)?.is_dir() {
             collect_uploads(root, &entry.path(), depth - 1, uploads)?;
         } else {
-            uploads.extend(parse_temporary_file(root, &entry)?);
+            uploads.extend(parse_temporary_file(root, &entry).map_err(to_error)?);
         }
     }
     Ok(())

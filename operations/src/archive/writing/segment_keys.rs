@@ -17,7 +17,7 @@ const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for reopening the repository, including reading its recipients.
 pub(super) const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The keys and credentials that this host's files specify, or `None` for those that cannot be read.
+/// The keys and credentials that this host's files specify, or `None` for unreadable ones.
 ///
 /// A save records a new recipient list in the local state before it starts. The segments after a
 /// snapshot therefore have its keys, so that the new keys alone restore them.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use etcdr_schemas::ExitCode::{Damaged, Failed, NotCovered};
+use etcdr_schemas::report::Unevaluated;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 
 use crate::Error;
@@ -65,6 +66,9 @@ pub enum RecoverError {
     /// There is neither a backup nor an intact local database.
     #[error("cannot restore: there is no backup or intact local database with any writes")]
     NoSource,
+    /// No source is left, but there may be one that cannot be read.
+    #[error("cannot restore: {} cannot be used: {}", .0.name, .0.error)]
+    NoReadableSource(Box<Unevaluated>),
     /// The requested directory contains no readable database.
     #[error("cannot restore {}: it contains no readable database", .0.display())]
     NoDatabase(PathBuf),
@@ -175,7 +179,12 @@ impl Diagnose for RecoverError {
             Self::ConsentRequired(_) | Self::Unevaluated(_) => {
                 (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into())
             }
-            Self::NoSource => (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice()),
+            Self::NoReadableSource(data) if !data.fix.is_empty() => {
+                (NotCovered, NOTHING_CHANGED_NOTE, data.fix.clone().into())
+            }
+            Self::NoSource | Self::NoReadableSource(_) => {
+                (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice())
+            }
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CannotJoin { .. } => (

@@ -95,8 +95,8 @@ pub(crate) fn instructions_without(
     };
 
     let why = format!(
-        "Make {unreadable} usable, and run this command again. If that is impossible, the following \
-         gives up any writes {loss}."
+        "Make {unreadable} usable, and run this command again. If that is impossible, the \
+         following gives up any writes {loss}."
     );
     let request = &RecoveryRequest { action, ..request.clone() };
     let impact = checked.map(|checked| checked.impact.clone()).unwrap_or_default();

@@ -158,7 +158,7 @@ impl Fault {
             Self::Truncated => edit(&|bytes| bytes.truncate(bytes.len() / 2)),
             Self::FlippedBit => edit(&|bytes| flip_bit(scene, target, bytes)),
             Self::OtherSigningKey if target.first_revision.is_some() => {
-                edit(&change_segment_signer)
+                edit(&change_segment_signer);
             }
             Self::OtherSigningKey => edit(&change_signer),
             Self::OtherRecipient => scene.shell(&match target.snapshot {

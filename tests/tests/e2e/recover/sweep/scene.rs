@@ -72,7 +72,8 @@ impl Scene {
         crate::restore(&scene.host.backup, &["now"], &[scene.restored_member.clone()], &[]);
         scene.shell(
             "mv restored pristine; etcdr keygen --dir other; etcdr key replace other/recipient.txt
-             etcdr key rotate --warnings-ok --identity keys/identity.txt --identity other/identity.txt
+             etcdr key rotate --warnings-ok --identity keys/identity.txt \
+             --identity other/identity.txt
              cp -a repository other",
         );
         scene
