@@ -1,5 +1,6 @@
 //! `etcdr recover` with real etcd and a simulated kubelet. `tests/kube` uses real hosts.
 
+mod disks;
 mod host;
 mod lineages;
 mod other_platforms;

@@ -145,7 +145,7 @@ impl RecoveryRun<'_> {
 
     /// Reports the verified source. A journal already has the decisions about clients.
     fn accept_source(&mut self, task: &RecoveryTask, checked: CheckedSource) -> Result<(), Error> {
-        let CheckedSource { source, impact, built, accounts_warning } = checked;
+        let CheckedSource { source, impact, built, accounts_warning, .. } = checked;
         if matches!(task, RecoveryTask::Restore(_)) {
             impact.check_consent(self.request)?;
         }

@@ -4,11 +4,13 @@ pub(super) mod admission;
 pub(super) mod clients;
 mod encryption;
 pub(super) mod source;
+mod space;
 
 use std::path::Path;
 
 use self::admission::check_can_join_cluster;
 use self::source::{CheckedSource, SourceSearch, check_disk_space};
+use self::space::check_space_for_restore;
 use super::cause::find_blocker;
 use super::context::Context;
 use super::error::RecoverError;
@@ -83,7 +85,10 @@ async fn check_task(
 ) -> Result<Option<CheckedSource>, Error> {
     let SourceSearch { context, facts, .. } = *search;
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
-        return Err(RecoverError::NoSource.into());
+        let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
+        return Err(unreadable
+            .map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
+            .into());
     }
     let Some(host) = &facts.member else {
         let RecoveryTask::Restore(sources) = task else { return Ok(None) };
@@ -110,7 +115,9 @@ async fn check_task(
     match task {
         RecoveryTask::Restore(sources) => {
             check_host(facts, host, false)?;
-            return search.first_usable(&request.action, sources.clone()).await.map(Some);
+            let checked = search.first_usable(&request.action, sources.clone()).await?;
+            check_space_for_restore(request, host, &checked)?;
+            return Ok(Some(checked));
         }
         RecoveryTask::JoinCluster(url, options) => check_join(url, *options).await?,
         RecoveryTask::ResumeInterrupted(journal)
@@ -120,7 +127,12 @@ async fn check_task(
                 check_join(url, journal.join).await?;
             } else {
                 check_host(facts, host, false)?;
-                return search.source_of(journal).await.map(Some);
+                let checked = search.source_of(journal).await?;
+                // After the stop, the restore checks for itself, once it has removed its leftovers.
+                if facts.own_member_state.is_running() {
+                    check_space_for_restore(request, host, &checked)?;
+                }
+                return Ok(Some(checked));
             }
         }
         RecoveryTask::ResumeInterrupted(_) => {

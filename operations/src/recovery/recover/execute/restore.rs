@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use etcdr_restore_engine::membership::{InitialCluster, parse_urls};
+use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::outfile;
-use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection, Target};
+use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection};
 use etcdr_restore_engine::restore::{receipt_paths, receipt_text};
 use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
@@ -30,15 +30,7 @@ pub(crate) async fn restore_in_place(
     journal: &Journal,
     built: Option<Source<BuiltMoment>>,
 ) -> Result<RestoreReceipt, Error> {
-    let target = Target {
-        name: host.name.clone(),
-        data_dir: host.data_dir.clone(),
-        // Always set the WAL directory, because a partly deleted data directory does not show
-        // whether etcd keeps its WAL elsewhere.
-        wal_dir: Some(host.wal_dir.clone().unwrap_or_else(|| host.data_dir.join("member/wal"))),
-        advertise: Some(parse_urls(&host.peer_urls)?),
-    };
-    let targets = vec![target];
+    let targets = vec![host.restore_target()?];
 
     let (reference, bump) = match &journal.origin {
         Origin::Moment(name) => {

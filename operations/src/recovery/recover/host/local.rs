@@ -368,3 +368,8 @@ pub fn database_in(path: &Path) -> Option<PathBuf> {
 pub fn revision_of(database: &Path) -> Option<Revision> {
     Some(inspect_database(database).ok()?.facts.revision)
 }
+
+/// Returns the size of the pages of a database, or `None` if it is not a plain, readable file.
+pub(crate) fn used_bytes_of(database: &Path) -> Option<u64> {
+    Some(inspect_database(database).ok()?.facts.db_size)
+}

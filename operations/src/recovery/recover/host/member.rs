@@ -4,6 +4,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use etcdr_node::{ConnectOptions, ProcessFilter};
+use etcdr_restore_engine::membership::parse_urls;
+use etcdr_restore_engine::plan::Target;
 use etcdr_schemas::manifest::Member;
 
 use crate::kubernetes::kubeadm::{
@@ -151,5 +153,16 @@ impl LocalMember {
     pub(crate) fn initial_members(&self) -> Vec<Member> {
         let pairs = self.setting("initial-cluster").unwrap_or_default();
         parse_initial_cluster(pairs, &self.connect.endpoint)
+    }
+
+    pub(crate) fn restore_target(&self) -> Result<Target, etcdr_restore_engine::Error> {
+        Ok(Target {
+            name: self.name.clone(),
+            data_dir: self.data_dir.clone(),
+            // Always set the WAL directory, because a partly deleted data directory does not show
+            // whether etcd keeps its WAL elsewhere.
+            wal_dir: Some(self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))),
+            advertise: Some(parse_urls(&self.peer_urls)?),
+        })
     }
 }

@@ -17,6 +17,7 @@ use crate::backup_cache::is_unreadable_object;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::journal::Journal;
+use crate::recovery::recover::host::local::used_bytes_of;
 use crate::recovery::recover::omissions::means_newest;
 use crate::recovery::recover::plan::{RestoreSource, SourceLocation};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
@@ -44,6 +45,11 @@ pub(crate) struct CheckedSource {
     pub(crate) built: Option<resolve::Source<BuiltMoment>>,
     /// The reason why a time may not have the users and roles of that time.
     pub(crate) accounts_warning: Option<String>,
+    /// The size of the database file, or 0 if it was not read.
+    pub(super) file_bytes: u64,
+    /// The size without the space that etcd has preallocated, if that differs.
+    pub(super) used_bytes: Option<u64>,
+    pub(super) is_point_in_time: bool,
 }
 
 /// The search for a usable source.
@@ -219,6 +225,9 @@ async fn check_source(
         impact: ClientImpact::default(),
         built: None,
         accounts_warning: None,
+        file_bytes: 0,
+        used_bytes: None,
+        is_point_in_time: false,
     })
 }
 
@@ -231,8 +240,8 @@ pub(super) fn check_disk_space(facts: &RecoveryFacts, database_bytes: u64) -> Re
     }
 }
 
-/// Verifies every record of a source, and checks the disk space and the encryption keys. Returns
-/// the source with its pinned name and its verified revision.
+/// Verifies every record of a source, and checks the encryption keys. Returns the source with its
+/// pinned name and its verified revision.
 async fn verify_source(
     context: &Context<'_>,
     facts: &RecoveryFacts,
@@ -268,17 +277,7 @@ async fn verify_source(
     let built = resolution.result?;
     let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
 
-    let verify = || resolver.verify_borrowed(&built, Level::Semantic, &new_file, &context.stop);
-    let mut report = verify().await?;
-    if matches!(reference, Reference::Path(_)) && first_corruption(&report).is_some() {
-        // A running etcd can reuse pages while they are being read, so report corruption only if a
-        // second check also finds it.
-        report = verify().await?;
-    }
-    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
-        let finding = format!("{code}: {place}: {message}");
-        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
-    }
+    let report = verify_records(context, source, &built).await?;
 
     let open_keys = || async {
         if let resolve::Source::PointInTime(_, built) = &built {
@@ -287,7 +286,7 @@ async fn verify_source(
         let resolved = resolver.find(&reference).await.result?;
         resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
     };
-    check_disk_space(facts, report.plain_size.unwrap_or_default())?;
+
     if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
         let config = encryption::load_encryption_config(facts)?;
         encryption::check_decryptable(config, open_keys().await?).await?;
@@ -303,9 +302,42 @@ async fn verify_source(
         Some(_) => ClientImpact::read(facts, &source, open_keys().await?).await?,
         None => ClientImpact::default(),
     };
-    let is_reusable = data_dir.is_some() && matches!(built, resolve::Source::PointInTime(..));
+    let is_point_in_time = matches!(built, resolve::Source::PointInTime(..));
+    let is_reusable = data_dir.is_some() && is_point_in_time;
     let accounts_warning = accounts_warning(&built)?;
-    Ok(CheckedSource { source, impact, built: is_reusable.then_some(built), accounts_warning })
+    Ok(CheckedSource {
+        source,
+        impact,
+        built: is_reusable.then_some(built),
+        accounts_warning,
+        file_bytes: report.plain_size.unwrap_or_default(),
+        used_bytes: if let Reference::Path(path) = &reference { used_bytes_of(path) } else { None },
+        is_point_in_time,
+    })
+}
+
+async fn verify_records(
+    context: &Context<'_>,
+    source: &RestoreSource,
+    built: &resolve::Source<BuiltMoment>,
+) -> Result<VerifyReport, Error> {
+    let resolver = context.resolver(context.settings);
+    let new_file = context.new_file;
+    let new_file = move || new_file(None);
+    let verify = || resolver.verify_borrowed(built, Level::Semantic, &new_file, &context.stop);
+    let mut report = verify().await?;
+    if matches!(source.location, SourceLocation::Database { .. })
+        && first_corruption(&report).is_some()
+    {
+        // A running etcd can reuse pages while they are being read, so report corruption only if a
+        // second check also finds it.
+        report = verify().await?;
+    }
+    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
+        let finding = format!("{code}: {place}: {message}");
+        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
+    }
+    Ok(report)
 }
 
 /// Returns the warning about the accounts at a time. The pinned revision would not repeat it.

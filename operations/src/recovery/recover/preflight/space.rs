@@ -1,0 +1,56 @@
+//! Checks the disk space for the steps of a restore, with the formula that the engine applies.
+
+use etcdr_restore_engine::Error as EngineError;
+use etcdr_restore_engine::restore::RequiredSpace;
+
+use super::source::CheckedSource;
+use crate::Error;
+use crate::recovery::recover::host::host_control::Recovery;
+use crate::recovery::recover::host::local::database_in;
+use crate::recovery::recover::host::member::LocalMember;
+use crate::recovery::recover::plan::SourceLocation;
+use crate::recovery::recover::request::RecoveryRequest;
+use crate::snapshots::resolve::Source;
+
+/// Checks the disks of the database, the WAL and the journal. The temporary files of the other
+/// checks must be gone, because they may be on those disks.
+pub(super) fn check_space_for_restore(
+    request: &RecoveryRequest,
+    host: &LocalMember,
+    checked: &CheckedSource,
+) -> Result<(), Error> {
+    let CheckedSource { impact, file_bytes, used_bytes, .. } = checked;
+    // The keys of old API servers are removed from a point in time without a copy.
+    let is_rebuilt =
+        impact.drops_leased_keys(request) || !impact.is_plain_etcd() && !checked.is_point_in_time;
+    let built_file = match &checked.built {
+        Some(Source::PointInTime(_, built)) => Some(built.written.path()),
+        _ => None,
+    };
+    let mut space = RequiredSpace::new(
+        &[host.restore_target()?],
+        used_bytes.unwrap_or(*file_bytes),
+        is_rebuilt,
+        built_file.as_deref(),
+    )?;
+
+    // The journal keeps a copy of a source that is replayed, or that the restore moves aside.
+    if let SourceLocation::Database { file, replay, .. } = &checked.source.location
+        && (replay.is_some() || database_in(&host.data_dir).as_ref() == Some(file))
+    {
+        let recovery = host.unit().map_or_else(
+            || Recovery::new(&request.manifests),
+            |unit| Recovery::for_unit(&unit.name),
+        );
+        space.add(&recovery.copied_database(), *file_bytes)?;
+    }
+
+    space.check().map_err(|error| match error {
+        EngineError::NoSpace { path, needed, available }
+            if host.data_dir.join("member/snap").starts_with(&path) =>
+        {
+            Error::NoRoom { needed, free: available }
+        }
+        error => error.into(),
+    })
+}
