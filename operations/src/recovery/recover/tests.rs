@@ -229,6 +229,7 @@ fn serving_cluster_is_never_restored() {
         (&[clone], Healthy, history),
         (&[DELETION], ObjectsDeleted, "cp1: etcdr undelete @r50 -n shop"),
         (&[|f| f.peers[1].state = Unreachable], PeerDown, rejoin_cp3),
+        (&[PEERS_DOWN, |f| f.peers[0].state = NoQuorum(status(100))], PeerDown, rejoin_cp3),
         (&[|f| f.peers[1].state = Serving(empty_cluster_status(3))], PeerDown, rejoin_cp3),
         (&[|f| set_alarm(f, 2, "NOSPACE")], NoSpace, "cp1: etcdr recover --reclaim-space --yes"),
         (&[|f| set_alarm(f, 1, "CORRUPT")], CorruptAlarm, rejoin),

@@ -70,7 +70,13 @@ impl RecoveryAdviser<'_> {
                 let why = "If the host does not come back on its own, replace its member. The \
                            cluster continues to serve requests in the meantime:";
                 let rollback = |peer| peer_has_writes && facts.is_rival(peer);
+                // The loss of the leader briefly leaves the other members without a quorum.
+                let is_any_down = failed_peers(facts).any(|peer| !peer.state.is_running());
+                let may_be_electing = |state: &MemberState| {
+                    is_any_down && matches!(state, MemberState::NoQuorum(_) | MemberState::NotReady)
+                };
                 failed_peers(facts)
+                    .filter(|peer| !may_be_electing(&peer.state))
                     .map(|peer| self.rejoin_peer_instruction(peer, why, rollback(peer)))
                     .collect()
             }
