@@ -55,7 +55,11 @@ fn own_progress(facts: &RecoveryFacts, journal: &Journal) -> Option<Revision> {
     facts.own_highest_revision().filter(|revision| {
         match journal.own_revision.or(journal.highest_revision) {
             Some(at_stop) => *revision > at_stop,
-            None => facts.own_member_state.status_if_serving().is_some(),
+            // With its manifest parked, etcd has not been started again, but has yet to stop.
+            None => {
+                facts.own_member_state.status_if_serving().is_some()
+                    && !facts.is_etcd_manifest_parked
+            }
         }
     })
 }

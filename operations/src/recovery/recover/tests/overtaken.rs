@@ -42,7 +42,7 @@ fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
     let old_restore = &journal(Origin::Moment, None, Some(100));
     let join = &journal(Origin::Cluster, Some(100), None);
     let old_join = &journal(Origin::Cluster, None, None);
-    let cases: [(_, &[FactsChange], _); 17] = [
+    let cases: [(_, &[FactsChange], _); 18] = [
         (restore, &[], false),
         (restore, &[NO_DATA], false),
         (restore, &[BACKUPS_CAUGHT_UP], false),
@@ -60,6 +60,7 @@ fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
         (join, &[WRITES_IN_WAL], true),
         (old_join, &[], false),
         (old_join, &[SERVING], true),
+        (old_join, &[SERVING, |f| f.is_etcd_manifest_parked = true], false),
     ];
     for (row, (journal, changes, expected)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[DOWN, PEERS_DOWN], changes].concat());
