@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{Revision, SnapshotId};
@@ -101,6 +102,8 @@ pub(in crate::archive) fn skipped_snapshots(
     choice: &Choice,
 ) -> Result<Vec<SkippedData>, UncachedObjects> {
     let later = cache.snapshots()?.ids.iter().filter(|id| choice.may_lack_snapshot(id));
+    // No name prefers a snapshot that is dated in the future, even if it is usable.
+    let later = later.filter(|id| id.time().signed_duration_since(cache.now) <= SKEW);
     let skipped = later.take(MAX_LATER_SNAPSHOTS).map(|id| {
         let skipped = match cache.manifest(id)?.as_ref().map_err(Arc::as_ref) {
             Ok(_) | Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(None),
