@@ -172,7 +172,7 @@ fn recovery_restores_the_latest_archived_revision() {
     // Deletes the newest segment after this host has recorded it in its local state.
     drop(backup.run(&["stream", "status"]));
     fs::remove_file(&newest_segment).unwrap();
-    let preview = nodes[0].run_subcommand(&backup, &["recover"]).assert_ok();
+    let preview = nodes[0].run_subcommand(&backup, &["recover"]).assert_code(3);
     preview
         .assert_stderr(wording("node.changes-excluded"))
         .assert_stderr(wording("stream.changes-missing"));
@@ -180,7 +180,7 @@ fn recovery_restores_the_latest_archived_revision() {
     let mut corrupt = original.clone();
     *corrupt.last_mut().unwrap() ^= 1;
     fs::write(&newest_segment, corrupt).unwrap();
-    let preview = nodes[0].run_subcommand(&backup, &["recover"]).assert_ok();
+    let preview = nodes[0].run_subcommand(&backup, &["recover"]).assert_code(3);
     let preview = preview.assert_stderr(wording("node.changes-excluded"));
     let snapshot = backup.snapshot_ids().remove(0);
     assert!(preview.stdout_text().contains(&snapshot), "{preview:?}");
