@@ -1,9 +1,10 @@
 //! Recoveries on a disk that is small or has failed, which must not stop a serving etcd.
 
 use std::fs;
+use std::time::Duration;
 
 use etcdr_tests::file_faults::{FileFault, FileFaults};
-use etcdr_tests::namespaces::run_isolated;
+use etcdr_tests::namespaces::{run_isolated, run_isolated_within};
 use etcdr_tests::process::{command, run_to_exit};
 
 use super::host::Host;
@@ -33,7 +34,7 @@ fn smallest_sufficient_space(host: &Host, source: &[&str]) -> usize {
 #[test]
 #[ignore = "extended: slow"]
 fn restore_succeeds_or_stops_nothing_at_each_disk_size() {
-    run_isolated(|| {
+    run_isolated_within(Duration::from_secs(900), || {
         let mut host = Host::new();
         host.power_off();
         shell(
