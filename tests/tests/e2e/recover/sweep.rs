@@ -51,7 +51,7 @@ fn sweep(cases: &[Case], depth: Depth) {
 
             let mut trials = faults::plan(&scene, case, &baseline.opened);
             if depth == Depth::Sample {
-                keep_sample(case, &mut trials);
+                keep_sample(&scene, case, &mut trials);
             }
             assert!(!trials.is_empty(), "`{line}` opens no file");
             for (target, fault) in &trials {
@@ -72,13 +72,14 @@ fn sweep(cases: &[Case], depth: Depth) {
 }
 
 /// Keeps each fault once for each role that the command needs, and one fault for each other role.
-/// A command that starts etcd gets each fault and each needed role once.
-fn keep_sample(case: &Case, trials: &mut Vec<(Target, Fault)>) {
+/// All needed directories are kept, because each listing has its own caller. A command that starts
+/// etcd gets each fault and each needed role once.
+fn keep_sample(scene: &Scene, case: &Case, trials: &mut Vec<(Target, Fault)>) {
     let (mut pairs, mut roles, mut faults) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    trials.retain(|(Target { role, .. }, fault)| {
+    trials.retain(|(Target { role, path, .. }, fault)| {
         let is_new_role = roles.insert(*role);
         match (case.needs(*role), case.starts_etcd()) {
-            (true, false) => pairs.insert((*role, *fault)),
+            (true, false) => pairs.insert((*role, *fault)) || scene.path(path).is_dir(),
             (true, true) => faults.insert(*fault) || is_new_role,
             (false, starts_etcd) => is_new_role && !starts_etcd,
         }
