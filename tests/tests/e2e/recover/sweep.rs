@@ -86,23 +86,58 @@ fn keep_sample(scene: &Scene, case: &Case, trials: &mut Vec<(Target, Fault)>) {
     });
 }
 
-macro_rules! sweeps {
-    ($($name:ident: $cases:ident),+) => {
-        mod sample {
-            $(#[test]
-            #[ignore = "extended: slow"]
-            fn $name() {
-                super::sweep(super::$cases, super::Depth::Sample);
-            })+
-        }
-        mod whole {
-            $(#[test]
-            #[ignore = "long: hundreds of commands"]
-            fn $name() {
-                super::sweep(super::$cases, super::Depth::Whole);
-            })+
-        }
-    };
+mod sample {
+    use super::*;
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn restores() {
+        sweep(RESTORES, Depth::Sample);
+    }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn diagnoses() {
+        sweep(DIAGNOSES, Depth::Sample);
+    }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn recoveries() {
+        sweep(RECOVERIES, Depth::Sample);
+    }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn other_commands() {
+        sweep(OTHERS, Depth::Sample);
+    }
 }
 
-sweeps!(restores: RESTORES, diagnoses: DIAGNOSES, recoveries: RECOVERIES, other_commands: OTHERS);
+mod whole {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn restores() {
+        sweep(RESTORES, Depth::Whole);
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn diagnoses() {
+        sweep(DIAGNOSES, Depth::Whole);
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn recoveries() {
+        sweep(RECOVERIES, Depth::Whole);
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn other_commands() {
+        sweep(OTHERS, Depth::Whole);
+    }
+}
