@@ -11,6 +11,8 @@ use crate::Error;
 
 const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
+const CHECK_URL_ADVICE: &str = "Check that the URL is correct and that etcd is serving requests \
+    there, then run the command again.";
 const DUPLICATE_ADVICE: &str =
     "Move the duplicate out of the static pod manifest directory, then run the command again.";
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
@@ -187,13 +189,7 @@ impl Diagnose for RecoverError {
             }
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
-            Self::CannotJoin { .. } => (
-                Failed,
-                NOTHING_DELETED_NOTE,
-                "Check that the URL is correct and that etcd is serving requests there, then run \
-                 the command again."
-                    .into(),
-            ),
+            Self::CannotJoin { .. } => (Failed, NOTHING_DELETED_NOTE, CHECK_URL_ADVICE.into()),
             Self::WrongCluster { .. } => (
                 NotCovered,
                 DATA_KEPT_NOTE,
