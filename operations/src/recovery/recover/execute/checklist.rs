@@ -22,7 +22,7 @@ struct PostRestoreCheck {
     advice: &'static str,
 }
 
-const POST_RESTORE_CHECKS: [PostRestoreCheck; 9] = [
+const POST_RESTORE_CHECKS: [PostRestoreCheck; 6] = [
     PostRestoreCheck {
         api_path: "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations",
         needs_attention: has_fail_closed_webhook,
@@ -46,23 +46,6 @@ const POST_RESTORE_CHECKS: [PostRestoreCheck; 9] = [
                 .any(|condition| condition["status"] == "False")
         },
         advice: "Check these aggregated APIs, which are unavailable",
-    },
-    PostRestoreCheck {
-        api_path: "/apis/apps/v1/daemonsets",
-        needs_attention: |it, _| {
-            matches!(it["metadata"]["name"].as_str(), Some("calico-node" | "cilium"))
-        },
-        advice: "Check for duplicate pod addresses, because this pod network was rolled back",
-    },
-    PostRestoreCheck {
-        api_path: "/apis/batch/v1/jobs",
-        needs_attention: |job, _| job["status"]["active"].as_u64() > Some(0),
-        advice: "Check these Jobs, which may be running for the second time",
-    },
-    PostRestoreCheck {
-        api_path: "/apis/batch/v1/cronjobs",
-        needs_attention: |cron_job, _| cron_job["spec"]["suspend"] != true,
-        advice: "Check these CronJobs, which may repeat their last run",
     },
     PostRestoreCheck {
         api_path: "/api/v1/persistentvolumes",
@@ -145,22 +128,15 @@ mod tests {
             ("apiservices", available("True"), false),
             ("apiservices", available("False"), true),
             ("persistentvolumes", json!({}), true),
-            ("daemonsets", json!({}), false),
-            ("daemonsets", json!({"metadata": {"name": "calico-node"}}), true),
-            ("/jobs", json!({"status": {"active": 1}}), true),
-            ("/jobs", json!({"status": {"succeeded": 1}}), false),
-            ("cronjobs", json!({}), true),
-            ("cronjobs", json!({"spec": {"suspend": true}}), false),
             ("/services", json!({"spec": {"type": "ClusterIP"}}), false),
             ("/services", json!({"spec": {"type": "LoadBalancer"}}), true),
         ];
         for (kind, mut object, is_reported) in cases {
-            let name = object["metadata"]["name"].as_str().unwrap_or("cp1").to_owned();
-            object["metadata"] = json!({"name": name});
+            object["metadata"] = json!({"name": "cp1"});
             let check =
                 POST_RESTORE_CHECKS.iter().find(|check| check.api_path.ends_with(kind)).unwrap();
             let finding = check.finding(&json!({"items": [object]}), "cp1");
-            assert_eq!(finding.is_some_and(|text| text.ends_with(&name)), is_reported, "{kind}");
+            assert_eq!(finding.is_some_and(|text| text.ends_with(": cp1")), is_reported, "{kind}");
         }
     }
 }
