@@ -213,7 +213,9 @@ impl Remedy<'_> {
         let member = self.facts.member.iter();
         let directories =
             quote_paths(&member.flat_map(LocalMember::directories).collect::<Vec<_>>());
-        let [entry, owner] = [format!("u {user} -"), format!("{user}:")].map(|it| quote(&it));
+        // The user gets the ID that owns the data, which also owns its parent and etcd's keys.
+        let entry = quote(&format!("u {user} \"{}\"", self.facts.data_dir.display()));
+        let owner = quote(&format!("{user}:"));
         format!("systemd-sysusers --inline {entry} && chown -RH {owner} {directories}")
     }
 
