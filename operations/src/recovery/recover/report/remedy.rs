@@ -8,7 +8,6 @@ use etcdr_schemas::report::{RecoverCause, RecoverInstruction};
 
 use super::manual::host_instruction;
 use crate::recovery::recover::cause::{Cause, StartCheck, check_start};
-use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::host::status::ServiceCommands;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberState;
@@ -108,7 +107,7 @@ impl Remedy<'_> {
                 return vec![start("The data is intact. Unmask and start etcd", &unmask)];
             }
             Cause::UserMissing(user) => {
-                let why = "The data is intact. Create the user, and give it etcd's files:";
+                let why = "The data is intact. Create the user with the ID that owns the data:";
                 (why.to_owned(), self.create_user_command(user))
             }
             Cause::NotMounted(point) => {
@@ -209,14 +208,10 @@ impl Remedy<'_> {
         (why.to_owned(), command)
     }
 
+    /// The ID that owns the data usually also owns its parent and etcd's keys.
     fn create_user_command(&self, user: &str) -> String {
-        let member = self.facts.member.iter();
-        let directories =
-            quote_paths(&member.flat_map(LocalMember::directories).collect::<Vec<_>>());
-        // The user gets the ID that owns the data, which also owns its parent and etcd's keys.
-        let entry = quote(&format!("u {user} \"{}\"", self.facts.data_dir.display()));
-        let owner = quote(&format!("{user}:"));
-        format!("systemd-sysusers --inline {entry} && chown -RH {owner} {directories}")
+        let id = format!("\"$(stat -Lc %u {})\"", quote_paths(&[&self.facts.data_dir]));
+        format!("groupadd -rf {0} && useradd -r -g {0} -u {id} {0}", quote(user))
     }
 
     /// Returns the step for the other hosts, unless the cluster is serving. Each host must check

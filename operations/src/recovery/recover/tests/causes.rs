@@ -100,7 +100,7 @@ const CAUSES: [(&str, &[FactsChange], &str); 18] = [
     ("disk_full", &[|f| f.host_health.free_disk_bytes = Some(1)], "df -h /d"),
     ("runtime_stopped", &[NO_RUNTIME, NO_KUBELET], "systemctl start crio"),
     ("unit_masked", &[MASKED], "systemctl unmask e "),
-    ("user_missing", &[NO_USER], "systemd-sysusers"),
+    ("user_missing", &[NO_USER], "useradd"),
     ("kubelet_stopped", &[NO_KUBELET], "systemctl"),
     ("certificates_expired", &[RUNNING, PEERS_WAIT, |f| set_expired(f, "peer-cert-file")], ""),
     ("duplicate_manifest", &[|f| f.host_health.duplicate_manifests = vec!["/b".into()]], "mv "),
