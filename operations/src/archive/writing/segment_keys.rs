@@ -23,25 +23,30 @@ pub(super) const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// snapshot therefore have its keys, so that the new keys alone restore them.
 struct LocalInputs {
     storage_variables: Option<BTreeMap<String, String>>,
-    recipients: Option<Vec<String>>,
+    recipients: Option<Recipients>,
     public_key: Option<String>,
 }
 
 impl LocalInputs {
     fn read(settings: &Settings) -> Self {
-        let recipients = trust::known_recipients(settings).ok().flatten();
         let signing_key = settings.signing_key().ok().flatten();
         Self {
             storage_variables: settings.storage_variables().ok(),
-            recipients: recipients.map(|recipients| recipients.texts().to_vec()),
+            recipients: trust::known_recipients(settings).ok().flatten(),
             public_key: signing_key.and_then(|key| key.public_key_file().ok()),
         }
+    }
+
+    /// Returns the recipients if they have been replaced.
+    fn new_recipients(&self, earlier: &Self) -> Option<&Recipients> {
+        let earlier = earlier.recipients.as_ref().map(Recipients::texts);
+        self.recipients.as_ref().filter(|recipients| Some(recipients.texts()) != earlier)
     }
 
     /// Returns `true` if the credentials have changed, or if a key has been replaced.
     fn differ_from(&self, earlier: &Self) -> bool {
         self.storage_variables != earlier.storage_variables
-            || self.recipients.is_some() && self.recipients != earlier.recipients
+            || self.new_recipients(earlier).is_some()
             || self.public_key.is_some() && self.public_key != earlier.public_key
     }
 }
@@ -67,8 +72,8 @@ impl SegmentKeys {
     }
 
     /// Reloads the keys if the reload interval has elapsed or the local inputs have changed, and
-    /// returns the repository as it opens now. The old recipients stay in use while the storage
-    /// backend is unavailable.
+    /// returns the repository as it opens now. While the storage backend is unavailable, only this
+    /// host's files can replace the recipients.
     pub(super) async fn reload_if_due(
         &mut self,
         archiver: &Archiver<'_>,
@@ -81,6 +86,9 @@ impl SegmentKeys {
 
         self.loaded_at = Instant::now();
         self.signing_key = archiver.settings.signing_key()?;
+        if let Some(recipients) = self.inputs.new_recipients(&earlier) {
+            self.recipients = Some(recipients.clone());
+        }
 
         let reopen = async {
             // An open handle keeps the recipients and the credentials that it was opened with.
