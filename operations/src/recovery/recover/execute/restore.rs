@@ -42,7 +42,7 @@ pub(crate) async fn restore_in_place(
         Origin::Cluster(_) => return Err(RecoverError::NoSource.into()),
     };
 
-    let secondary = journal.repository.as_deref().and_then(|name| context.settings.at(name).ok());
+    let secondary = journal.secondary_settings(context.settings);
     let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
     let new_file = context.new_file;
     let create_file = move || new_file(Some(&host.data_dir));

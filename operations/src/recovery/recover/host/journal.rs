@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::local::{WalReplay, database_in, databases};
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::recover::request::JoinOptions;
+use crate::setup::settings::Settings;
 use crate::setup::state;
 use crate::snapshots::resolve::DATABASE;
 
@@ -108,6 +109,12 @@ pub enum RecoveryPhase {
 }
 
 impl Journal {
+    /// Returns the settings of the secondary repository that has the source, if it is still
+    /// configured. The source's name is pinned, so another repository has the same data or fails.
+    pub(crate) fn secondary_settings(&self, settings: &Settings) -> Option<Settings> {
+        settings.at(self.repository.as_deref()?).ok()
+    }
+
     /// Creates the journal of a recovery that has changed nothing yet.
     #[must_use]
     pub fn new(

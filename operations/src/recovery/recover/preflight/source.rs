@@ -67,7 +67,7 @@ impl SourceSearch<'_> {
     pub(super) async fn source_of(&self, journal: &Journal) -> Result<CheckedSource, Error> {
         let Self { context, facts, data_dir, .. } = *self;
         let source = RestoreSource::from_journal(journal).ok_or(RecoverError::NoSource)?;
-        let secondary = journal.repository.as_deref().and_then(|it| context.settings.at(it).ok());
+        let secondary = journal.secondary_settings(context.settings);
         let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
         let mut notices = Vec::new();
         let checked = check_source(context, facts, &source, data_dir, &mut notices).await;

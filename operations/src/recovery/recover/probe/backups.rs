@@ -224,7 +224,10 @@ impl AvailableBackups {
             return Ok(());
         };
 
-        self.last_archived_change = finder.last_change().await.unwrap_or_default();
+        match finder.last_change().await {
+            Ok(change) => self.last_archived_change = change,
+            Err(error) => self.notes.push(format!("Cannot read the last archived change: {error}")),
+        }
         self.start_deletion_search(request, &finder).await;
         self.read_forks(&finder).await;
 
