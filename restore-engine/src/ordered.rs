@@ -11,6 +11,7 @@
 //! If the index exceeds its memory limit or a page is corrupt, batches of pages that are read in
 //! file order take the place of the first pass. That takes about one more pass for each gigabyte.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -193,7 +194,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     ///
     /// The wanted records pass through a temporary file in the scratch directory, which shrinks as
     /// they are visited. If that file cannot be written, each batch that fits in memory takes a
-    /// pass instead.
+    /// pass instead, unless the file has filled the disk of the output, which is larger still.
     pub(crate) fn scan(
         &self,
         is_wanted: &RecordFilter<'_>,
@@ -236,6 +237,12 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
 
         progress.begin("sort", Some(self.db.size()));
         match self.create_sort_file(&leaves).map(|file| sort(&leaves, Some(file))) {
+            Some(Err(Error::Write { source, .. }))
+                if source.kind() == ErrorKind::StorageFull && self.db.is_scratch_with_output =>
+            {
+                let path = self.db.scratch_dir().map(Path::to_owned).unwrap_or_default();
+                return Err(Error::Local { action: "write the database in", path, source });
+            }
             None | Some(Err(Error::Write { .. })) => {
                 for batch in self.limits.batches_in_memory(&leaves) {
                     drain(sort(batch, None)?, None)?;

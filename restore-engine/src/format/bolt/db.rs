@@ -37,6 +37,8 @@ pub struct Db<R> {
     scratch_dir: Option<PathBuf>,
     /// The key for a temporary file that holds keys and values.
     scratch_key: Option<TemporaryKey>,
+    /// Whether the scanned records are written to the disk of `scratch_dir`.
+    pub(crate) is_scratch_with_output: bool,
 }
 
 /// A named collection of records in a bbolt database.
@@ -74,7 +76,18 @@ impl<R: ReadAt> Db<R> {
         let not_bolt = |problem| Error::NotBolt { problem };
         metas.active.check_page_bounds(Some(source.size())).map_err(not_bolt)?;
         let size = metas.active.database_size().ok_or(not_bolt(Problem::NoMeta))?;
-        Ok(Self { source, meta_pages: metas, size, scratch_dir: None, scratch_key: None })
+        Ok(Self::without_scratch(source, metas, size))
+    }
+
+    const fn without_scratch(source: R, meta_pages: MetaPages, size: u64) -> Self {
+        Self {
+            source,
+            meta_pages,
+            size,
+            scratch_dir: None,
+            scratch_key: None,
+            is_scratch_with_output: false,
+        }
     }
 
     /// Opens a corrupt or truncated database, using meta page `page` (0 or 1) or else the newest
@@ -100,10 +113,7 @@ impl<R: ReadAt> Db<R> {
         meta.high_water_mark = meta.high_water_mark.min(pages);
         meta.freelist = meta.freelist.filter(|id| problem.is_none() || *id < meta.high_water_mark);
         let size = meta.database_size().unwrap_or_default();
-        Ok((
-            Self { source, meta_pages: metas, size, scratch_dir: None, scratch_key: None },
-            problem,
-        ))
+        Ok((Self::without_scratch(source, metas, size), problem))
     }
 
     /// Lets scans spill to an unnamed file in `dir` when they run out of memory. Without a
@@ -117,7 +127,11 @@ impl<R: ReadAt> Db<R> {
     /// encrypted.
     #[must_use]
     pub fn with_scratch_for(self, output: &OutFile) -> Self {
-        Self { scratch_key: output.scratch_key(), ..self.with_scratch_dir(Some(output.dir())) }
+        Self {
+            scratch_key: output.scratch_key(),
+            is_scratch_with_output: true,
+            ..self.with_scratch_dir(Some(output.dir()))
+        }
     }
 
     pub(crate) const fn scratch_key(&self) -> Option<TemporaryKey> {
