@@ -24,6 +24,9 @@ pub trait DownloadCache: Send + Sync {
     /// Announces that the next entries belong to a database of up to `bytes`, for which the cache
     /// may have to leave room.
     fn expect_database(&self, _bytes: u64) {}
+
+    /// Announces that the current entries will not be read again.
+    fn clear(&self) {}
 }
 
 /// The entries of a [`DownloadCache`] that belong to one stored object.

@@ -65,23 +65,35 @@ struct FileCache {
     /// The size of the largest database that the command may write.
     database_bytes: AtomicU64,
     is_closed: AtomicBool,
+    contents: Mutex<Arc<Contents>>,
+}
+
+/// A file with its entries. Both are replaced together, so that no offset is reused with one key.
+#[derive(Default)]
+struct Contents {
     file: OnceLock<Option<TemporaryFile>>,
     /// The end of the space that has been assigned to entries.
     end: AtomicU64,
     entries: Mutex<HashMap<String, Range<u64>>>,
 }
 
-impl FileCache {
-    fn file(&self) -> Option<&TemporaryFile> {
+impl Contents {
+    fn file(&self, dirs: &[PathBuf]) -> Option<&TemporaryFile> {
         let create = |dir: &PathBuf| {
             let file = TemporaryFile::create(dir, Some(TemporaryKey::new(temporary_key())));
             file.ok().filter(TemporaryFile::is_on_disk)
         };
-        self.file.get_or_init(|| self.dirs.iter().find_map(create)).as_ref()
+        self.file.get_or_init(|| dirs.iter().find_map(create)).as_ref()
     }
 
     fn entries(&self) -> MutexGuard<'_, HashMap<String, Range<u64>>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl FileCache {
+    fn contents(&self) -> MutexGuard<'_, Arc<Contents>> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns `true` if the disk would keep enough free space after `len` more bytes.
@@ -94,28 +106,36 @@ impl FileCache {
 
 impl DownloadCache for FileCache {
     fn get(&self, key: &str) -> Option<Bytes> {
-        let range = self.entries().get(key)?.clone();
+        let contents = Arc::clone(&self.contents());
+        let range = contents.entries().get(key)?.clone();
         let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
-        self.file()?.read_at(&mut bytes, range.start).ok()?;
+        contents.file(&self.dirs)?.read_at(&mut bytes, range.start).ok()?;
         Some(bytes.into())
     }
 
     fn put(&self, key: &str, bytes: &[u8]) {
+        let contents = Arc::clone(&self.contents());
         let len = bytes.len() as u64;
-        if self.is_closed.load(Relaxed) || self.entries().len() >= MAX_ENTRIES {
+        if self.is_closed.load(Relaxed) || contents.entries().len() >= MAX_ENTRIES {
             return;
         }
-        let Some(file) = self.file().filter(|file| self.has_room(file, len)) else { return };
+        let Some(file) = contents.file(&self.dirs).filter(|file| self.has_room(file, len)) else {
+            return;
+        };
 
         // No offset is written twice, which the encryption requires.
-        let start = self.end.fetch_add(len, Relaxed);
+        let start = contents.end.fetch_add(len, Relaxed);
         if file.write_at(bytes, start).is_ok() {
-            self.entries().insert(key.to_owned(), start..start + len);
+            contents.entries().insert(key.to_owned(), start..start + len);
         }
     }
 
     fn expect_database(&self, bytes: u64) {
         self.database_bytes.fetch_max(bytes, Relaxed);
+    }
+
+    fn clear(&self) {
+        *self.contents() = Arc::default();
     }
 }
 
@@ -139,11 +159,14 @@ mod tests {
         for (dirs, databases, bytes, is_kept) in cases {
             let cache = new_cache(dirs.clone(), databases);
             cache.expect_database(bytes);
+            cache.put("evicted", b"text");
+            cache.clear();
             cache.put("a", b"first");
             cache.put("b", b"second");
 
             let expected = ["first", "second"].map(|text| is_kept.then(|| Bytes::from(text)));
             assert_eq!(["a", "b"].map(|key| cache.get(key)), expected, "{dirs:?} {bytes}");
+            assert_eq!(cache.get("evicted"), None);
         }
     }
 }

@@ -189,6 +189,9 @@ impl RecoveryPointSearch<'_> {
                 }
                 _ => {}
             }
+            if let Some(cache) = finder.repository.download_cache() {
+                cache.clear();
+            }
         }
         Ok(partial_match)
     }
