@@ -261,6 +261,13 @@ fn parse_revision_bump(text: &str) -> Result<Bump, String> {
 
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
+        let mut global = global.clone();
+        if self.dry_run {
+            // The plan and both sides of the comparison usually read the same snapshot.
+            *global.settings = global.settings.with_shared_downloads();
+        }
+        let global = &global;
+
         let Some(name) = &self.snapshot else {
             let missing_source = || {
                 CliError::usage(
