@@ -13,6 +13,10 @@ use etcdr_schemas::{
 
 use crate::format::bolt::Problem;
 
+/// The problem of an [`Error::Stream`] if a snapshot is from another history than the changes.
+pub(crate) const DIVERGED_TIMELINE_MESSAGE: &str =
+    "the snapshot and the archive contain different changes for the same revision";
+
 /// A `Result` whose error type defaults to this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

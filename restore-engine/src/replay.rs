@@ -12,7 +12,7 @@ use etcdr_schemas::pb::disk::Lease;
 use etcdr_schemas::{Progress, ReadAt, Revision};
 use prost::Message as _;
 
-use crate::error::{Error, Result};
+use crate::error::{DIVERGED_TIMELINE_MESSAGE, Error, Result};
 use crate::format::bolt::writer::Writer;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
@@ -224,9 +224,6 @@ impl RecordSelection {
         self.hash_kv.as_ref().is_some_and(|filter| filter.includes(index, row))
     }
 }
-
-const DIVERGED_TIMELINE_MESSAGE: &str =
-    "the snapshot and the archive contain different changes for the same revision";
 
 /// Passes the surviving records up to the target revision to `write`: first those of `base`, then
 /// the later ones from `source`. Returns the HashKV, if `moment` requests it.

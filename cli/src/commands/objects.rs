@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_operations::get::{EncryptionConfig, KeyMatches};
+use etcdr_operations::get::{EncryptionConfig, KeyMatches, Values};
 use etcdr_operations::kubeadm::Host;
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
@@ -112,6 +112,29 @@ pub(super) async fn open_backup_keyspace(
 
     let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
     Ok((resolved.value, code))
+}
+
+/// Like [`open_backup_keyspace`], but returns only the keys that match `selector`.
+pub(super) async fn search_backup_keyspace(
+    global: &Global,
+    from: &str,
+    flags: MomentFlags,
+    selector: &Selector,
+    values: Values,
+) -> Result<(KeyMatches, ExitCode)> {
+    let reference = resolve::parse_backup_reference(global, Path::new(from))?;
+    let lookup = RecoveryPointLookup::new(global, flags);
+    lookup.require_repository(&reference)?;
+
+    let new_file = &scratch::create_file_in_temp_dir;
+    let search = lookup.resolver.search_keys(&reference, selector, values, new_file);
+    let mut resolved = lookup.report_resolution(&reference, Box::pin(search).await).await?;
+    if let Some(ids) = resolved.value.listed.take() {
+        name_cache::record_snapshot_ids(&resolved.global, ids);
+    }
+
+    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
+    Ok((resolved.value.matches, code))
 }
 
 /// Warns about revision ranges that are unreadable because of corruption. Returns

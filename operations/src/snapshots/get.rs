@@ -74,7 +74,7 @@ pub struct Version {
     /// etcd's version counter for the key.
     number: i64,
     /// The size of the value in bytes, even if the value was not loaded.
-    value_size: u64,
+    pub(crate) value_size: u64,
     /// Whether all versions of the key matched [`KeySearch::skips_version`].
     pub(crate) is_skipped: bool,
     /// Whether the value was dropped by [`KeySearch::omits_value`].

@@ -23,11 +23,13 @@ use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};
 use crate::support::download_cache::with_cache;
 
 mod access;
+mod keys;
 mod local;
 mod query;
 mod selection;
 
-pub use access::{Keys, encrypted};
+pub use access::encrypted;
+pub use keys::{FoundKeys, Keys};
 pub use local::DATABASE;
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub(crate) use query::base_snapshot_warnings;
@@ -189,6 +191,25 @@ impl Resolver<'_> {
             Ok(repository.into_source(stored))
         };
         let result = Box::pin(built).await;
+        Resolution { result, secondary, notices }
+    }
+
+    /// Like [`Self::build`], but writes no database. The source keeps what was downloaded.
+    async fn find_verified(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
+        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
+        let verified = async {
+            let (mut opened, name) = match result? {
+                LocatedReference::Resolved(source) => return Ok(source),
+                LocatedReference::InRepository(opened, name) => (opened, name),
+            };
+            opened.repository = opened.cached_in(&self.scratch);
+            let query = self.build_query(&name);
+            let identities = opened.load_identities_for(&query)?;
+            let finder = opened.finder(&identities);
+            let stored = query.verify(&finder, &self.progress, &mut notices).await?;
+            Ok(opened.into_source(stored))
+        };
+        let result = Box::pin(verified).await;
         Resolution { result, secondary, notices }
     }
 

@@ -4,12 +4,14 @@
 //! that read the pages also filter the records. As a result, little data is buffered, and the file
 //! is read sequentially.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use etcdr_schemas::report::UnreadRevisions;
-use etcdr_schemas::{ReadAt, Revision};
+use etcdr_schemas::{Diagnose as _, ExitCode, ReadAt, Revision};
 
+use crate::error::DIVERGED_TIMELINE_MESSAGE;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
@@ -118,21 +120,47 @@ impl<R: ReadAt> Rows<R> {
             },
         )?;
 
-        if let Some(Changes { source, after, .. }) = &self.archived_changes {
-            source(up_to, &mut |row_key, message| {
-                let problem = "a change is not a valid KeyValue message";
-                let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
-                if (row_key.main > *after && row_key.main <= up_to)
-                    && let Some((selected, _)) = choose(row_key, &kv)
-                {
-                    take(selected);
-                }
-                Ok(())
-            })?;
+        if let Some(changes) = &self.archived_changes {
+            self.select_changes(changes, last_read, choose, take)?;
         }
 
         unread.retain(|range| range.first <= up_to);
         Ok(unread)
+    }
+
+    /// Selects from the archived changes. If they repeat `last_read`, which is the snapshot's last
+    /// readable revision, they must agree with the snapshot.
+    fn select_changes<T>(
+        &self,
+        Changes { source, after, up_to }: &Changes,
+        last_read: Revision,
+        choose: &Choose<'_, T>,
+        take: &mut dyn FnMut(T),
+    ) -> Result<()> {
+        let mut repeated = None;
+        source(*up_to, &mut |row_key, message| {
+            let problem = "a change is not a valid KeyValue message";
+            let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
+            if row_key.main == last_read {
+                repeated = Some((row_key, message.to_vec()));
+            }
+            if (row_key.main > *after && row_key.main <= *up_to)
+                && let Some((selected, _)) = choose(row_key, &kv)
+            {
+                take(selected);
+            }
+            Ok(())
+        })?;
+
+        let Some((row_key, archived)) = repeated else { return Ok(()) };
+        match self.message(row_key) {
+            Ok(Some(saved)) if saved != archived => {
+                Err(Error::Stream { problem: DIVERGED_TIMELINE_MESSAGE })
+            }
+            // The scan has already reported a corrupt page.
+            Err(error) if error.exit_code() != ExitCode::Damaged => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the encoded `KeyValue` message of the snapshot's record at revision `at`.
@@ -148,21 +176,31 @@ impl<R: ReadAt> Rows<R> {
     /// # Errors
     /// Fails if a page on the path to the record is corrupt or unreadable.
     pub fn value(&self, at: RowKey) -> Result<Option<Vec<u8>>> {
-        let parse_value = |message: &[u8]| KeyValue::parse(message).map(|kv| kv.value.to_vec());
-        let Some(changes) =
-            self.archived_changes.as_ref().filter(|changes| at.main > changes.after)
-        else {
-            return Ok(self.message(at)?.as_deref().and_then(parse_value));
-        };
+        Ok(self.values(&BTreeSet::from([at]))?.remove(&at))
+    }
 
-        let mut value = None;
-        (changes.source)(at.main, &mut |row, message| {
-            if row == at {
-                value = parse_value(message);
-            }
-            Ok(())
-        })?;
-        Ok(value)
+    /// Like [`Self::value`] for several records, but reads the archived changes only once.
+    ///
+    /// # Errors
+    /// Fails if a page or a change is corrupt or unreadable.
+    pub fn values(&self, records: &BTreeSet<RowKey>) -> Result<BTreeMap<RowKey, Vec<u8>>> {
+        let parse = |at, message: &[u8]| KeyValue::parse(message).map(|kv| (at, kv.value.to_vec()));
+        let changes = self.archived_changes.as_ref();
+        let is_archived = |at: &RowKey| changes.is_some_and(|changes| at.main > changes.after);
+
+        let mut values = BTreeMap::new();
+        for at in records.iter().filter(|at| !is_archived(at)) {
+            values.extend(self.message(*at)?.and_then(|message| parse(*at, &message)));
+        }
+        if let Some((changes, last)) = changes.zip(records.last().filter(|at| is_archived(at))) {
+            (changes.source)(last.main, &mut |at, message| {
+                if records.contains(&at) {
+                    values.extend(parse(at, message));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(values)
     }
 }
 
@@ -234,6 +272,32 @@ mod tests {
         fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> std::io::Result<()> {
             self.1.try_send(offset).unwrap();
             self.0.read_exact_at(buf, offset)
+        }
+    }
+
+    #[test]
+    fn changes_that_repeat_the_last_record_must_agree_with_it() {
+        let open = |changes| {
+            let file = crate::local::LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
+            Rows::open(file, changes, 1).unwrap()
+        };
+        let (snapshot, mut keys) = (open(None), Vec::new());
+        snapshot.select(&|at, _| Some((at, 0)), &mut |at| keys.push(at)).unwrap();
+        let (first, last) = (keys[0], keys[keys.len() - 1]);
+        let next = RowKey::put(Revision(last.main.0 + 1), 0);
+
+        for (copied, agrees) in [(last, true), (first, false)] {
+            let message = snapshot.message(copied).unwrap().unwrap();
+            let source = Arc::new(move |_, take: &mut TakeRow<'_>| {
+                take(last, &message)?;
+                take(next, &message)
+            });
+            let rows = open(Some(Changes { source, after: last.main, up_to: next.main }));
+            assert_eq!(rows.select(&|_, _| Some(((), 0)), &mut drop).is_ok(), agrees);
+
+            let value_of = |at| snapshot.value(at).unwrap().unwrap();
+            let expected = BTreeMap::from([(first, value_of(first)), (next, value_of(copied))]);
+            assert_eq!(rows.values(&BTreeSet::from([first, next])).unwrap(), expected);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
-use etcdr_operations::get::{self, Values, Version};
+use etcdr_operations::get::{Values, Version};
 use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
@@ -32,6 +32,9 @@ mod decode;
 /// by using the snapshot's index. However, the command still reads the whole snapshot to list keys,
 /// to find a custom resource, or to determine that a key does not exist. The index also does not
 /// help if you request a point in time between two snapshots.
+///
+/// For a point in time, `snapshot get` builds no database. It checks the signatures, checksums and
+/// continuity of what it reads, but does not compare the HashKV. `etcdr verify` does that.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot get latest /registry/configmaps/shop/prices > value
@@ -68,11 +71,12 @@ pub(in crate::commands) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.to_key_selector()?;
-        let (keys, code) = objects::open_backup_keyspace(global, &self.from, self.moment).await?;
 
         let is_table = global.output == OutputFormat::Table && !self.decode;
         let values = if is_table { Values::Single } else { Values::All };
-        let search = get::read(keys.source, selector, values).await?;
+        let (search, code) =
+            objects::search_backup_keyspace(global, &self.from, self.moment, &selector, values)
+                .await?;
         name_cache::record_custom_resource_kinds(global, search.custom_kinds());
 
         let Some((key, version)) = search.keys.first_key_value() else {

@@ -89,17 +89,7 @@ impl Finder<'_> {
         let finder = self.with_repository(&repository);
 
         let written = finder.replay_to_file(point, history, file, progress, failed_segment).await;
-        written.map_err(|error| {
-            if error.diagnosis().code != ExitCode::Damaged {
-                return error;
-            }
-
-            let source = Box::new(error);
-            match failed_segment.get().cloned() {
-                Some(key) => Error::DamagedSegment { key, before: None, source },
-                None => Error::Damaged { revision: point.revision, base: point.base, source },
-            }
-        })
+        written.map_err(|error| name_corrupt_object(error, point, failed_segment))
     }
 
     /// Replays the changes into `file`. If a segment is unreadable, stores its object key in
@@ -112,8 +102,7 @@ impl Finder<'_> {
         progress: Arc<dyn Progress>,
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
-        let mut input = self.open_replay_input(point).await?;
-        input.changes.segments.unreadable_segment_key = Arc::clone(failed_segment);
+        let input = self.open_replay_input(point, failed_segment).await?;
 
         let work = move || {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
@@ -153,8 +142,18 @@ impl Finder<'_> {
         point: &FoundMoment,
         progress: Arc<dyn Progress>,
     ) -> Result<Option<StreamHash>, Error> {
+        self.replay_to_hash(point, progress, &Arc::default()).await
+    }
+
+    /// Like [`Finder::verify_hash`]. If a segment is unusable, stores its key in `failed_segment`.
+    pub(super) async fn replay_to_hash(
+        &self,
+        point: &FoundMoment,
+        progress: Arc<dyn Progress>,
+        failed_segment: &Arc<OnceLock<String>>,
+    ) -> Result<Option<StreamHash>, Error> {
         let ArchiveReplayInput { base_snapshot, mut changes, .. } =
-            self.open_replay_input(point).await?;
+            self.open_replay_input(point, failed_segment).await?;
         let work = move || {
             let db = Db::open(&*base_snapshot)?;
             let (target, proven) = changes.choose_target(&db, History::All)?;
@@ -180,9 +179,14 @@ impl Finder<'_> {
         }
     }
 
-    async fn open_replay_input(&self, point: &FoundMoment) -> Result<ArchiveReplayInput, Error> {
+    async fn open_replay_input(
+        &self,
+        point: &FoundMoment,
+        failed_segment: &Arc<OnceLock<String>>,
+    ) -> Result<ArchiveReplayInput, Error> {
         let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
         let mut segments = self.segment_record_source(point);
+        segments.unreadable_segment_key = Arc::clone(failed_segment);
         if let Some(cache) = self.repository.download_cache() {
             let changed_bytes = segments.record_bytes().unwrap_or_default();
             cache.expect_database(manifest.image.plain_size.saturating_add(changed_bytes));
@@ -242,6 +246,23 @@ impl ArchivedChanges {
             hashed: reference_hash.as_ref().map(|hash| (hash.revision, hash.compact_revision)),
         };
         Ok((target, reference_hash))
+    }
+}
+
+/// Attributes corruption to `failed_segment`, or else to the base snapshot.
+pub(super) fn name_corrupt_object(
+    error: Error,
+    point: &FoundMoment,
+    failed_segment: &OnceLock<String>,
+) -> Error {
+    if error.diagnosis().code != ExitCode::Damaged {
+        return error;
+    }
+
+    let source = Box::new(error);
+    match failed_segment.get().cloned() {
+        Some(key) => Error::DamagedSegment { key, before: None, source },
+        None => Error::Damaged { revision: point.revision, base: point.base, source },
     }
 }
 

@@ -1,15 +1,16 @@
-//! Builds a recovery point while skipping corrupt and unreadable objects.
+//! Builds or verifies a recovery point while skipping corrupt and unreadable objects.
 //!
 //! A corrupt snapshot is replaced with another snapshot, and a corrupt merged segment with its
 //! short segments if they still exist. This takes longer but loses no data.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
+use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Revision};
 
-use super::builder::WrittenMoment;
+use super::builder::{WrittenMoment, name_corrupt_object};
 use super::finder::{Finder, Search};
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
@@ -51,6 +52,14 @@ impl BuiltMoment {
     }
 }
 
+/// A recovery point whose replay has succeeded.
+pub(crate) struct Replayed<T> {
+    pub(crate) found: FoundMoment,
+    pub(crate) output: T,
+    /// The warnings about objects that were replaced with others.
+    pub(crate) notices: Vec<Notice>,
+}
+
 impl Finder<'_> {
     /// Finds a recovery point and writes its database to a file from `create_file`. Returns `None`
     /// if nothing is archived.
@@ -88,28 +97,55 @@ impl Finder<'_> {
             Ok(file) => with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE),
             Err(_) => self.repository.clone(),
         };
-        let finder = self.with_repository(&repository);
-        let mut loader = finder.start_tolerant_search();
+        let finder = &self.with_repository(&repository);
+        let write = |point, failed_segment| async move {
+            let (file, progress) = (create_file()?, Arc::clone(progress));
+            finder.write_or_name_segment(&point, history, file, progress, &failed_segment).await
+        };
+
+        let Search { result, skipped } = finder.replay_in_scope(name, scope, write).await;
+        let to_built = |Replayed { found, output, notices }| {
+            let mut built = BuiltMoment::new(found, output);
+            built.prepend_notices(notices);
+            built
+        };
+        Search { result: result.map(|replayed| replayed.map(to_built)), skipped }
+    }
+
+    /// Like [`Finder::build_in_scope`], but writes nothing. The output is the matching HashKV.
+    pub(crate) async fn verify_in_scope(
+        &self,
+        name: MomentName,
+        scope: SearchScope,
+        progress: &Arc<dyn Progress>,
+    ) -> Search<Replayed<Option<StreamHash>>> {
+        let verify = |point, failed_segment| async move {
+            let hash = self.replay_to_hash(&point, Arc::clone(progress), &failed_segment).await;
+            hash.map_err(|error| name_corrupt_object(error, &point, &failed_segment))
+        };
+        self.replay_in_scope(name, scope, verify).await
+    }
+
+    /// Tries `replay` on the routes to a recovery point. If a segment is unusable, `replay` must
+    /// store its key in the second argument.
+    async fn replay_in_scope<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        name: MomentName,
+        scope: SearchScope,
+        replay: impl Fn(FoundMoment, Arc<OnceLock<String>>) -> F,
+    ) -> Search<Replayed<T>> {
+        let mut loader = self.start_tolerant_search();
         let mut failures = FailedAttempts::default();
         let mut stale_retries = 0;
 
         loop {
-            let Search { result, skipped } = finder.choose_with(&mut loader, name, scope).await;
+            let Search { result, skipped } = self.choose_with(&mut loader, name, scope).await;
             let failed_segment = Arc::default();
             let (point, error) = match result {
                 Ok(Some(point)) if !failures.forbid(Some(point.revision)) => {
-                    let point = Box::pin(finder.match_accounts(&mut loader, point, scope)).await;
-                    let write = async {
-                        let (file, progress) = (create_file()?, Arc::clone(progress));
-                        finder
-                            .write_or_name_segment(&point, history, file, progress, &failed_segment)
-                            .await
-                    };
-                    match write.await {
-                        Ok(written) => {
-                            return failures
-                                .conclude(Some(BuiltMoment::new(point, written)), skipped);
-                        }
+                    let point = Box::pin(self.match_accounts(&mut loader, point, scope)).await;
+                    match replay(point.clone(), Arc::clone(&failed_segment)).await {
+                        Ok(output) => return failures.conclude(Some((point, output)), skipped),
                         Err(error) => (Some(point), error),
                     }
                 }
@@ -184,28 +220,27 @@ impl FailedAttempts {
         self.excluded.iter().any(|it| it.is_unreadable() && it.may_be_newer_than(revision))
     }
 
-    /// Ends the search with `built`, or with the first error if that result is forbidden.
-    fn conclude(
+    /// Ends the search with a point and its output, or with the first error if that is forbidden.
+    fn conclude<T>(
         mut self,
-        mut built: Option<BuiltMoment>,
+        result: Option<(FoundMoment, T)>,
         mut skipped: Vec<SkippedData>,
-    ) -> Search<BuiltMoment> {
-        let revision = built.as_ref().map(|built| built.found.revision);
+    ) -> Search<Replayed<T>> {
+        let revision = result.as_ref().map(|(found, _)| found.revision);
         if self.forbid(revision)
             && let Some(error) = self.first_error.take()
         {
             return self.give_up(error, skipped);
         }
-        if let Some(built) = &mut built {
-            built.prepend_notices(self.notices);
-        }
+        let replayed =
+            result.map(|(found, output)| Replayed { found, output, notices: self.notices });
         skipped.extend(self.excluded.into_iter().filter(|it| it.may_be_newer_than(revision)));
-        Search { result: Ok(built), skipped }
+        Search { result: Ok(replayed), skipped }
     }
 
     /// Ends the search after `last_error`. A wrong key fails for many objects, so only the first
     /// unreadable one is reported.
-    fn give_up(self, last_error: Error, mut skipped: Vec<SkippedData>) -> Search<BuiltMoment> {
+    fn give_up<T>(self, last_error: Error, mut skipped: Vec<SkippedData>) -> Search<T> {
         skipped.extend(self.excluded.into_iter().find(SkippedData::is_unreadable));
         let error = match last_error {
             Error::NotCovered { before, .. } => {

@@ -179,11 +179,19 @@ impl ObjectReader {
     ) -> Result<(), Error> {
         let needed: BTreeSet<_> =
             matches.keys.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
-        for key in needed {
-            if let Some(version) = matches.namespaces_and_crds.get(&*key)
-                && let Some(value) = self.mvcc_records.value(version.at)?
-            {
-                objects.add(&key, value, version.lease, InclusionReason::Dependency)?;
+        let versions: Vec<_> = needed
+            .iter()
+            .filter_map(|key| matches.namespaces_and_crds.get_key_value(&**key))
+            .collect();
+        if versions.iter().map(|(_, it)| it.value_size).sum::<u64>() > MAX_BUFFERED_BYTES as u64 {
+            return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
+        }
+
+        let records = versions.iter().map(|(_, version)| version.at).collect();
+        let mut values = self.mvcc_records.values(&records)?;
+        for (key, version) in versions {
+            if let Some(value) = values.remove(&version.at) {
+                objects.add(key, value, version.lease, InclusionReason::Dependency)?;
             }
         }
         Ok(())

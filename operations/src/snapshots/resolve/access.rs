@@ -1,52 +1,22 @@
-//! Verifies, inspects and reads every kind of [`Source`].
+//! Verifies and inspects every kind of [`Source`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_repository::{Identities, temporary_key, unpack};
-use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::inspect::{self as engine, Options};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::temporary::TemporaryKey;
-use etcdr_schemas::report::{FileState, History, InspectReport, Level, VerifyReport};
-use etcdr_schemas::{ClusterId, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::report::{InspectReport, Level, VerifyReport};
 use tokio::task::spawn_blocking;
 
-use super::local::{PlainDatabaseFile, database_path, wal_notices};
-use super::{BuildOptions, Reference, Resolution, Resolver, Source};
+use super::local::{PlainDatabaseFile, database_path};
+use super::{Resolver, Source};
 use crate::Error;
-use crate::archive::{BuiltMoment, FoundMoment, MakeFile};
-use crate::snapshots::files::FetchedFile;
-use crate::snapshots::get::KeySource;
+use crate::archive::{BuiltMoment, MakeFile};
 use crate::snapshots::inspect;
 use crate::snapshots::verify::{self, VerifyOptions};
 use crate::support::stop::{StopFlag, StoppableProgress};
-
-/// The etcd keys of a recovery point, ready to be read.
-pub struct Keys {
-    /// The reader for the keys.
-    pub source: KeySource,
-    /// A name that keeps referring to the same data, unlike `latest` or `now`.
-    pub label: String,
-    /// Whether the keys come from a corrupt snapshot, so that some may be missing.
-    pub is_corrupt: bool,
-    /// The snapshots that were listed to resolve the name, or `None` if the source is not a stored
-    /// snapshot.
-    pub listed: Option<Vec<SnapshotId>>,
-    /// The ID of the etcd cluster that was backed up, if the source records it.
-    pub cluster_id: Option<ClusterId>,
-}
-
-impl Keys {
-    const fn new(source: KeySource, label: String) -> Self {
-        Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
-    }
-
-    fn from_point_in_time(source: KeySource, point: &FoundMoment) -> Self {
-        let keys = Self::new(source, point.pinned_name());
-        Self { cluster_id: Some(point.history.cluster_id), ..keys }
-    }
-}
 
 impl Resolver<'_> {
     /// Verifies a source up to `level`, using `new_file` to create any temporary file.
@@ -197,103 +167,6 @@ impl Resolver<'_> {
         Ok(InspectReport { subject, ..report?? })
     }
 
-    /// Resolves a reference and opens its keys. Runs the inexpensive checks first: the checksum of
-    /// a file, or the HashKV of a point in time.
-    pub async fn keys(&self, reference: &Reference, new_file: &MakeFile<'_>) -> Resolution<Keys> {
-        let file = &|| new_file().map(encrypted);
-        let options = BuildOptions { history: History::All, file, progress: &self.progress };
-        let Resolution { result, secondary, mut notices } = self.build(reference, options).await;
-
-        let result = match result {
-            Ok(source) => self.open_verified_keyspace(source, new_file, &mut notices).await,
-            // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
-            Err(error) if is_base_snapshot_unreadable(&error) => {
-                notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
-                let source = self.find(reference).await.result;
-                let keys = async { self.unchecked_keys(source?, new_file).await };
-                keys.await.map(|keys| Keys { is_corrupt: true, ..keys })
-            }
-            Err(error) => Err(error),
-        };
-        Resolution { result, secondary, notices }
-    }
-
-    async fn open_verified_keyspace(
-        &self,
-        source: Source<BuiltMoment>,
-        new_file: &MakeFile<'_>,
-        notices: &mut Vec<Notice>,
-    ) -> Result<Keys, Error> {
-        match source {
-            Source::PointInTime(_, built) => {
-                let keys = KeySource::from_file(built.written.reader()?);
-                Ok(Keys::from_point_in_time(keys, &built.found))
-            }
-            Source::Snapshot(opened, snapshot) => {
-                self.unchecked_keys(Source::Snapshot(opened, snapshot), new_file).await
-            }
-            Source::External(fetched) => {
-                verify_checksum(&fetched.path(), &fetched.file.facts.name, notices).await?;
-                open_external_keyspace(&fetched)
-            }
-            Source::File(path) | Source::DataDirectory(path) => {
-                let label = path.display().to_string();
-                let database = database_path(path.clone())?;
-                notices.extend(wal_notices(&path));
-
-                let plain = self.open_plain_database(&database, new_file).await?;
-                verify_checksum(&plain.path(), &label, notices).await?;
-                Ok(Keys::new(KeySource::file(&plain.path())?, label))
-            }
-        }
-    }
-
-    /// Opens the keys of a source in place, without building or checking a database.
-    ///
-    /// # Errors
-    /// Fails if the source cannot be opened or decrypted.
-    pub async fn unchecked_keys(
-        &self,
-        source: Source<FoundMoment>,
-        new_file: &MakeFile<'_>,
-    ) -> Result<Keys, Error> {
-        match source {
-            Source::Snapshot(opened, snapshot) => {
-                let identities = opened.settings.identities()?;
-                let (finder, cached) =
-                    (opened.finder(&identities), opened.cached_in(&self.scratch));
-                let finder = finder.with_repository(&cached);
-                let keys = KeySource::snapshot(&finder, &snapshot.id).await?;
-                Ok(Keys {
-                    cluster_id: snapshot.cluster_id(),
-                    listed: Some(snapshot.listing.ids),
-                    ..Keys::new(keys, snapshot.id.to_string())
-                })
-            }
-            Source::PointInTime(opened, point) => {
-                let identities = opened.settings.identities()?;
-                let (finder, cached) =
-                    (opened.finder(&identities), opened.cached_in(&self.scratch));
-                let keys = KeySource::moment(&finder.with_repository(&cached), &point).await?;
-                Ok(Keys::from_point_in_time(keys, &point))
-            }
-            Source::External(fetched) => open_external_keyspace(&fetched),
-            Source::File(path) | Source::DataDirectory(path) => {
-                let label = path.display().to_string();
-                let plain = self.open_plain_database(&database_path(path)?, new_file).await?;
-                Ok(Keys::new(KeySource::file(&plain.path())?, label))
-            }
-        }
-    }
-
-    async fn open_plain_database(
-        &self,
-        path: &Path,
-        new_file: &MakeFile<'_>,
-    ) -> Result<PlainDatabaseFile, Error> {
-        PlainDatabaseFile::open(path, &self.load_identities_for(path)?, new_file).await
-    }
-
     /// Loads the decryption keys if the file at `path` is encrypted.
     pub(crate) fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
         unpack::identities_for(path, || self.settings.identities())
@@ -305,30 +178,4 @@ impl Resolver<'_> {
 #[must_use]
 pub fn encrypted(file: OutFile) -> OutFile {
     file.encrypted(TemporaryKey::new(temporary_key()))
-}
-
-fn open_external_keyspace(fetched: &FetchedFile) -> Result<Keys, Error> {
-    let label = format!("{:08x}", fetched.file.facts.id.nonce());
-    Ok(Keys::new(KeySource::file(&fetched.path())?, label))
-}
-
-/// Returns `true` if pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,
-/// because any of the keys could then be wrong.
-fn is_base_snapshot_unreadable(error: &Error) -> bool {
-    let Error::Damaged { source, .. } = error else { return false };
-    matches!(**source, Error::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
-}
-
-/// Verifies a plain snapshot file against the checksum at its end, if it has one.
-async fn verify_checksum(path: &Path, name: &str, notices: &mut Vec<Notice>) -> Result<(), Error> {
-    let hidden: Arc<dyn Progress> = Arc::new(NoProgress);
-    let report = verify::file(path, unpack::open(path)?, Level::Content, &hidden).await?;
-
-    let findings = report.findings.into_iter().map(|finding| finding.message);
-    if report.ok {
-        notices.extend(findings.map(|message| NoticeKind::GetFinding.with(message)));
-        return Ok(());
-    }
-    let reason = findings.collect::<Vec<_>>().join("; ");
-    Err(Error::UnusableFile { name: name.to_owned(), state: FileState::Damaged, reason })
 }

@@ -6,6 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Listing, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
+use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
 use crate::Error;
@@ -146,12 +147,39 @@ impl<'a> Query<'a> {
         };
         notices.extend(self.discarded_revision_note(finder, built.as_ref().err()).await);
         if let Some(built) = built? {
-            notices.extend(describe_point_in_time(self.name, &built));
+            notices.extend(describe_point_in_time(self.name, &built.found));
+            notices.push(describe_verification(built.written.proven.as_ref()));
             notices.extend(base_snapshot_warnings(finder, &built.found).await?);
             notices.extend(built.notices());
             return Ok(Stored::PointInTime(built));
         }
         self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
+    }
+
+    /// Like [`Self::build`], but only checks the records of a point in time and their HashKV.
+    pub(super) async fn verify(
+        &self,
+        finder: &Finder<'_>,
+        progress: &Arc<dyn Progress>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<Stored<FoundMoment>, Error> {
+        let verified = match self.point_in_time {
+            Some(point) => {
+                let search = finder.verify_in_scope(point, self.scope(), progress).await;
+                search.report_skipped(|skipped| notices.push(skipped.notice()))
+            }
+            None => Ok(None),
+        };
+        notices.extend(self.discarded_revision_note(finder, verified.as_ref().err()).await);
+        let Some(verified) = verified? else {
+            return self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot);
+        };
+        notices.extend(describe_point_in_time(self.name, &verified.found));
+        notices.push(describe_verification(verified.output.as_ref()));
+        notices.extend(base_snapshot_warnings(finder, &verified.found).await?);
+        notices.extend(verified.notices);
+        notices.extend(verified.found.notices());
+        Ok(Stored::PointInTime(verified.found))
     }
 
     /// Returns the pinned name of a revision that was refused because it precedes a break. The
@@ -256,11 +284,8 @@ pub(crate) async fn base_snapshot_warnings(
     Ok(suspect.chain(started_empty).collect())
 }
 
-/// Describes which revision a name refers to, what it is built from, and how it was verified.
-fn describe_point_in_time(
-    name: &SnapshotName,
-    BuiltMoment { found, written, .. }: &BuiltMoment,
-) -> Vec<Notice> {
+/// Describes which revision a name refers to, and what it is built from.
+pub(super) fn describe_point_in_time(name: &SnapshotName, found: &FoundMoment) -> Vec<Notice> {
     let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S%.3f UTC");
     let time_suffix = found.at.map(|time| format!(", {}", format_time(time))).unwrap_or_default();
     let changes = if found.uses_later_snapshot() {
@@ -292,13 +317,16 @@ fn describe_point_in_time(
         }
     });
 
-    let verified = match &written.proven {
+    [resolved].into_iter().chain(next_change).collect()
+}
+
+fn describe_verification(matching_hash: Option<&StreamHash>) -> Notice {
+    match matching_hash {
         Some(recorded) => NoticeKind::PitrHashVerified.with(format!(
             "the HashKV at revision {} matches the one recorded from a live member",
             recorded.revision
         )),
         None => NoticeKind::PitrChecksumsVerified
             .with("segment checksums match; no HashKV had been recorded yet for comparison"),
-    };
-    [Some(resolved), next_change, Some(verified)].into_iter().flatten().collect()
+    }
 }

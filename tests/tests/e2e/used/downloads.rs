@@ -8,8 +8,8 @@ use etcdr_tests::namespaces;
 use etcdr_tests::process::{BackgroundProcess, wrap_command};
 use etcdr_tests::trees::remove_tree;
 
-use self::Access::{Reads, Writes};
-use self::Disk::{Ample, NoTempDir, OneCopy};
+use self::Access::{Compares, Fails, Reads, Writes};
+use self::Disk::{Ample, HalfCopy, NoTempDir, OneCopy};
 use super::{ARCHIVE, scaled};
 
 /// The size of a stored chunk, which is the least that a reader downloads.
@@ -33,6 +33,7 @@ type Row = (&'static str, &'static [&'static str], Access, Disk);
 const ROWS: &[Row] = &[
     ("restore NAME --name m --data-dir out/data", ALL, Writes, Ample),
     ("restore NAME --name m --data-dir out/data --kubernetes", ALL, Writes, Ample),
+    ("restore NAME --name m --data-dir out/data --dry-run", LATEST, Compares, Ample),
     ("snapshot export NAME out/snapshot.db", ALL, Writes, Ample),
     ("drill NAME --sandbox out --nice 0 --no-report", ALL, Writes, Ample),
     ("open NAME --sandbox out", ALL, Writes, Ample),
@@ -51,16 +52,22 @@ const ROWS: &[Row] = &[
     ("snapshot get NAME /registry/configmaps/team-4/ --prefix", LATEST, Reads, NoTempDir),
     ("inspect NAME", LATEST, Reads, NoTempDir),
     ("undelete NAME -n team-4", LATEST, Reads, NoTempDir),
+    ("snapshot get NAME /app/blobs/0", NOW, Reads, NoTempDir),
+    ("undelete NAME -n team-4", NOW, Reads, HalfCopy),
+    ("restore NAME --name m --data-dir out/data", NOW, Fails, HalfCopy),
     ("restore NAME --name m --data-dir out/data", NOW, Writes, OneCopy),
     ("snapshot export NAME out/snapshot.db", NOW, Writes, OneCopy),
     ("verify NAME --level semantic", NOW, Reads, OneCopy),
-    ("snapshot get NAME /app/blobs/0", NOW, Reads, OneCopy),
 ];
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     /// The command writes a database, and downloads each object once.
     Writes,
+    /// The command compares a snapshot with `now`, and downloads each object once.
+    Compares,
+    /// The command lacks space, and stops within three passes.
+    Fails,
     /// The command only reads, and makes at most three passes.
     Reads,
 }
@@ -72,6 +79,8 @@ enum Disk {
     NoTempDir,
     /// `TMPDIR` and the output share a file system with room for only one copy of the database.
     OneCopy,
+    /// That file system has room for half of the database.
+    HalfCopy,
 }
 
 #[test]
@@ -85,9 +94,15 @@ fn downloads_are_bounded_for_every_recovery_point_and_disk() {
     check_rows(|line, name, disk| !is_quick(line, name, disk));
 }
 
-/// The quick tier runs every command on `now`, and restores of every recovery point.
+/// The quick tier runs every command on `now`, restores of every recovery point, and the commands
+/// that have no room for the database.
 fn is_quick(line: &str, name: &str, disk: Disk) -> bool {
-    disk == Ample && (name == "now" || line.starts_with("restore "))
+    match disk {
+        Ample => name == "now" || line.starts_with("restore "),
+        NoTempDir => name == "now" && line.starts_with("snapshot get "),
+        OneCopy => false,
+        HalfCopy => true,
+    }
 }
 
 /// Runs the selected rows, and reports all that fail.
@@ -103,10 +118,11 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
     let mut failures = String::new();
     for &(line, names, access, disk) in ROWS {
         for name in names.iter().filter(|name| is_selected(line, name, disk)) {
-            if disk == OneCopy && !namespaces::available() {
+            if matches!(disk, OneCopy | HalfCopy) && !namespaces::available() {
                 continue;
             }
-            let stored = ARCHIVE.repository.bytes_up_to(ARCHIVE.state(name).revision);
+            let last_read = if access == Compares { "now" } else { name };
+            let stored = ARCHIVE.repository.bytes_up_to(ARCHIVE.state(last_read).revision);
             let max_bytes = max_downloaded_bytes(stored, name, access, disk);
             let line = line.replace("NAME", name);
             let (bytes, error) = run_command(&backup, &line, disk, max_bytes);
@@ -116,6 +132,8 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
             eprintln!("{row}");
             if bytes > max_bytes {
                 writeln!(failures, "{row}; stopped at the limit of {max_bytes}").unwrap();
+            } else if access == Fails {
+                assert!(error.as_ref().is_some_and(|it| it.contains("space")), "{row}; {error:?}");
             } else if let Some(error) = error {
                 writeln!(failures, "{row}; {error}").unwrap();
             } else if bytes < CHUNK_BYTES {
@@ -128,11 +146,12 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
 
 fn max_downloaded_bytes(stored: u64, name: &str, access: Access, disk: Disk) -> u64 {
     match (access, disk) {
-        (_, OneCopy) => MAX_PASSES_ON_SMALL_DISK * stored + METADATA_BYTES,
+        (Fails, _) => 3 * stored,
+        (_, OneCopy | HalfCopy) => MAX_PASSES_ON_SMALL_DISK * stored + METADATA_BYTES,
         (Reads, _) => 3 * stored + METADATA_BYTES,
         // The plan for a snapshot reads a few of its pages before the download starts.
         (Writes, _) if name == "latest" => stored * 6 / 5 + 3 * CHUNK_BYTES,
-        (Writes, _) => stored * 6 / 5,
+        (Writes | Compares, _) => stored * 6 / 5,
     }
 }
 
@@ -153,9 +172,12 @@ fn run_command(
     command.envs(bucket.env());
     command
         .env("TMPDIR", if disk == NoTempDir { out_dir.join("missing") } else { out_dir.clone() });
-    if disk == OneCopy {
+    if matches!(disk, OneCopy | HalfCopy) {
         let wal_bytes = if line.starts_with("restore ") { WAL_RESERVE_BYTES } else { 0 };
-        let size = ARCHIVE.database_bytes * 5 / 4 + wal_bytes;
+        let size = match disk {
+            HalfCopy => ARCHIVE.database_bytes / 2,
+            _ => ARCHIVE.database_bytes * 5 / 4 + wal_bytes,
+        };
         let script = format!("mount -t tmpfs -o size={size} tmpfs out && exec \"$@\"");
         command = wrap_command(&command, &["unshare", "-Urm", "/bin/sh", "-c", &script, "sh"]);
     }
