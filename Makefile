@@ -11,6 +11,7 @@ help:
 	@echo "make test-extended  only what test-all adds to test"
 	@echo "make check-extended the same and the lints, as CI runs them after test"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
+	@echo "make test-patches   the same on every installed patch release"
 	@echo "make test-long      the tests that take the most CPU time"
 	@echo "make test-sweep     every fault on every file that a restore or a recovery opens"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
@@ -42,6 +43,10 @@ test-extended test-all test-stale test-kube test-systemd: setup
 test-versions test-long: setup-quick
 	scripts/test $(@:test-%=%)
 
+test-patches: setup-quick
+	ETCDR_TEST_EVERY_PATCH=1 scripts/test versions
+	ETCDR_TEST_EVERY_PATCH=1 scripts/test all ::older_etcd snapshot_from_any_version_
+
 test-sweep: setup-quick
 	scripts/test long sweep::whole
 
@@ -59,10 +64,12 @@ bench:
 	scripts/etcd-install >/dev/null
 	scripts/bench
 
+# Only the repository crate has code that depends on features.
 lint:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --features etcdr-tests/bench --locked -- -D warnings
-	cargo clippy --workspace --bin etcdr --no-default-features --locked -- -D warnings
+	cargo clippy --package etcdr-repository --package etcdr-test-features --no-default-features \
+		--locked -- -D warnings
 	scripts/check-api
 	scripts/lint-tools
 	scripts/lint-scripts
@@ -83,8 +90,7 @@ setup-quick:
 
 setup: setup-quick
 	scripts/test-tools
-	scripts/debian-systems
-	scripts/kube-packages
+	scripts/debian-systems & scripts/kube-packages && wait $$!
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-long test-sweep test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup

@@ -8,12 +8,11 @@ use crate::table::{self, Row, TestId};
 
 /// The rows of the table that belong to the extended tier, each with its files as Git pathspecs.
 /// `check` runs such a row only if these files have changed since the row last passed.
-const GATE_ROWS: [(&str, &[&str]); 7] = [
+const GATE_ROWS: [(&str, &[&str]); 6] = [
     ("e2e packaging::published_packages_are_complete_and_run", PACKAGING_FILES),
     ("e2e packaging::binary_that_needs_a_newer_libc_is_not_packaged", PACKAGING_FILES),
     ("e2e examples::timing::alert_rules_distinguish_two_clusters", &["examples/prometheus"]),
     ("kube values", KUBE_FILES),
-    ("kube recovery", KUBE_FILES),
     ("kube two-hosts-lost", KUBE_FILES),
     ("systemd two-hosts-lost", SYSTEMD_FILES),
 ];
@@ -277,7 +276,7 @@ mod tests {
                          old 2027-01-01T00:00 1 kube recovery
                          new 2027-02-01T00:00 1 kube values
                          never kube recovery-by-hand
-                         never systemd two-hosts-lost";
+                         old 2027-01-01T00:00 1 systemd two-hosts-lost";
 
     /// Returns the tests and commands that `scripts/test ARGS` runs, in order.
     fn select(args: &str, table: &str) -> Result<String> {
@@ -305,17 +304,17 @@ mod tests {
     fn each_tier_selects_its_tests_once() {
         for (args, expected) in [
             ("quick", "doctests fast+tool timing::t"),
-            ("extended", "tool+slow recovery values two-hosts-lost"),
-            ("check-extended", "lint tool+slow recovery values two-hosts-lost"),
-            ("all", "doctests fast+tool+slow timing::t recovery values two-hosts-lost"),
-            ("check", "lint doctests fast+tool+slow timing::t recovery two-hosts-lost"),
+            ("extended", "tool+slow values two-hosts-lost"),
+            ("check-extended", "lint tool+slow values two-hosts-lost"),
+            ("all", "doctests fast+tool+slow timing::t values two-hosts-lost"),
+            ("check", "lint doctests fast+tool+slow timing::t two-hosts-lost"),
             ("all lo", "slow+long"),
             ("long", "long"),
             ("kube", "recovery values recovery-by-hand"),
             ("kube recover", "recovery recovery-by-hand"),
             ("kube recovery", "recovery"),
             ("systemd", "two-hosts-lost"),
-            ("stale", "recovery-by-hand two-hosts-lost recovery long values"),
+            ("stale", "recovery-by-hand recovery two-hosts-lost long values"),
         ] {
             assert_eq!(select(args, TABLE).unwrap(), expected, "{args}");
         }

@@ -29,7 +29,7 @@ case $1 in
 esac
 END
 chmod +x tests/kube/run
-printf 'never kube %s\n' fails leaks skips-a-part cannot-run recovery >tests/last-passed.txt
+printf 'never kube %s\n' fails leaks skips-a-part cannot-run values >tests/last-passed.txt
 
 cargo generate-lockfile --offline
 git init -q
@@ -82,7 +82,7 @@ fn stale_run_continues_after_failures_and_records_only_complete_passes() {
     assert_eq!(workspace.run("\"$0\" kube cannot-run", 1), ["cannot-run"]);
 
     assert_eq!(workspace.run("\"$0\" stale", 1).len(), 5);
-    assert_eq!(workspace.passed_rows(), ["recovery"]);
+    assert_eq!(workspace.passed_rows(), ["values"]);
     assert!(!Path::new("/proc").join(workspace.read("leaked").trim()).exists());
 }
 
@@ -98,7 +98,7 @@ fn check_runs_a_scenario_until_it_has_passed_on_its_committed_files() {
         ("touch charts/new.yaml", true),
         ("rm charts/new.yaml; echo >charts/values.yaml", true),
         ("git checkout charts", false),
-        ("sed -i '/recovery/s/^[^ ]*/00000000/' tests/last-passed.txt", true),
+        ("sed -i '/values/s/^[^ ]*/00000000/' tests/last-passed.txt", true),
     ] {
         let scenarios = workspace.run(&format!("{change}\n\"$0\" check"), 0);
         assert_eq!(scenarios.len(), usize::from(is_run), "{change}");

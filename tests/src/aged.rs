@@ -68,15 +68,15 @@ impl AgedRepository {
         ]);
         let cluster =
             Cluster::from_members(versions::newest(), members, ClusterSettings::default());
-        cluster.ctl(&["put", "/old", "1"]);
-        cluster.ctl(&["put", "/base", "1"]);
+        cluster.put("/old", "1");
+        cluster.put("/base", "1");
         let base = cluster.revision().to_string();
         backup.use_cluster(&cluster);
 
         let mut aged = Self { bucket, backup, cluster, original: BTreeMap::new() };
         let mut agent = aged.start_agent("first", "1s");
         for number in 0..3 {
-            aged.cluster.ctl(&["put", "/new", &number.to_string()]);
+            aged.cluster.put("/new", number.to_string());
             let revision = aged.cluster.revision();
             agent.wait_for_status("the change", |status| status["stream"]["durable"] == revision);
         }

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::certs::Certs;
+use crate::gateway::{Gateway, encode_base64};
 pub use crate::ports::free_port;
 use crate::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
-use crate::versions::EtcdVersion;
+use crate::versions::{EtcdVersion, GO_GC_PERCENT};
 
 /// Optional settings for a test cluster.
 #[derive(Debug, Clone, Default)]
@@ -181,6 +182,7 @@ impl Cluster {
         ]);
         etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
 
+        etcd.env("GOGC", GO_GC_PERCENT);
         // Test data need not be durable.
         etcd.arg("--unsafe-no-fsync");
         // At the default cost, one login takes over a second on a busy host.
@@ -205,16 +207,22 @@ impl Cluster {
         }
     }
 
+    fn is_ready(&self, endpoint: &str) -> bool {
+        // After a refused connection, etcdctl would wait for a second.
+        if !self.settings.tls && TcpStream::connect(endpoint.trim_start_matches("http://")).is_err()
+        {
+            return false;
+        }
+        // The read is linearizable, so it succeeds only if the member has a leader.
+        let read = ["--dial-timeout=2s", "--command-timeout=3s", "get", "no-such-key"];
+        let output = self.ctl_at(endpoint, &read);
+        output.code == 0 || output.stderr.contains("user name is empty")
+    }
+
     fn wait_until_ready(&mut self) {
         let start = Instant::now();
         loop {
-            // The read is linearizable, so it succeeds only if the member has a leader.
-            let is_ready = self.endpoints.iter().all(|endpoint| {
-                let read = ["--dial-timeout=2s", "--command-timeout=3s", "get", "no-such-key"];
-                let output = self.ctl_at(endpoint, &read);
-                output.code == 0 || output.stderr.contains("user name is empty")
-            });
-            if is_ready {
+            if self.endpoints.iter().all(|endpoint| self.is_ready(endpoint)) {
                 return;
             }
 
@@ -246,6 +254,26 @@ impl Cluster {
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.endpoints[0]
+    }
+
+    /// Returns the first member's gateway, unless it needs credentials. A request costs a small
+    /// fraction of the CPU time that `etcdctl` needs to start.
+    fn gateway(&self) -> Option<Gateway> {
+        (!self.settings.tls && self.user.is_none()).then(|| Gateway::new(self.endpoint()))
+    }
+
+    /// Sets `key` to `value` on the first member.
+    ///
+    /// # Panics
+    /// Panics if the request fails.
+    #[track_caller]
+    pub fn put(&self, key: &str, value: impl AsRef<[u8]>) {
+        match self.gateway() {
+            Some(gateway) => gateway.put(key, value),
+            // etcdctl does not accept an empty value on stdin.
+            None if value.as_ref().is_empty() => _ = self.ctl(&["put", key, ""]),
+            None => _ = self.ctl_with_stdin(&["put", key], value.as_ref()),
+        }
     }
 
     /// Runs `etcdctl` against `endpoint`, without checking the exit code.
@@ -329,7 +357,13 @@ impl Cluster {
     /// Panics if the cluster does not respond.
     #[must_use]
     pub fn revision(&self) -> i64 {
-        self.ctl_json(&["get", "no-such-key"])["header"]["revision"].as_i64().expect("a revision")
+        let from_gateway = |gateway: Gateway| {
+            let response = gateway.send("kv/range", &json!({"key": encode_base64("no-such-key")}));
+            response["header"]["revision"].as_str()?.parse().ok()
+        };
+        // Only etcdctl repeats a read that an election has interrupted.
+        let from_etcdctl = || self.ctl_json(&["get", "no-such-key"])["header"]["revision"].as_i64();
+        self.gateway().and_then(from_gateway).or_else(from_etcdctl).expect("a revision")
     }
 
     /// Sums the samples of a member's metric whose labels contain all of `labels`.

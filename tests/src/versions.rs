@@ -7,6 +7,9 @@ use std::sync::OnceLock;
 
 use crate::{process, skip};
 
+/// With Go's default of 100, garbage collection is up to a third of the start of etcd's programs.
+pub(crate) const GO_GC_PERCENT: &str = "400";
+
 /// An installed etcd version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EtcdVersion {
@@ -41,6 +44,7 @@ impl EtcdVersion {
     pub fn etcdctl(&self) -> Command {
         let mut etcdctl = process::command(self.tool("etcdctl"));
         etcdctl.args(["--dial-timeout=20s", "--command-timeout=20s"]);
+        etcdctl.env("GOGC", GO_GC_PERCENT);
         etcdctl
     }
 
@@ -53,7 +57,21 @@ impl EtcdVersion {
     }
 }
 
-/// Returns all installed etcd versions, oldest first.
+/// Returns the newest installed release of each minor version, oldest first. With
+/// `ETCDR_TEST_EVERY_PATCH`, returns [`all_releases`].
+#[must_use]
+pub fn versions() -> &'static [EtcdVersion] {
+    static VERSIONS: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
+    if env::var_os("ETCDR_TEST_EVERY_PATCH").is_some() {
+        return all_releases();
+    }
+    VERSIONS.get_or_init(|| {
+        let minors = all_releases().chunk_by(|a, b| a.number.1 == b.number.1);
+        minors.filter_map(|releases| releases.last()).cloned().collect()
+    })
+}
+
+/// Returns all installed releases, oldest first, for behavior that changed in a patch release.
 ///
 /// The search covers `.cache/etcd` and the colon-separated directories in `ETCDR_TEST_ETCD`. If
 /// these contain no etcd, the first one in `ETCD_BIN_DIR` or `PATH` is used.
@@ -61,16 +79,16 @@ impl EtcdVersion {
 /// # Panics
 /// Panics if no etcd is installed.
 #[must_use]
-pub fn versions() -> &'static [EtcdVersion] {
-    static VERSIONS: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
-    VERSIONS.get_or_init(|| {
+pub fn all_releases() -> &'static [EtcdVersion] {
+    static RELEASES: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
+    RELEASES.get_or_init(|| {
         let installed = find_installed_versions();
         assert!(!installed.is_empty(), "cannot find etcd: run `make setup`, or set ETCD_BIN_DIR");
         installed
     })
 }
 
-/// Returns all installed versions except the newest, oldest first. Records a skip if etcd 3.4 or
+/// Returns the [`versions`] except the newest, oldest first. Records a skip if etcd 3.4 or
 /// 3.5 is missing.
 ///
 /// # Panics

@@ -75,8 +75,8 @@ pub fn write(cluster: &Cluster, seed: u64, transactions: usize) -> WorkloadSumma
     // Add edge cases: a binary value that spans many pages, an empty value, and a deletion as the
     // last write.
     cluster.ctl_with_stdin(&["put", "/registry/big"], &rng.bytes(300_000));
-    cluster.ctl(&["put", "/registry/empty", ""]);
-    cluster.ctl(&["put", "/registry/gone", "x"]);
+    cluster.put("/registry/empty", "");
+    cluster.put("/registry/gone", "x");
     cluster.ctl(&["del", "/registry/gone"]);
     WorkloadSummary { revision: cluster.revision(), compact_revision: compacted }
 }

@@ -44,7 +44,7 @@ impl HealthyRepository {
 
         let mut ids = Vec::new();
         for round in 0..3 {
-            cluster.ctl(&["put", "/registry/x", &round.to_string()]);
+            cluster.put("/registry/x", round.to_string());
             ids.push(backup.save());
             // Snapshot IDs have a resolution of one second.
             wait_for_next_second();

@@ -184,7 +184,7 @@ fn replica_is_pruned_independently_and_its_manifest_chain_stays_valid() {
     let cluster = one_member_cluster(&mut fixture.backup);
     let ids: Vec<String> = (0..6)
         .map(|round| {
-            cluster.ctl(&["put", "/n", &round.to_string()]);
+            cluster.put("/n", round.to_string());
             let id = fixture.backup.save();
             if round == 0 {
                 // The snapshot without a predecessor must be the oldest, but IDs have a resolution

@@ -205,7 +205,7 @@ fn drill_and_member_replacement_runbooks_work() {
     let cluster = Cluster::new(versions::newest(), 3, Path::new(&backup.path("live")));
     backup.use_cluster(&cluster);
     for value in ["1", "2"] {
-        cluster.ctl(&["put", "/a", value]);
+        cluster.put("/a", value);
         backup.save();
     }
 
@@ -463,7 +463,7 @@ fn statefulset_guide_deletes_no_volume_after_a_warning() {
 
     let mut cluster = one_member_cluster(&mut backup);
     for value in ["1", "2", "3"] {
-        cluster.ctl(&["put", "/orders", value]);
+        cluster.put("/orders", value);
     }
     let before_reset = backup.save();
     assert!(deletes_volumes(&backup, "now", ""));

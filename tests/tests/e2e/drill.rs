@@ -88,7 +88,7 @@ fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (BackupFixture, Cl
     for number in 0..5 {
         let key = format!("/registry/pods/default/pod-{number}");
         let value = format!("{{\"kind\":\"Pod\",\"apiVersion\":\"v1\",\"spec\":{number}}}");
-        cluster.ctl(&["put", &key, &value]);
+        cluster.put(&key, &value);
     }
     cluster.ctl(&["lease", "grant", "3600"]);
     workload::enable_auth(&mut cluster);

@@ -81,7 +81,7 @@ fn after_rotation_the_new_key_restores_and_the_old_key_decrypts_nothing() {
     let (new_identity, recipient) = generate_key_pair(&backup, "new");
 
     for n in 0..3 {
-        cluster.ctl(&["put", "/n", &n.to_string()]);
+        cluster.put("/n", n.to_string());
         backup.save();
         wait_for_next_second();
     }

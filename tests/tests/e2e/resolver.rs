@@ -32,7 +32,7 @@ pub(crate) fn add_secondary_repository(backup: &mut BackupFixture) {
 /// Writes a new revision whose value is its own number, and returns that number.
 fn write_next_revision(cluster: &Cluster) -> i64 {
     let revision = cluster.revision() + 1;
-    cluster.ctl(&["put", KEY, &revision.to_string()]);
+    cluster.put(KEY, revision.to_string());
     revision
 }
 

@@ -115,7 +115,7 @@ fn get_uses_index_to_read_one_key_of_large_snapshot() {
     let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     backup.use_cluster(&cluster);
     for (name, value) in [("db", "old"), ("compacted", "x"), ("deleted", "x")] {
-        cluster.ctl(&["put", &format!("/registry/secrets/shop/{name}"), value]);
+        cluster.put(&format!("/registry/secrets/shop/{name}"), value);
     }
 
     // Generates 1.28 MB of 16 distinct characters, which compress to half their size.

@@ -246,7 +246,7 @@ fn every_restored_revision_matches_the_original_cluster() {
         hashes.remove(&last_archived);
         cluster.ctl(&["compaction", &(last_archived - 10).to_string()]);
         wait_for_next_flush(&agents[0]);
-        cluster.ctl(&["put", "/after", "it"]);
+        cluster.put("/after", "it");
         wait_for_archive(&cluster, &agents);
         // Longer than `stream.prove`, so that the next segment has a hash.
         sleep(Duration::from_secs(2));
@@ -425,7 +425,7 @@ fn rollback_starts_new_timeline_and_keeps_old_one() {
     let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);
     wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
-    (0..20).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..20).for_each(|n| cluster.put("/a", n.to_string()));
     let old_revision = wait_for_archive(&cluster, &agents);
     let old_hash = cluster.hash_kv(old_revision)[0];
     let old_time = mark_point_in_time();
@@ -436,7 +436,7 @@ fn rollback_starts_new_timeline_and_keeps_old_one() {
     // When the agent reconnects, the cluster is already past its old revision, so only its records
     // reveal the rollback.
     agents[0].kill();
-    (0..40).for_each(|n| drop(cluster.ctl(&["put", "/b", &n.to_string()])));
+    (0..40).for_each(|n| cluster.put("/b", n.to_string()));
     assert!(cluster.revision() > old_revision);
     agents[0].config["etcd"]["endpoint"] = cluster.endpoint().into();
     agents[0].write_config();

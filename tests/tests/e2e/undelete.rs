@@ -51,7 +51,7 @@ fn report_entry<'r>(report: &'r Value, name: &str) -> &'r Value {
 }
 
 fn put(cluster: &Cluster, key: &str, get_value: &str) {
-    cluster.ctl(&["put", key, get_value]);
+    cluster.put(key, get_value);
 }
 
 fn get_value(cluster: &Cluster, key: &str) -> String {

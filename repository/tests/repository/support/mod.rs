@@ -85,7 +85,7 @@ pub(crate) fn incompressible_bytes(size: usize, seed: u32) -> Vec<u8> {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        bytes.extend(state.to_le_bytes());
+        bytes.extend_from_slice(&state.to_le_bytes());
     }
     bytes.truncate(size);
     bytes

@@ -253,7 +253,7 @@ fn soak_under_random_faults() {
         let (fault, affected) = (faults[rng.below(faults.len())], rng.below(6));
         let hosts = agents.iter().enumerate().filter(|(host, _)| affected > 2 || affected == *host);
         hosts.for_each(|(_, (_, control))| control.start(fault, part));
-        site.cluster.ctl(&["put", &format!("/round/{rounds}"), "x"]);
+        site.cluster.put(&format!("/round/{rounds}"), "x");
         sleep(Duration::from_secs(5 + rng.below(30) as u64));
         agents.iter().filter(|_| rng.below(3) > 0).for_each(|(_, control)| control.end());
         rounds += 1;

@@ -92,7 +92,7 @@ fn history_is_compacted_on_its_schedule() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
     for n in 0..40 {
-        cluster.ctl(&["put", "/a", &n.to_string()]);
+        cluster.put("/a", n.to_string());
     }
 
     let mut agent = Agent::new(&backup, "compact", cluster.endpoint(), "@hourly");

@@ -104,7 +104,7 @@ fn every_task_follows_every_change() {
             for ((task, progress), before) in TASKS.into_iter().zip(before) {
                 let has_advanced = || {
                     progress(&site) > before || {
-                        site.cluster.ctl(&["put", "/a", change]);
+                        site.cluster.put("/a", change);
                         std::thread::sleep(WRITE_INTERVAL);
                         false
                     }

@@ -93,7 +93,7 @@ fn progress_of_another_agent_is_read_from_the_repository() {
         let end = wait_for_archive(&cluster, &agents);
         let answers = [has(cluster_id, end), has(cluster_id, end + 1), has(ClusterId(1), end)];
         assert_eq!(answers, [true, false, false], "{stored_in}");
-        cluster.ctl(&["put", "/a", "2"]);
+        cluster.put("/a", "2");
     }
 }
 

@@ -35,7 +35,7 @@ fn fill(backup: &mut BackupFixture, count: usize) {
     let (cluster, agents) = start_archiving(backup, |_| ());
     for _ in 0..count {
         backup.save();
-        cluster.ctl(&["put", "/a", "changed"]);
+        cluster.put("/a", "changed");
         wait_for_archive(&cluster, &agents);
     }
 }

@@ -23,7 +23,7 @@ impl ReplicationFixture {
     fn new() -> Self {
         let backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
 
         let s3 = S3Server::start();
         let lines =

@@ -90,7 +90,7 @@ fn endpoints_are_discovered_in_srv_records() {
         let plain = Cluster::new(newest(), 1, Path::new(&backup.path("plain")));
         let extra = ClusterSettings::mutual_tls(&certs);
         let tls = Cluster::with_settings(newest(), 1, Path::new(&backup.path("tls")), extra);
-        tls.ctl(&["put", "a", "b"]);
+        tls.put("a", "b");
 
         std::fs::write("/etc/resolv.conf", "nameserver 127.0.0.1\nsearch test\n").unwrap();
         let port = |cluster: &Cluster| cluster.endpoint().rsplit(':').next()?.parse().ok();

@@ -23,7 +23,7 @@ fn sample_snapshots() -> &'static [Vec<u8>; 3] {
         let cluster = Cluster::new(versions::newest(), 1, dir.path());
         let file = dir.path().join("snapshot.db");
         ["/a", "/b", "/registry/leases/kube-node-lease/n1"].map(|key| {
-            cluster.ctl(&["put", key, "x"]);
+            cluster.put(key, "x");
             cluster.ctl(&["snapshot", "save", file.to_str().unwrap()]);
             fs::read(&file).unwrap()
         })

@@ -105,7 +105,7 @@ fn database_without_keys_in_a_kubespray_backup_is_not_a_snapshot() {
     let cluster = Cluster::new(versions::oldest(), 1, &backup.dir().join("live"));
     let names = ["etcd-2024-04-19_03:00:00", "etcd-2024-04-19_04:00:00"];
     for name in names {
-        cluster.ctl(&["put", name, "1"]);
+        cluster.put(name, "1");
         let mut v2 = command(versions::oldest().tool("etcdctl"));
         v2.env("ETCDCTL_API", "2").args(["backup", "--data-dir"]).arg(&cluster.members[0].data_dir);
         run_to_exit(v2.arg("--backup-dir").arg(dir.join(name)), &[]).assert_ok();

@@ -22,7 +22,7 @@ use etcdr_tests::oracle::keys_at;
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::rounds;
 use etcdr_tests::test_each_version;
-use etcdr_tests::versions::{EtcdVersion, versions};
+use etcdr_tests::versions::{EtcdVersion, all_releases};
 use etcdr_tests::workload::Rng;
 use serde_json::Value;
 
@@ -218,7 +218,7 @@ fn compare_key_spaces(cluster: &Cluster, file: &Path, rng: &mut Rng, context: &s
 /// Compares the engine's status of `file` with `snapshot status` from every installed etcd version.
 fn compare_status(file: &Path, context: &str) {
     let offline = status(&open_db(file)).unwrap();
-    for version in versions() {
+    for version in all_releases() {
         let output = status_from_etcd_tool(version, file);
         let number =
             |name: &str| output[name].as_u64().unwrap_or_else(|| panic!("{name} in {output}"));

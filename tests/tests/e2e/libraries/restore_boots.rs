@@ -27,7 +27,7 @@ use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exi
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::test_each_version;
 use etcdr_tests::trees::remove_tree;
-use etcdr_tests::versions::{EtcdVersion, versions};
+use etcdr_tests::versions::{EtcdVersion, all_releases, versions};
 use etcdr_tests::workload;
 use tempfile::TempDir;
 
@@ -195,7 +195,7 @@ test_each_version!(restore_rolls_back_if_etcd_starts_during_the_swap);
 #[test]
 #[ignore = "extended: needs several etcd versions"]
 fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
-    for version in versions() {
+    for version in all_releases() {
         let source = SourceSnapshot::for_version(version);
         let dir = TempDir::new().unwrap();
         let other_snapshot = dir.path().join("other.db");

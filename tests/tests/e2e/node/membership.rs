@@ -26,7 +26,7 @@ use super::{
 fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
     let has_promotion_bug = |number| ((3, 5, 1)..=(3, 5, 19)).contains(&number);
     let Some(affected_version) =
-        versions::versions().iter().find(|version| has_promotion_bug(version.number))
+        versions::all_releases().iter().find(|version| has_promotion_bug(version.number))
     else {
         // The tests in restore-engine/src/check/data_dir.rs and
         // restore-engine/tests/engine/restore.rs cover this case without etcd.
@@ -75,7 +75,7 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
     // starts.
     let repairs_membership = |number| ((3, 5, 26)..(3, 6, 0)).contains(&number);
     let Some(fixed_version) =
-        versions::versions().iter().find(|version| repairs_membership(version.number))
+        versions::all_releases().iter().find(|version| repairs_membership(version.number))
     else {
         return skip::record("the upgrade needs an etcd that repairs the membership");
     };

@@ -173,7 +173,7 @@ fn restored_cluster_is_not_behind_an_old_one_that_comes_back() {
             };
             wait_until("a write is archived", has_segment, || archive.log());
         };
-        archive_a_write(old.endpoint(), &|| drop(old.ctl(&["put", "a", "old"])), 1);
+        archive_a_write(old.endpoint(), &|| old.put("a", "old"), 1);
         old.kill();
         let restore = ["--to=now", "--restore", "--others-stopped", "--yes", "--warnings-ok"];
         host.run(&restore).assert_ok();
@@ -188,7 +188,7 @@ fn restored_cluster_is_not_behind_an_old_one_that_comes_back() {
         let mut diagnosis = BackgroundProcess::start(&mut command, &host.backup.dir().join("log"));
         // It prints nothing before it hangs. If it is slower than this, it lists every snapshot.
         (0..3).for_each(|_| wait_for_next_second());
-        archive_a_write(old.endpoint(), &|| drop(old.ctl(&["put", "a", "stale"])), 3);
+        archive_a_write(old.endpoint(), &|| old.put("a", "stale"), 3);
         faults.end();
 
         diagnosis.wait();

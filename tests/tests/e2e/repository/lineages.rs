@@ -26,7 +26,7 @@ const DAY_SECONDS: i64 = 86_400;
 fn start_cluster(backup: &BackupFixture, name: &str) -> Cluster {
     let dir = PathBuf::from(backup.path(name));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
-    cluster.ctl(&["put", &format!("/in/{name}"), "1"]);
+    cluster.put(&format!("/in/{name}"), "1");
     cluster
 }
 

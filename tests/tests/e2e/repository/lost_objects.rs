@@ -162,7 +162,7 @@ fn each_kind_of_object_takes_only_its_dependents_with_it() {
     let (cluster, mut agents) =
         start_archiving(&mut backup, |config| config["repository"]["signing_key"] = key.into());
     for value in ["pruned", "saved"] {
-        cluster.ctl(&["put", "/key", value]);
+        cluster.put("/key", value);
         backup.save();
     }
     cluster.ctl(&["put", "/key", "archived"]);

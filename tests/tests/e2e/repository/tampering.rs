@@ -683,7 +683,7 @@ fn agent_reports_a_deleted_change_archive_and_starts_a_new_one() {
     let set_state_dir =
         |config: &mut Value| config["agent"]["state_dir"] = state_dir.clone().into();
     let (cluster, mut agents) = start_archiving(&mut backup, set_state_dir);
-    let put = || drop(cluster.ctl(&["put", "/a", "1"]));
+    let put = || cluster.put("/a", "1");
     put();
     wait_for_archive(&cluster, &agents);
 

@@ -137,7 +137,7 @@ fn check_guide(has_object_lock: bool) {
     let (cluster, mut agents) =
         start_archiving(&mut backup, |config| config["repository"]["signing_key"] = key.into());
     let archive = |value| {
-        cluster.ctl(&["put", "/key", value]);
+        cluster.put("/key", value);
         wait_for_archive(&cluster, &agents);
     };
 
@@ -266,14 +266,14 @@ fn agent_cleans_up_and_prune_reports_that_no_space_is_freed() {
     });
 
     let has_deleted_a_segment = || {
-        cluster.ctl(&["put", "/key", "value"]);
+        cluster.put("/key", "value");
         let written = bucket.list("default/deltas/live", &["--s3-versions"]).len();
         bucket.list("default/deltas/live", &[]).len() < written
     };
     wait_until("a short segment is deleted", has_deleted_a_segment, || agents[0].log());
     agents[0].kill();
     for value in ["pruned", "kept"] {
-        cluster.ctl(&["put", "/key", value]);
+        cluster.put("/key", value);
         backup.save();
     }
 

@@ -24,7 +24,7 @@ fn create_stopped_member(backup: &BackupFixture, wal_dir: Option<&str>) -> TestM
     member.wal_dir = wal_dir.map(|dir| PathBuf::from(backup.path(dir)));
     let cluster =
         Cluster::from_members(versions::newest(), vec![member.clone()], ClusterSettings::default());
-    cluster.ctl(&["put", OLD_KEY, "1"]);
+    cluster.put(OLD_KEY, "1");
     drop(cluster);
     member
 }
@@ -83,7 +83,7 @@ fn wal_directory_in_use_is_not_moved() {
     let other = TestMember { data_dir: PathBuf::from(backup.path("other")), ..member };
     let output = restore_over_member(&backup, &other, &["--wal-dir", &backup.path("ssd")]);
     output.assert_code(11).assert_stderr(wording("restore.target-in-use"));
-    cluster.ctl(&["put", OLD_KEY, "2"]);
+    cluster.put(OLD_KEY, "2");
 }
 
 /// A description, the shell commands that set up the mounts, and whether the restore must be

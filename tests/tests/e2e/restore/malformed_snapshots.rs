@@ -157,7 +157,7 @@ fn compact_revision_above_all_records_determines_the_revision(version: &EtcdVers
 
         let restored = boot_restored(version, members);
         assert_eq!(restored.revision(), expected, "{version:?} {extra_args:?}");
-        restored.ctl(&["put", "/after", "x"]);
+        restored.put("/after", "x");
         assert_eq!(restored.revision(), expected + 1);
         let keys = ClusterContents::read(&restored).keys.len();
         assert_eq!(keys, source.contents.keys.len() + 1, "{version:?} {extra_args:?}");
@@ -192,7 +192,7 @@ fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVer
         let restored = boot_restored(version, members);
         assert_eq!(restored.hash_kv(source.workload.revision), [source.hash_kv]);
         source.contents.assert_same(&ClusterContents::read(&restored));
-        restored.ctl(&["put", "/after", "x"]);
+        restored.put("/after", "x");
     }
 }
 test_each_version!(newer_storage_version_is_converted_for_every_target_version);

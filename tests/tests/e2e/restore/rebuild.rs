@@ -93,7 +93,7 @@ fn rebuilt_three_member_cluster_matches_the_saved_cluster() {
         for (revision, keys) in revisions.into_iter().zip(&history) {
             assert_eq!(&keys_at(&restored, Some(revision)), keys, "history at {revision}");
         }
-        restored.ctl(&["put", "/after", "x"]);
+        restored.put("/after", "x");
         drop(restored);
 
         // With `--drop-auth`, no password is needed, and all keys are restored.
@@ -112,12 +112,12 @@ fn rebuilt_three_member_cluster_matches_the_saved_cluster() {
             (&after.keys, &after.leases, after.auth.len()),
             (&before.keys, &before.leases, 0)
         );
-        unauthenticated.ctl(&["put", "/after", "x"]);
+        unauthenticated.put("/after", "x");
 
         // Authentication can be enabled again.
         let mut unauthenticated = unauthenticated;
         workload::enable_auth(&mut unauthenticated);
-        unauthenticated.ctl(&["put", "/after", "y"]);
+        unauthenticated.put("/after", "y");
     }
 }
 
@@ -181,7 +181,7 @@ fn prefix_filters_select_the_restored_keys(version: &EtcdVersion) {
                 history.retain(|key, _| keeps(&decode_base64(key)));
                 assert_eq!(keys_at(&restored, Some(middle)), history, "{version:?} {extra_args:?}");
             }
-            restored.ctl(&["put", "/after", "x"]);
+            restored.put("/after", "x");
             assert_eq!(restored.revision(), revision + 1);
         }
     }
@@ -211,7 +211,7 @@ fn current_history_matches_a_compaction(version: &EtcdVersion) {
             .ctl_at(cluster.endpoint(), &get_old_revision)
             .assert_code(1)
             .assert_stderr("compacted");
-        cluster.ctl(&["put", "/after", "x"]);
+        cluster.put("/after", "x");
     }
     assert_eq!(
         all_history.hash_kv(revision + 1),
@@ -301,7 +301,7 @@ fn kubernetes_restore_drops_api_server_leases_and_prints_a_checklist(version: &E
         ("compact_rev_key", "3"),
         ("/registry/leases/kube-system/apiserver-abc", "k8s-lease"),
     ] {
-        cluster.ctl(&["put", key, value]);
+        cluster.put(key, value);
     }
 
     let before = ClusterContents::read(&cluster);
@@ -374,7 +374,7 @@ fn alarms_are_cleared_unless_keep_alarms_is_set() {
         assert!(with_alarm.ctl(&["alarm", "list"]).contains("NOSPACE"));
         assert_ne!(with_alarm.ctl_at(with_alarm.endpoint(), &["put", "/after", "x"]).code, 0);
         with_alarm.ctl(&["alarm", "disarm"]);
-        with_alarm.ctl(&["put", "/after", "x"]);
+        with_alarm.put("/after", "x");
     }
 }
 

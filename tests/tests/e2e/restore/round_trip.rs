@@ -128,7 +128,7 @@ fn snapshot_from_any_version_boots_on_every_other() {
                 "{source_version:?} to {target_version:?}"
             );
             source.contents.assert_same(&ClusterContents::read(&restored));
-            restored.ctl(&["put", "/new", "x"]);
+            restored.put("/new", "x");
         }
     }
 }

@@ -67,7 +67,7 @@ enum Outcome {
 fn claims_match_results() {
     let mut counts = BTreeMap::new();
     for seed in seeds(5) {
-        let all = versions::versions();
+        let all = versions::all_releases();
         let version = &all[usize::try_from(seed).unwrap() % all.len()];
         for outcome in check_seed(version, seed) {
             *counts.entry(outcome).or_insert(0) += 1;

@@ -29,7 +29,7 @@ fn history_lists_changes_and_field_managers_between_local_times() {
     let write = |manager: &str, age_hours| {
         let time = time_between_changes() - TimeDelta::hours(age_hours);
         let object = json!({"metadata": {"managedFields": [{"manager": manager, "time": time}]}});
-        cluster.ctl(&["put", "/registry/configmaps/shop/prices", &object.to_string()]);
+        cluster.put("/registry/configmaps/shop/prices", object.to_string());
         wait_for_archive(&cluster, &agents);
         (time_between_changes() + TimeDelta::hours(9)).format("%H:%M:%S%.3f").to_string()
     };

@@ -15,8 +15,8 @@ fn kubectl_style_names_are_resolved_and_completed() {
     let definition = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.example.com";
     let names = json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
     let spec = json!({"spec": {"group": "example.com", "names": names}}).to_string();
-    cluster.ctl(&["put", definition, &spec]);
-    cluster.ctl(&["put", &format!("{definition}$(id)"), "{}"]);
+    cluster.put(definition, &spec);
+    cluster.put(&format!("{definition}$(id)"), "{}");
 
     let cases = [
         ("/registry/services/specs/shop/web", "svc/web -n shop"),
@@ -28,7 +28,7 @@ fn kubectl_style_names_are_resolved_and_completed() {
         ("secret/db", "secret/db"),
         ("plain", "plain"),
     ];
-    cases.iter().for_each(|(key, _)| drop(cluster.ctl(&["put", key, key])));
+    cases.iter().for_each(|(key, _)| cluster.put(key, key));
     let id = backup.save();
 
     let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());

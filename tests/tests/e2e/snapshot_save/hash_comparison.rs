@@ -20,7 +20,7 @@ fn compact_twice(cluster: &Cluster) -> Vec<i64> {
     let mut revisions = Vec::new();
     for round in 0..2 {
         for number in 0..5 {
-            cluster.ctl(&["put", "/a", &format!("{round} {number}")]);
+            cluster.put("/a", format!("{round} {number}"));
         }
         let revision = cluster.revision() - 2;
         // `--physical` returns once this member has cached the hash. The other members may lag.
@@ -200,7 +200,7 @@ fn cached_hashes_reveal_inconsistent_member() {
     let cluster = start_inconsistent_cluster(&mut backup, version);
     for key in ["/x", "/y"] {
         let revision = cluster.revision().to_string();
-        cluster.ctl(&["put", key, "1"]);
+        cluster.put(key, "1");
         cluster.ctl(&["compact", &revision, "--physical"]);
     }
     backup.use_cluster(&cluster);

@@ -146,7 +146,7 @@ pub(crate) fn saved_value(backup: &BackupFixture, report: &serde_json::Value) ->
 fn save_with_value(backup: &mut BackupFixture, version: &EtcdVersion, value: &str) -> String {
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path(value)));
     for key in ["/a", "/b", "/c"] {
-        cluster.ctl(&["put", key, value]);
+        cluster.put(key, value);
     }
     backup.use_cluster(&cluster);
     backup.save()

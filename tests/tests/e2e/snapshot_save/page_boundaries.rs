@@ -18,7 +18,7 @@ fn snapshot_has_the_revision_of_a_key_that_crosses_the_end_of_a_page() {
         let mut backup = BackupFixture::new();
         let cluster = one_member_cluster(&mut backup);
         cluster.ctl(&["put", "/a", &"0".repeat(4018 - bytes_in_page)]);
-        cluster.ctl(&["put", &key, "small"]);
+        cluster.put(&key, "small");
 
         let file = backup.path("plain.db");
         cluster.ctl(&["snapshot", "save", &file]);

@@ -86,10 +86,10 @@ fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
     for snapshot_count in [10_000, 2] {
         let mut backup = BackupFixture::new();
         let Some(mut cluster) = start_v2_member(&mut backup, snapshot_count) else { return };
-        cluster.ctl(&["put", "a", "1"]);
+        cluster.put("a", "1");
         backup.save();
         put_v2_key(&cluster);
-        (0..6).for_each(|_| drop(cluster.ctl(&["put", "a", "2"])));
+        (0..6).for_each(|_| cluster.put("a", "2"));
         // A snapshot makes etcd commit its database.
         cluster.ctl(&["snapshot", "save", &backup.path("flushed.db")]);
         cluster.kill();

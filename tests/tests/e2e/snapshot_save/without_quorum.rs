@@ -119,7 +119,7 @@ mod timing {
     fn save_without_quorum_is_fast_and_records_unanswered_requests(version: &EtcdVersion) {
         let mut backup = BackupFixture::new();
         let mut cluster = Cluster::new(version, 3, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         backup.use_cluster(&cluster);
         crate::snapshot_save::save_at_normal_priority(&backup);
 

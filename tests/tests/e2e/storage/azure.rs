@@ -21,7 +21,7 @@ fn azure_holds_snapshots_and_changes_through_a_prune() {
     let mut saved = Vec::new();
     for value in ["one", "two", "three", "four"] {
         saved.push(backup.save());
-        cluster.ctl(&["put", "/key", value]);
+        cluster.put("/key", value);
     }
     let revision = wait_for_archive(&cluster, &agents);
     agents[0].kill();

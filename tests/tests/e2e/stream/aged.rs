@@ -153,6 +153,7 @@ fn count(log: &[LoggedRequest], operation: &str, text: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long: thousands of segments on each backend"]
 fn prune_deletes_merged_segments_in_batches_on_any_backend() {
     let aged = AgedRepository::start();
     let real = aged.bucket.contents().keys_containing("/live/").len();
@@ -226,7 +227,7 @@ fn archiving_continues_while_cleanup_fails_and_denied_deletions_are_not_repeated
 
     let write_until = |description: &str, is_done: &dyn Fn(&[LoggedRequest]) -> bool| {
         let write_and_check = || {
-            aged.cluster.ctl(&["put", "/new", "again"]);
+            aged.cluster.put("/new", "again");
             is_done(&aged.bucket.contents().log)
         };
         wait_until(description, write_and_check, || agent.log());
@@ -265,7 +266,7 @@ fn standbys_read_each_segment_once_and_list_nothing() {
         let started = Instant::now();
         drop(bucket.take_log());
         while count(&bucket.contents().log, "PUT", "/live/") < 8 {
-            cluster.ctl(&["put", "/key", "value"]);
+            cluster.put("/key", "value");
         }
         let log = bucket.take_log();
         let intervals = usize::try_from(started.elapsed().as_secs()).unwrap() + 2;
@@ -286,7 +287,7 @@ fn standbys_read_each_segment_once_and_list_nothing() {
         durable_revision(agent).is_some() && agent.status()["stream"]["compared"].is_i64()
     };
     let has_two_standbys = || {
-        cluster.ctl(&["put", "/key", "value"]);
+        cluster.put("/key", "value");
         agents.iter().filter(|agent| is_comparing(agent) && !is_writer(agent)).count() == 2
     };
     let logs = || agents.iter().map(Agent::log).collect();

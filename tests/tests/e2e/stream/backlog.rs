@@ -72,7 +72,7 @@ impl Scenario {
         let mut backup = BackupFixture::new();
         let cluster =
             Cluster::new(versions::newest(), members, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         backup.use_cluster(&cluster);
 
         let leader = leader_index(&cluster);
@@ -166,7 +166,7 @@ impl Scenario {
 
         // An agent requests the TTL of the last revision's lease once it has read that revision.
         let first = cluster.revision() + 1;
-        cluster.ctl(&["put", "/k", &first.to_string()]);
+        cluster.put("/k", first.to_string());
         cluster.ctl(&["put", "/k", &(first + 1).to_string()]);
         cluster.ctl(&["put", "/k", &(first + 2).to_string(), &grant_lease(cluster)]);
         self.written_revisions.extend(first..=first + 2);

@@ -19,7 +19,7 @@ use super::{
 use crate::reported_hash_kv;
 
 fn put_keys(cluster: &Cluster, value: &str, count: usize) {
-    (0..count).for_each(|n| drop(cluster.ctl(&["put", &format!("/{n}"), value])));
+    (0..count).for_each(|n| cluster.put(&format!("/{n}"), value));
 }
 
 /// Restarts the cluster on `disk`, an earlier copy of its data directory.
@@ -90,7 +90,7 @@ fn agent_takes_a_new_base_snapshot_if_all_are_lost() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     for (lost, deletes_manifests) in [("data", false), ("manifests", true)] {
-        cluster.ctl(&["put", "/before", lost]);
+        cluster.put("/before", lost);
         wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
@@ -105,7 +105,7 @@ fn agent_takes_a_new_base_snapshot_if_all_are_lost() {
 
         agents[0].start(&backup);
         wait_until(lost, || durable_revision(&agents[0]).is_some(), || agents[0].log());
-        cluster.ctl(&["put", "/after", lost]);
+        cluster.put("/after", lost);
         let last = wait_for_archive(&cluster, &agents);
         let restored = restore_exact(&backup, "now", lost);
         assert_eq!(reported_hash_kv(&restored), cluster.hash_kv(last)[0], "{lost}");

@@ -52,7 +52,7 @@ fn an_idle_agent_replaces_changes_that_were_deleted() {
         let s3 = S3Server::start();
         let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
         let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-        cluster.ctl(&["put", "/a", "2"]);
+        cluster.put("/a", "2");
         wait_for_archive(&cluster, &agents);
         // Restart the agent, because a new process may take the next snapshot without delay.
         agents[0].start(&backup);

@@ -101,7 +101,7 @@ fn leftover_short_segments_are_harmless_and_replace_corrupt_pack() {
     let mut short_segments = BTreeMap::new();
     let mut revisions = Vec::new();
     let mut put = || {
-        cluster.ctl(&["put", "/a", "2"]);
+        cluster.put("/a", "2");
         let last = wait_for_archive(&cluster, &agents);
         for key in segment_keys(&backup, "live") {
             let bytes = std::fs::read(backup.object_path(&key)).unwrap();
@@ -235,12 +235,12 @@ fn manual_prune_respects_the_agents_change_retention() {
         let (cluster, mut agents) = start_archiving(&mut backup, |config| {
             config["stream"]["keep"] = keep.into();
         });
-        cluster.ctl(&["put", "/a", "2"]);
+        cluster.put("/a", "2");
         wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
         // Compacting unarchived changes starts a second timeline.
-        (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+        (0..3).for_each(|n| cluster.put("/a", n.to_string()));
         cluster.ctl(&["compaction", &cluster.revision().to_string()]);
         agents[0].start(&backup);
         wait_for_archive(&cluster, &agents);
@@ -333,7 +333,7 @@ fn compaction_during_agent_start_leaves_no_unreported_gap() {
             let mut rng = Rng(43);
             while !should_stop.load(Ordering::Relaxed) {
                 drop(write_changes(&cluster, &mut rng, 2));
-                cluster.ctl(&["put", "/always", "1"]);
+                cluster.put("/always", "1");
                 cluster.ctl(&["compaction", &cluster.revision().to_string()]);
             }
         });
@@ -403,7 +403,7 @@ fn burst_of_leases_keeps_granted_ttls() {
     wait_for_archive(&cluster, &agents);
 
     let has_all_ttls = |target_name: &str| {
-        cluster.ctl(&["put", "/a", target_name]);
+        cluster.put("/a", target_name);
         wait_for_archive(&cluster, &agents);
         lease_counts_by_ttl(&backup, "now", target_name)
             == BTreeMap::from([(1800, half), (5400, half)])
@@ -421,7 +421,7 @@ fn revision_from_another_cluster_with_same_id_is_rejected() {
     let dir = PathBuf::from(backup.path("live"));
     let cluster = Cluster::new(versions::newest(), 1, &dir);
     for _ in 0..20 {
-        cluster.ctl(&["put", "/a", "old"]);
+        cluster.put("/a", "old");
     }
     backup.use_cluster(&cluster);
     let early = backup.save();
@@ -438,7 +438,7 @@ fn revision_from_another_cluster_with_same_id_is_rejected() {
     let cluster = restore_with_etcdutl(cluster, &file);
     // Lease grants add raft log entries, but no revisions.
     for _ in 0..40 {
-        cluster.ctl(&["put", "/a", "new"]);
+        cluster.put("/a", "new");
         cluster.ctl(&["lease", "grant", "600"]);
     }
 
@@ -480,7 +480,7 @@ fn changes_are_spooled_while_repository_disk_is_unmounted() {
     std::fs::create_dir(&unmounted).unwrap();
     swap_trees(&mount_point, &unmounted);
     let before = durable_revision(&agents[0]);
-    (0..3).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..3).for_each(|n| cluster.put("/a", n.to_string()));
     wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
     assert_eq!(durable_revision(&agents[0]), before);
     assert_eq!(std::fs::read_dir(&mount_point).unwrap().count(), 0);
@@ -614,7 +614,7 @@ fn agents_lose_no_changes_on_unreliable_storage() {
         s3.quirks.ignores_condition.store(agent_count == 1, Ordering::Relaxed);
         let cluster =
             Cluster::new(versions::newest(), agent_count, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         backup.use_cluster(&cluster);
 
         let address = |endpoint: &String| endpoint.trim_start_matches("http://").to_owned();

@@ -30,7 +30,7 @@ struct SplitBrain {
 }
 
 fn put(cluster: &Cluster, side: &str, count: usize) {
-    (0..count).for_each(|n| drop(cluster.ctl(&["put", &format!("/{side}/{n}"), side])));
+    (0..count).for_each(|n| cluster.put(&format!("/{side}/{n}"), side));
 }
 
 impl SplitBrain {

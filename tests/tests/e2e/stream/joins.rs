@@ -154,7 +154,7 @@ fn three_agents_keep_one_timeline_without_a_hash() {
     let mut previous = cluster.revision();
     let mut compact = |cluster: &Cluster, agents: &[Agent]| {
         assert!(computed_hashes(cluster) < 1.0);
-        cluster.ctl(&["put", "compact_rev_key", &previous.to_string()]);
+        cluster.put("compact_rev_key", previous.to_string());
         cluster.ctl(&["compaction", &previous.to_string()]);
         previous = wait_for_archive(cluster, agents);
     };

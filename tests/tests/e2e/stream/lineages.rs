@@ -25,7 +25,7 @@ use crate::reported_hash_kv;
 const WENT_BACK: &str = "revision.went_back";
 
 fn put_keys(cluster: &Cluster, prefix: &str, count: usize) {
-    (0..count).for_each(|n| drop(cluster.ctl(&["put", &format!("/{prefix}/{n}"), prefix])));
+    (0..count).for_each(|n| cluster.put(&format!("/{prefix}/{n}"), prefix));
 }
 
 /// Restarts the cluster with the same flags, after `replace_data` has had its data directory.

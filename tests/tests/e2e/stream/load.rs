@@ -272,7 +272,7 @@ mod timing {
     fn agent_memory_and_archive_lag_stay_bounded_under_load() {
         let mut backup = BackupFixture::new();
         let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         backup.use_cluster(&cluster);
         let mut agent = archiving_agent(&backup, "one", cluster.endpoint());
         agent.config["stream"] = serde_json::json!({ "enabled": true });

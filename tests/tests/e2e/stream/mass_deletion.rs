@@ -34,7 +34,7 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
     let put = |key: &str, deleted_at: Option<&str>| {
         let object =
             json!({"metadata": {"name": "x", "uid": "7", "deletionTimestamp": deleted_at}});
-        cluster.ctl(&["put", &format!("/registry/{key}"), &object.to_string()]);
+        cluster.put(&format!("/registry/{key}"), object.to_string());
     };
     let delete = |key: &str| cluster.ctl(&["del", &format!("/registry/{key}")]);
 

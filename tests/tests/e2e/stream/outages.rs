@@ -50,7 +50,7 @@ fn last_changes_are_archived_on_shutdown() {
     let log_contains = |part: &str| running.log().contains(part);
     wait_until("it archives", || log_contains(wording("stream.archived-up-to")), || running.log());
 
-    let put = |value: &str| drop(cluster.ctl(&["put", "/a", value]));
+    let put = |value: &str| cluster.put("/a", value);
     (0..5).for_each(|n| put(&n.to_string()));
     running.signal("TERM");
     assert_eq!(running.wait(), 0, "{}", running.log());
@@ -125,7 +125,7 @@ fn spool_that_is_unreadable_at_startup_is_uploaded_later() {
         let (cluster, mut agents) = start_archiving(&mut backup, |config| {
             config["agent"]["state_dir"] = state.into();
         });
-        let put = || drop(cluster.ctl(&["put", "/secret", "1"]));
+        let put = || cluster.put("/secret", "1");
         put();
         wait_for_archive(&cluster, &agents);
 
@@ -212,7 +212,7 @@ fn storage_outage_loses_no_changes_even_across_a_restart() {
         hashes_after_restart.extend(write_changes(&cluster, &mut rng, 4));
         wait_for_spool(&backup, &cluster, &agents[0]);
         let file_count = spooled_files(&backup).len();
-        cluster.ctl(&["put", "/a", "alone"]);
+        cluster.put("/a", "alone");
         wait_for_more_files(file_count);
         // Keep the last revision, because a restarted agent compares its newest segment with etcd.
         cluster.ctl(&["compaction", &(cluster.revision() - 1).to_string()]);
@@ -249,7 +249,7 @@ fn restored_cluster_does_not_continue_spooled_timeline() {
     backup.run(&["snapshot", "save", &file]).assert_ok();
 
     s3.stop();
-    let put = |cluster: &Cluster, value: &str| drop(cluster.ctl(&["put", "/secret", value]));
+    let put = |cluster: &Cluster, value: &str| cluster.put("/secret", value);
     (0..5).for_each(|_| put(&cluster, "lost"));
     wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
     agents[0].kill();
@@ -281,7 +281,7 @@ fn compact_revision_survives_agent_restart() {
         config["stream"]["prove"] = "60m".into();
     });
 
-    (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..5).for_each(|n| cluster.put("/a", n.to_string()));
     cluster.ctl(&["compaction", &(cluster.revision() - 1).to_string()]);
     wait_for_next_flush(&agents[0]);
     cluster.ctl(&["put", "/a", "known"]);
@@ -364,7 +364,7 @@ fn spooled_changes_are_uploaded_despite_shorter_segment_of_another_agent() {
     wait_until(
         "it waits",
         || {
-            cluster.ctl(&["put", "/secret", "more"]);
+            cluster.put("/secret", "more");
             !spooled_files(&backup).is_empty()
         },
         || agents[0].log(),
@@ -415,7 +415,7 @@ fn changes_are_spooled_while_storage_rejects_writes() {
             extra_xml: "",
         }));
         let before = cluster.revision();
-        cluster.ctl(&["put", "/secret", code]);
+        cluster.put("/secret", code);
         wait_until("it waits", || !spooled_files(&backup).is_empty(), || agents[0].log());
         assert!(durable_revision(&agents[0]) <= Some(before), "{code}");
         s3.quirks.set_rejection(None);
@@ -459,7 +459,7 @@ fn agent_reads_another_member_while_its_own_is_down() {
             .unwrap()
     );
     let reads_own_member = || {
-        cluster.ctl(&["put", "/a", "3"]);
+        cluster.put("/a", "3");
         wait_for_archive(&cluster, &agents);
         let newest = backup.object_path(segment_keys(&backup, "live").last().unwrap());
         String::from_utf8_lossy(&std::fs::read(newest).unwrap()).contains(&own_member_id)
@@ -473,7 +473,7 @@ fn timeline_shows_gap_before_any_later_change() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
 
-    let put = || (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    let put = || (0..5).for_each(|n| cluster.put("/a", n.to_string()));
     put();
     wait_for_archive(&cluster, &agents);
     agents[0].kill();

@@ -42,7 +42,7 @@ fn drill_counts_only_the_archived_changes_that_it_restored() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = super::start_archiving(&mut backup, |_| ());
     backup.set_env("ETCD_BIN_DIR", &versions::newest().dir.display().to_string());
-    (0..3).for_each(|value| drop(cluster.ctl(&["put", "/late", &value.to_string()])));
+    (0..3).for_each(|value| cluster.put("/late", value.to_string()));
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
@@ -252,7 +252,7 @@ fn assert_majority_is_archived(configure: fn(&mut Value)) {
 
     let timeline_count =
         || backup.run_json(&["stream", "status"])["parts"].as_array().unwrap().len();
-    let put = || drop(cluster.ctl(&["put", "/later", "1"]));
+    let put = || cluster.put("/later", "1");
     wait_until(
         "a new history",
         || {
@@ -286,10 +286,10 @@ fn hashed_revisions(backup: &BackupFixture) -> Vec<i64> {
 #[test]
 #[ignore = "extended: slow"]
 fn cached_compaction_hashes_verify_change_archive() {
-    for version in versions::versions() {
+    for version in versions::all_releases() {
         let mut backup = BackupFixture::new();
         let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         backup.use_cluster(&cluster);
         let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
         agents[0].config["stream"]["prove"] = "1h".into();
@@ -305,7 +305,7 @@ fn cached_compaction_hashes_verify_change_archive() {
             cluster.ctl(&["compaction", &compacted[compacted.len() - 1].to_string()]);
             wait_for_next_flush(&agents[0]);
         }
-        cluster.ctl(&["put", "/after", "it"]);
+        cluster.put("/after", "it");
         wait_for_archive(&cluster, &agents);
 
         // The newest compaction's hash is not cached, and etcd before 3.5.10 caches none.

@@ -22,7 +22,7 @@ pub(super) fn wait_for_saved_accounts(
     condition: impl Fn(&Value) -> bool,
 ) {
     let is_recorded = || {
-        cluster.ctl(&["put", "/next-segment", "1"]);
+        cluster.put("/next-segment", "1");
         wait_for_archive(cluster, agents);
         let accounts = &newest_segment_header(backup)["accounts"];
         accounts.is_object() && condition(accounts)

@@ -86,7 +86,7 @@ fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
     for (name, create_newer_snapshot) in cases {
         let mut backup = BackupFixture::new();
         let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-        (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+        (0..5).for_each(|n| cluster.put("/a", n.to_string()));
         let last = wait_for_archive(&cluster, &agents);
         agents[0].kill();
 
@@ -124,7 +124,7 @@ fn now_resolves_to_new_cluster_despite_fast_clock_of_lost_cluster() {
     let (variable, library) = clock::shifted_clock_env(Path::new(&backup.path("")), 2 * 3600);
     backup.set_env(&variable, &library);
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..5).for_each(|n| cluster.put("/a", n.to_string()));
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
@@ -155,7 +155,7 @@ fn lost_timeline_record_is_rebuilt_despite_older_and_imported_snapshots() {
     agents[0].start(&backup);
     wait_until("a history", || durable_revision(&agents[0]).is_some(), || agents[0].log());
     backup.run(&["snapshot", "import", &backup.path("old.db")]).assert_ok();
-    (0..3).for_each(|n| drop(cluster.ctl(&["put", "/b", &n.to_string()])));
+    (0..3).for_each(|n| cluster.put("/b", n.to_string()));
     let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last - 1)[0];
     agents[0].kill();
@@ -216,14 +216,14 @@ fn changes_made_while_agent_was_suspended_are_marked_late() {
 fn now_resolves_to_snapshot_of_newer_unarchived_cluster() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..5).for_each(|n| cluster.put("/a", n.to_string()));
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
     drop(cluster);
 
     let next = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("next")));
     backup.use_cluster(&next);
-    (0..9).for_each(|n| drop(next.ctl(&["put", "/b", &n.to_string()])));
+    (0..9).for_each(|n| next.put("/b", n.to_string()));
     let id = backup.save();
 
     let receipt = restore_exact(&backup, "now", "now");
@@ -263,7 +263,7 @@ fn fallback_restores_up_to_missing_segment() {
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let mut hashes = Vec::new();
     for value in ["1", "2", "3"] {
-        cluster.ctl(&["put", "/a", value]);
+        cluster.put("/a", value);
         let last = wait_for_archive(&cluster, &agents);
         hashes.push((last, cluster.hash_kv(last)[0]));
     }
@@ -292,7 +292,7 @@ fn fallback_restores_up_to_missing_segment() {
 fn an_empty_cluster_does_not_hide_the_lost_one() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    (0..5).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    (0..5).for_each(|n| cluster.put("/a", n.to_string()));
     let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last)[0];
     agents[0].kill();
@@ -324,7 +324,7 @@ fn an_empty_cluster_does_not_hide_the_lost_one() {
 fn prune_keeps_snapshot_needed_after_missing_segment() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    let put = |times| (0..times).for_each(|n| drop(cluster.ctl(&["put", "/a", &n.to_string()])));
+    let put = |times| (0..times).for_each(|n| cluster.put("/a", n.to_string()));
 
     put(2);
     wait_for_archive(&cluster, &agents);

@@ -32,7 +32,7 @@ fn roll_back_to_disk_copy(cluster: Cluster, disk: &Path, _: &str) -> Cluster {
 }
 
 fn put(cluster: &Cluster, value: &str, times: usize) {
-    (0..times).for_each(|_| drop(cluster.ctl(&["put", "/a", value])));
+    (0..times).for_each(|_| cluster.put("/a", value));
 }
 
 /// Restarts the agent against `cluster`, and waits until the agent is archiving.
@@ -135,7 +135,7 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
 fn rollback_is_detected_despite_identical_heartbeats() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    let heartbeat = |cluster: &Cluster| drop(cluster.ctl(&["put", "/beat", "alive"]));
+    let heartbeat = |cluster: &Cluster| cluster.put("/beat", "alive");
     put(&cluster, "before", 5);
     heartbeat(&cluster);
     let file = backup.path("before.db");
@@ -172,7 +172,7 @@ fn disk_rollback_is_detected_despite_identical_last_change() {
     let deploy = |cluster: &Cluster, value: &str| {
         put(cluster, value, 10);
         std::thread::sleep(std::time::Duration::from_secs(3));
-        cluster.ctl(&["put", "/status", "ready"]);
+        cluster.put("/status", "ready");
     };
 
     deploy(&cluster, "lost");

@@ -20,7 +20,7 @@ fn new_key_restores_from_a_replica_that_has_both_copies() {
     // The order of a snapshot and its copy is random.
     let mut saved = Vec::new();
     for _ in 0..5 {
-        cluster.ctl(&["put", "/a", "saved"]);
+        cluster.put("/a", "saved");
         backup.save();
         saved.push(format!("@r{}", cluster.revision()));
     }
@@ -106,7 +106,7 @@ fn new_keys_alone_restore_now_once_the_agent_has_saved() {
         config["repository"]["signing_key"] = signing_key.clone().into();
     });
     let write = || {
-        cluster.ctl(&["put", "/a", "value"]);
+        cluster.put("/a", "value");
         wait_for_archive(&cluster, &agents)
     };
     let before = (0..18).map(|_| write()).max().unwrap();

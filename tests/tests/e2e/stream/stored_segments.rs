@@ -126,7 +126,7 @@ const DEFECTS: [Defect; 9] = [
     }),
     Defect("stream.ended", "manifest", 0, |backup, cluster| {
         forge_headers(backup, "\"to\":", |_| "\"2026-01-01T00:00:00Z\"".to_owned());
-        cluster.ctl(&["put", "/later", "1"]);
+        cluster.put("/later", "1");
         backup.save();
     }),
     Defect("stream.dissent", "manifest", 3, |backup, _| {
@@ -247,7 +247,7 @@ fn prune_deletes_short_segments_that_were_merged() {
     let wait_for_packs = |additional: usize, agents: &[Agent]| {
         let wanted = segment_keys(&backup, "packs").len() + additional;
         let has_enough_packs = || {
-            cluster.ctl(&["put", "/tick", "1"]);
+            cluster.put("/tick", "1");
             segment_keys(&backup, "packs").len() >= wanted
         };
         wait_until("packs", has_enough_packs, || agents[0].log());
@@ -307,7 +307,7 @@ fn undeletable_segments_are_reported_and_pruned_later() {
         s3.object_keys().into_iter().filter(|key| key.contains(&kind)).count()
     };
     let has_three_packs = || {
-        cluster.ctl(&["put", "/tick", "1"]);
+        cluster.put("/tick", "1");
         count_segments("packs") >= 3
     };
     wait_until("packs", has_three_packs, || agents[0].log());
@@ -378,7 +378,7 @@ fn a_running_agent_encrypts_changes_to_the_new_key_and_signs_with_it() {
     backup.run(&["key", "remove", &old_recipient]).assert_ok();
 
     let uses_new_recipient = || {
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         wait_for_archive(&cluster, &agents);
         let newest = backup.object_path(segment_keys(&backup, "live").last().unwrap());
         let bytes = std::fs::read(newest).unwrap();
@@ -390,7 +390,7 @@ fn a_running_agent_encrypts_changes_to_the_new_key_and_signs_with_it() {
     std::fs::copy(format!("{new_keys_dir}/signing.key"), signing_key).unwrap();
     backup.set_env("ETCDR_PUBLIC_KEY", &format!("{new_keys_dir}/signing.pub"));
     let uses_new_signing_key = || {
-        cluster.ctl(&["put", "/a", "1"]);
+        cluster.put("/a", "1");
         wait_for_archive(&cluster, &agents);
         let short_segments = segment_keys(&backup, "live");
         let verify = ["verify", "--stream", "--level", "manifest", "--output", "json"];
@@ -443,7 +443,7 @@ fn key_history_is_listed_and_merged_segments_keep_lease_ttls() {
     wait_until(
         "two packs",
         || {
-            cluster.ctl(&["put", "/tick", "1"]);
+            cluster.put("/tick", "1");
             segment_keys(&backup, "packs").len() >= 2
         },
         || agents[0].log(),
@@ -453,7 +453,7 @@ fn key_history_is_listed_and_merged_segments_keep_lease_ttls() {
     wait_until(
         "another one",
         || {
-            cluster.ctl(&["put", "/tick", "1"]);
+            cluster.put("/tick", "1");
             segment_keys(&backup, "packs").len() > packs
         },
         || format!("{} short ones, {}", short_count(), agents[0].log()),
@@ -480,7 +480,7 @@ fn unsigned_segments_are_rejected_with_public_key() {
     });
 
     for n in 0..3 {
-        cluster.ctl(&["put", "/a", &n.to_string()]);
+        cluster.put("/a", n.to_string());
         wait_for_archive(&cluster, &agents);
     }
     let last = cluster.revision();
@@ -659,7 +659,7 @@ fn auth_change_triggers_snapshot() {
     let dir = backup.path("none");
     let restore = ["restore", "now", "--dry-run", "--name", "m0", "--data-dir", &dir];
     let restore_warns = || {
-        cluster.ctl(&["put", "/later", "3"]);
+        cluster.put("/later", "3");
         wait_for_archive(&cluster, &agents);
         let output = backup.run(&restore);
         output.code == 3 && output.stderr.contains(wording("pitr.auth-changed"))

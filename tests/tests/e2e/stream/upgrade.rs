@@ -16,7 +16,7 @@ use crate::reported_hash_kv;
 #[test]
 #[ignore = "extended: older etcd versions"]
 fn rolling_upgrade_under_load_loses_no_member_and_no_change() {
-    let versions = versions::versions();
+    let versions = versions::all_releases();
     if versions.len() < 2 {
         return etcdr_tests::skip::record("needs two etcd versions");
     }

@@ -210,6 +210,6 @@ impl Site {
         expected.assert_same_keys(&restored);
         // The change archive does not record that a lease was revoked, only that its keys are gone.
         assert!(restored.leases.is_superset(&expected.leases), "leases are missing");
-        cluster.ctl(&["put", "/after", "the restore"]);
+        cluster.put("/after", "the restore");
     }
 }
