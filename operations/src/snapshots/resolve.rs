@@ -5,8 +5,8 @@
 //! path ─▶ file or data directory ─────────────────────────────────────────────────┴▶ Source
 //! ```
 //! `selection` compares the configured repositories, [`Query`] resolves a name within one of them,
-//! and `access` reads the resulting [`Source`]. Each step returns typed notices, also when it
-//! fails, because they often explain the failure.
+//! and `access` and `keys` read the resulting [`Source`]. Each step returns typed notices, also
+//! when it fails, because they often explain the failure.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

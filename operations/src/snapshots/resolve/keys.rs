@@ -19,7 +19,7 @@ use crate::archive::{FoundMoment, MakeFile};
 use crate::backup_cache::is_unreadable_object;
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::get::{self, KeyMatches, KeySource, Values};
-use crate::snapshots::verify::{self};
+use crate::snapshots::verify;
 
 /// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {
