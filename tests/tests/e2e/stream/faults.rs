@@ -64,13 +64,14 @@ fn point_in_time_is_built_from_newest_intact_snapshot() {
     assert_eq!(reported_hash_kv(&receipt), live_hash);
     assert!(notice_text(&receipt, "archive.snapshot_skipped").contains(&newest), "{receipt}");
 
-    // The other commands that build a point in time also skip the corrupt snapshot.
+    // The other commands that read a point in time also skip the corrupt snapshot.
     let name = format!("@r{last}");
     let skipped_warning = wording_with("pitr.snapshot-skipped", &[&newest]);
     let file = backup.path("then.db");
     for (args, code) in [
         (&["snapshot", "export", &name, &file][..], 3),
         (&["inspect", &name], 0),
+        (&["snapshot", "get", &name, "/leased"], 3),
         (&["verify", &name], 3),
         (&["stream", "fold", &name], 3),
     ] {

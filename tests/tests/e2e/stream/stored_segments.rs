@@ -226,6 +226,12 @@ fn verify_detects_each_archive_defect_from_its_minimum_level() {
             let audit = backup.run(&["audit", "--no-report", "--output", "json"]).json();
             assert!(codes(&audit).contains(*code), "{code}: {audit}");
         }
+        if *code == "stream.differs" {
+            backup
+                .run(&["undelete", "now", "/leased", "--yes"])
+                .assert_code(20)
+                .assert_stderr("HashKV");
+        }
         replace_with_copy(&intact_copy, &repository);
     }
 
