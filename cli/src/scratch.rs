@@ -11,7 +11,7 @@ use crate::context;
 /// Creates a temporary file in `directory`.
 pub(crate) fn create_file_in(directory: &Path) -> Result<OutFile, Error> {
     let suffix = context::random_hex::<8>().map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(OutFile::create(&directory.join(format!(".etcdr-point-{suffix}")))?)
+    Ok(OutFile::create(&directory.join(format!(".etcdr-point-{suffix}")))?.temporary()?)
 }
 
 /// Creates a temporary file in the system's temporary directory.
@@ -34,7 +34,7 @@ pub(crate) fn create_file_near_data_dir(data_dir: Option<&Path>) -> Result<OutFi
     // Prefer an unnamed file, because the data directory may be a mount point and must still look
     // empty.
     if let Some(file) = OutFile::create_unnamed(&existing_dir.join("moment"))? {
-        return Ok(file.with_write_behind()?);
+        return Ok(file.temporary()?.with_write_behind()?);
     }
 
     let parent = if existing_dir == data_dir { existing_dir.parent() } else { Some(existing_dir) };

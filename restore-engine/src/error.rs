@@ -219,6 +219,19 @@ pub enum Error {
         /// The number of bytes that are free on this file system.
         available: u64,
     },
+    /// A temporary file does not fit, or would take the space that a running etcd needs.
+    #[error(
+        "not enough temporary space in {}: at least {} MiB is needed, but only {} MiB may be used",
+        path.display(), needed.div_ceil(1 << 20), available >> 20
+    )]
+    NoTemporarySpace {
+        /// The directory of the file.
+        path: PathBuf,
+        /// A lower bound on the size of the file, in bytes.
+        needed: u64,
+        /// The size that the file may have, in bytes.
+        available: u64,
+    },
     /// A newly written file failed verification when it was read back.
     #[error("{} failed verification after it was written: {reason}", path.display())]
     SelfCheck {
@@ -350,6 +363,11 @@ const CHOOSE_REVISION_ADVICE: &str = "Choose a revision in the available range, 
     snapshot that contains the revision you need.";
 const STOP_PROCESS_ADVICE: &str = "Stop the process that is using this path, then retry.";
 const FREE_SPACE_ADVICE: &str = "Free up disk space, or restore to a different file system.";
+const TEMPORARY_SPACE_ADVICE: &str = "Free up room for the whole database, or choose another disk \
+    with TMPDIR (for a restore, with --data-dir). etcdr leaves 256 MiB free on the disk of a \
+    running etcd.";
+const CHECK_BACKUP_ADVICE: &str =
+    "Check that the backup is readable and that the network connection works, then retry.";
 const CHECK_HOST_ADVICE: &str = "Check this host for disk or memory errors.";
 
 const CHECK_TARGET_ADVICE: &str = "Do not start etcd, because its data directory may be missing \
@@ -395,9 +413,8 @@ impl Diagnose for Error {
                 Diagnosis::transient(Failed, SOURCE_UNCHANGED, CHECK_DISK_ADVICE).caused_by(source)
             }
             Self::Source { source } => {
-                let advice = "Check that the backup is readable and that the network connection \
-                              works, then retry.";
-                Diagnosis::transient(Failed, TARGET_UNCHANGED, advice).caused_by(source)
+                Diagnosis::transient(Failed, TARGET_UNCHANGED, CHECK_BACKUP_ADVICE)
+                    .caused_by(source)
             }
             Self::NotBolt { .. } | Self::NotEtcd { .. } => {
                 Diagnosis::permanent(Damaged, DATABASE_UNCHANGED, CHECK_FILE_ADVICE)
@@ -445,6 +462,9 @@ impl Diagnose for Error {
             Self::Busy { .. } => Diagnosis::transient(Claimed, NO_FILES_MOVED, STOP_PROCESS_ADVICE),
             Self::NoSpace { .. } => {
                 Diagnosis::transient(Failed, TARGET_UNCHANGED, FREE_SPACE_ADVICE)
+            }
+            Self::NoTemporarySpace { .. } => {
+                Diagnosis::transient(Failed, SOURCE_UNCHANGED, TEMPORARY_SPACE_ADVICE)
             }
             Self::SelfCheck { .. } => {
                 Diagnosis::permanent(Failed, TARGET_UNCHANGED, CHECK_HOST_ADVICE)

@@ -102,6 +102,7 @@ pub mod stream;
 
 pub use check::status::{Status, status};
 pub use check::{inspect, semantic, status};
+pub use disk::flocks::LockHolder;
 pub use disk::{durable, local, outfile, temporary};
 pub use error::quote;
 pub use error::{Error, Obstacle, Result};

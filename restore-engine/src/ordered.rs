@@ -20,6 +20,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision};
 
 use crate::check::structure::Outline;
 use crate::check::summaries::{LeafSummaries, LeafSummarySink};
+use crate::disk::space::TemporarySpace;
 use crate::disk::temporary::TemporaryFile;
 use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::Node;
@@ -34,6 +35,7 @@ use crate::scan::hash::{LeafSummarizer, SummarizedLeaves, check_leaf_errors};
 use crate::scan::rows::{LeafRecordSummary, Row, check_revision_order};
 use crate::stream::intake::{DatabaseLayout, DatabaseSink};
 use crate::{Error, Result};
+use etcdr_schemas::diagnose::take_wrapped_error;
 use sorter::{RecordSorter, SortLimits};
 
 mod sorter;
@@ -180,7 +182,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         visit: &(dyn Fn(&Row<'_>) -> Result<()> + Sync),
         progress: &dyn Progress,
     ) -> Result<()> {
-        let (leaves, _) = self.list_leaves(&|_, _| true)?;
+        let leaves = self.list_leaves(&|_, _| true)?.leaves;
         let visit_leaf =
             |leaf: &Leaf, node: &Node<'_>| self.rows(leaf, node).try_for_each(|row| visit(&row?));
         progress.begin("scan", Some(self.db.size()));
@@ -194,7 +196,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     ///
     /// The wanted records pass through a temporary file in the scratch directory, which shrinks as
     /// they are visited. If that file cannot be written, each batch that fits in memory takes a
-    /// pass instead, unless the file has filled the disk of the output, which is larger still.
+    /// pass instead, unless the output, which is larger still, goes to the same disk.
     pub(crate) fn scan(
         &self,
         is_wanted: &RecordFilter<'_>,
@@ -202,7 +204,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         visit: &mut dyn FnMut(Row<'_>) -> Result<()>,
         progress: &dyn Progress,
     ) -> Result<ScanTotals> {
-        let (leaves, records) = self.list_leaves(is_wanted)?;
+        let LeafList { leaves, records, min_wanted_bytes } = self.list_leaves(is_wanted)?;
+        self.require_room_for_output(min_wanted_bytes)?;
         *self.summaries.lock().unwrap_or_else(PoisonError::into_inner) = None;
 
         let last = OnceLock::new();
@@ -237,11 +240,11 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
 
         progress.begin("sort", Some(self.db.size()));
         match self.create_sort_file(&leaves).map(|file| sort(&leaves, Some(file))) {
-            Some(Err(Error::Write { source, .. }))
-                if source.kind() == ErrorKind::StorageFull && self.db.is_scratch_with_output =>
-            {
+            Some(Err(Error::Write { source, .. })) if self.db.is_scratch_with_output => {
                 let path = self.db.scratch_dir().map(Path::to_owned).unwrap_or_default();
-                return Err(Error::Local { action: "write the database in", path, source });
+                let failure =
+                    |source| Error::Local { action: "write the database in", path, source };
+                return Err(take_wrapped_error(source).unwrap_or_else(failure));
             }
             None | Some(Err(Error::Write { .. })) => {
                 for batch in self.limits.batches_in_memory(&leaves) {
@@ -252,6 +255,13 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         }
         progress.end();
         Ok(ScanTotals { records, checksum, last: last.into_inner() })
+    }
+
+    fn require_room_for_output(&self, bytes: u64) -> Result<()> {
+        let Some(dir) = self.db.scratch_dir().filter(|_| self.db.is_scratch_with_output) else {
+            return Ok(());
+        };
+        TemporarySpace::in_dir(dir).map_err(|e| Error::io("access", dir, e))?.require(0, bytes)
     }
 
     fn key_bucket(&self) -> Result<Bucket> {
@@ -271,8 +281,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         TemporaryFile::create(dir, self.db.scratch_key()).ok()
     }
 
-    /// Returns the leaves in revision order, and the number of their records.
-    fn list_leaves(&self, is_wanted: &RecordFilter<'_>) -> Result<(Vec<Leaf>, u32)> {
+    fn list_leaves(&self, is_wanted: &RecordFilter<'_>) -> Result<LeafList> {
+        let mut min_wanted_bytes = 0u64;
         let mut leaves = Vec::new();
         let mut records = 0u32;
         let mut previous = None;
@@ -289,14 +299,17 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
                         limit: u32::MAX.into(),
                     })?;
 
-                let mut rows = (first_index..records).zip(&summary.records);
-                let has_wanted = rows.any(|(index, row)| is_wanted(index, row.row_key()));
-                let sort_bytes = if has_wanted { sorter::sort_bytes(summary) } else { 0 };
+                let rows = (first_index..records).zip(&summary.records);
+                let wanted = rows.filter(|(index, row)| is_wanted(*index, row.row_key())).count();
+                if wanted == summary.records.len() {
+                    min_wanted_bytes = min_wanted_bytes.saturating_add(summary.checksum.len());
+                }
+                let sort_bytes = if wanted > 0 { sorter::sort_bytes(summary) } else { 0 };
                 leaves.push(Leaf { page: *page, first_index, sort_bytes });
             }
             Ok(())
         })?;
-        Ok((leaves, records))
+        Ok(LeafList { leaves, records, min_wanted_bytes })
     }
 
     /// Reads `leaves` in file order, and returns the results of `read` in the order of `leaves`.
@@ -402,4 +415,12 @@ impl<R: ReadAt> LeafVisitor for SummaryLookup<'_, R> {
         let heap_bytes = summary.heap_bytes();
         (summary, heap_bytes)
     }
+}
+
+/// The leaves of the key bucket in revision order.
+struct LeafList {
+    leaves: Vec<Leaf>,
+    records: u32,
+    /// The size of the records in the leaves that have only wanted ones.
+    min_wanted_bytes: u64,
 }

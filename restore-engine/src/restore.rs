@@ -38,7 +38,7 @@ pub use old_member::requests_after;
 pub use old_member::{OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries};
 pub use receipt::{receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};
-pub use targets::TargetNotices;
+pub use targets::{TargetNotices, check_replaceable};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
@@ -112,8 +112,10 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
         SourceBytes::File(path) => Some(path.as_path()),
         SourceBytes::Chunks(_) => None,
     };
+    // The preparation frees the space that a killed restore has left in use.
+    let staging = RestoreStaging::prepare(disk, plan);
     RequiredSpace::for_plan(plan, source_file)?.check()?;
-    let staging = RestoreStaging::prepare(disk, plan)?;
+    let staging = staging?;
 
     let databases = create_member_dirs(disk, &staging.members)?;
     let (first, others) = databases.split_first().ok_or_else(no_member_error)?;

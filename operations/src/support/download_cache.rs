@@ -14,8 +14,6 @@ use bytes::Bytes;
 use etcdr_repository::{DownloadCache, Repository, temporary_key};
 use etcdr_restore_engine::temporary::{TemporaryFile, TemporaryKey};
 
-/// The free space that the cache always leaves on its file system.
-const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// The maximum number of cached chunks and segments. Their names take about 20 MB.
 const MAX_ENTRIES: usize = 100_000;
 
@@ -99,8 +97,7 @@ impl FileCache {
     /// Returns `true` if the disk would keep enough free space after `len` more bytes.
     fn has_room(&self, file: &TemporaryFile, len: u64) -> bool {
         let reserved = self.database_bytes.load(Relaxed).saturating_mul(self.databases);
-        let needed = reserved.saturating_add(MIN_FREE_DISK_BYTES + len);
-        file.free_bytes().is_ok_and(|free| free >= needed)
+        file.can_spare(reserved.saturating_add(len))
     }
 }
 

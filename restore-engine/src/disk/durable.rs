@@ -335,6 +335,16 @@ pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Gives the file at `from` the additional, unused name `to`, and syncs both the file and the name.
+///
+/// # Errors
+/// Returns the system's error, for example if the paths are on different file systems.
+pub fn link(from: &Path, to: &Path) -> io::Result<()> {
+    sync(from)?;
+    Disk::default().create_hard_link(from, to)?;
+    sync(containing_dir(to))
+}
+
 fn into_system_error(error: Error) -> io::Error {
     match error {
         Error::Local { source, .. } => source,

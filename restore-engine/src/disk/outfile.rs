@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use etcdr_schemas::diagnose::wrap_in_io_error;
 
+use super::space::TemporarySpace;
 use crate::disk::durable::{Disk, NewFile, containing_dir, sibling_path};
 use crate::disk::local::LocalFile;
 use crate::disk::temporary::{TemporaryKey, write_encrypted};
@@ -66,6 +67,8 @@ pub struct OutFile {
     committed: bool,
     /// The key that encrypts a file that is never committed.
     key: Option<TemporaryKey>,
+    /// The limit of a temporary file.
+    space: Option<TemporarySpace>,
 }
 
 /// The file name suffix of an incomplete file.
@@ -97,6 +100,7 @@ impl OutFile {
             replaces_existing: false,
             committed: false,
             key: None,
+            space: None,
         })
     }
 
@@ -117,6 +121,7 @@ impl OutFile {
             replaces_existing: false,
             committed: false,
             key: None,
+            space: None,
         }))
     }
 
@@ -157,6 +162,7 @@ impl OutFile {
             replaces_existing: true,
             committed: false,
             key: None,
+            space: None,
         })
     }
 
@@ -167,6 +173,24 @@ impl OutFile {
     pub fn with_write_behind(mut self) -> Result<Self> {
         self.file.start_background_sync_at(&self.current_path())?;
         Ok(self)
+    }
+
+    /// Marks this file as temporary, so that it never takes the space that a running etcd needs.
+    ///
+    /// # Errors
+    /// Returns [`Error::Local`] if the directory cannot be examined.
+    pub fn temporary(mut self) -> Result<Self> {
+        let space = TemporarySpace::in_dir(self.dir());
+        self.space = Some(space.map_err(|source| Error::io("access", self.dir(), source))?);
+        Ok(self)
+    }
+
+    /// Checks that this empty file may grow to `bytes`, if it is temporary.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoTemporarySpace`] if it may not.
+    pub fn require_room(&self, bytes: u64) -> Result<()> {
+        self.space.as_ref().map_or(Ok(()), |space| space.require(0, bytes))
     }
 
     /// Encrypts everything that is written to this empty file. The file can then only be read
@@ -259,7 +283,10 @@ fn remove_stale_partial_files(path: &Path) {
 
 impl Write for OutFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let offset = if self.key.is_some() { self.file.stream_position()? } else { 0 };
+        let offset = self.file.stream_position()?;
+        if let Some(space) = &self.space {
+            space.require(offset, bytes.len() as u64).map_err(wrap_in_io_error)?;
+        }
         write_encrypted(self.key, bytes, offset, |part, _| {
             self.file.write(part).map_err(wrap_in_io_error)
         })?;

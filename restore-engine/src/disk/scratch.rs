@@ -35,8 +35,6 @@ use crate::Error;
 
 /// The maximum size of a scratch file, which is enough for 70 million records.
 const MAX_SCRATCH_FILE_BYTES: u64 = 2 << 30;
-/// The free space that a scratch file always leaves on its file system.
-const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 
 /// An append-only temporary file that is created on first use.
 #[derive(Debug)]
@@ -67,7 +65,7 @@ impl ScratchFile {
     pub(crate) fn append(&self, bytes: &[u8]) -> Option<u64> {
         let file = self.file()?;
         let len = bytes.len() as u64;
-        file.free_bytes().ok()?.checked_sub(MIN_FREE_DISK_BYTES + len)?;
+        file.can_spare(len).then_some(())?;
 
         let grow = |size: u64| Some(size + len).filter(|size| *size <= self.max_bytes);
         let offset = self.size.fetch_update(Relaxed, Relaxed, grow).ok()?;

@@ -4,18 +4,22 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 pub use super::cipher::TemporaryKey;
-use super::durable::{MAX_WRITE_CALL_BYTES, open_temporary_file};
+use super::space::TemporarySpace;
+use etcdr_schemas::diagnose::wrap_in_io_error;
 
-/// The statfs(2) types of tmpfs and ramfs.
-const IN_MEMORY_FS_TYPES: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+use super::durable::{MAX_WRITE_CALL_BYTES, open_temporary_file};
 
 /// A file without a name, which disappears however the process exits.
 #[derive(Debug)]
 pub struct TemporaryFile {
     file: File,
     key: Option<TemporaryKey>,
+    space: TemporarySpace,
+    /// The number of bytes that have been written.
+    written: AtomicU64,
 }
 
 impl TemporaryFile {
@@ -24,14 +28,23 @@ impl TemporaryFile {
     /// # Errors
     /// Returns the system's error, as do the other methods.
     pub fn create(dir: &Path, key: Option<TemporaryKey>) -> io::Result<Self> {
-        Ok(Self { file: open_temporary_file(dir)?, key })
+        let file = open_temporary_file(dir)?;
+        Ok(Self { file, key, space: TemporarySpace::in_dir(dir)?, written: 0.into() })
     }
 
-    /// Writes `bytes` at `offset`.
+    /// Returns `true` if this file may take `bytes` more although it only makes a command faster.
+    #[must_use]
+    pub fn can_spare(&self, bytes: u64) -> bool {
+        self.space.can_spare(bytes)
+    }
+
+    /// Writes `bytes` at `offset`, if the directory has room for them.
     ///
     /// # Errors
     /// See [`Self::create`].
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let len = bytes.len() as u64;
+        self.space.require(self.written.fetch_add(len, Relaxed), len).map_err(wrap_in_io_error)?;
         write_encrypted(self.key, bytes, offset, |bytes, at| self.file.write_all_at(bytes, at))
     }
 
@@ -63,9 +76,8 @@ impl TemporaryFile {
 
     /// Returns `true` unless the file is on tmpfs or ramfs, where it would use memory.
     #[must_use]
-    pub fn is_on_disk(&self) -> bool {
-        let is_in_memory = |kind: i128| IN_MEMORY_FS_TYPES.map(i128::from).contains(&kind);
-        rustix::fs::fstatfs(&self.file).is_ok_and(|stat| !is_in_memory(stat.f_type.into()))
+    pub const fn is_on_disk(&self) -> bool {
+        !self.space.is_in_memory()
     }
 }
 

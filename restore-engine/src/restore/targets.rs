@@ -386,9 +386,25 @@ const MIN_DATABASE_BYTES: u64 = 4 * 4096;
 /// The maximum number of entries to scan in an old data directory. etcd keeps only a few dozen.
 const MAX_SCANNED_DIR_ENTRIES: usize = 1 << 20;
 
+/// Checks that a restore could move the data of `target` aside once etcd has stopped.
+///
+/// # Errors
+/// Returns the error with which that restore would reject the layout of the directories.
+pub fn check_replaceable(target: &Target) -> Result<()> {
+    require_movable_data(&examine_target(target)?)
+}
+
 /// Checks that the existing data of a target can safely be moved aside.
 fn require_replaceable_target(layout: &TargetLayout, target: &Target) -> Result<()> {
     require_etcd_stopped(layout, target)?;
+    require_movable_data(layout)?;
+    if target.wal_dir.is_none() {
+        require_wal_in_data_dir(&layout.data_dir)?;
+    }
+    Ok(())
+}
+
+fn require_movable_data(layout: &TargetLayout) -> Result<()> {
     let database = layout.data_dir.join(SNAP_DIR).join("db");
     if database.is_symlink() {
         return Err(layout_error(Obstacle::Link { path: database }));
@@ -396,10 +412,11 @@ fn require_replaceable_target(layout: &TargetLayout, target: &Target) -> Result<
 
     let mut remaining_entries = MAX_SCANNED_DIR_ENTRIES;
     for target_dir in &layout.dirs {
+        if target_dir.state == TargetDirState::OccupiedUnmovable {
+            // Its entries are moved one by one, so it must be listable.
+            data_entries(&target_dir.path)?;
+        }
         require_no_nested_mounts(target_dir, &mut remaining_entries)?;
-    }
-    if target.wal_dir.is_none() {
-        require_wal_in_data_dir(&layout.data_dir)?;
     }
     Ok(())
 }
@@ -508,7 +525,12 @@ fn require_same_mount(
     *remaining_entries = remaining_entries
         .checked_sub(1)
         .ok_or(Error::Limit { what: "files in a data directory", limit })?;
-    if mount_of(path).map_err(io_error)? != mount {
+    let actual = match mount_of(path) {
+        // A running etcd purges its old files.
+        Err(error) if is_not_found(&error) => return Ok(()),
+        actual => actual.map_err(io_error)?,
+    };
+    if actual != mount {
         return Err(layout_error(Obstacle::Mount { path: path.to_owned() }));
     }
     if path.symlink_metadata().map_err(io_error)?.is_dir() {

@@ -91,7 +91,7 @@ impl ReplayedRecordSpool {
     fn flush(&mut self) -> Result<()> {
         let mut file = match self.file.take() {
             Some(file) => file,
-            None => OutFile::create(&self.dir.join(".etcdr-replay"))?,
+            None => OutFile::create(&self.dir.join(".etcdr-replay"))?.temporary()?,
         };
         file.write_all(&self.buffer).map_err(|source| self.io_error("write", source))?;
 

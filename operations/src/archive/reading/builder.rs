@@ -73,7 +73,10 @@ impl Finder<'_> {
         file: OutFile,
         progress: Arc<dyn Progress>,
     ) -> Result<WrittenMoment, Error> {
-        self.write_or_name_segment(point, history, file, progress, &Arc::default()).await
+        let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
+        let finder = self.with_repository(&repository);
+
+        finder.write_or_name_segment(point, history, file, progress, &Arc::default()).await
     }
 
     /// Like [`Finder::write`]. If a segment is unusable, stores its key in `failed_segment`.
@@ -85,10 +88,7 @@ impl Finder<'_> {
         progress: Arc<dyn Progress>,
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
-        let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
-        let finder = self.with_repository(&repository);
-
-        let written = finder.replay_to_file(point, history, file, progress, failed_segment).await;
+        let written = self.replay_to_file(point, history, file, progress, failed_segment).await;
         written.map_err(|error| name_corrupt_object(error, point, failed_segment))
     }
 

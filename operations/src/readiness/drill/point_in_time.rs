@@ -91,7 +91,7 @@ impl ScenarioRunner<'_> {
         self.timer.enter_stage(DrillStage::Fetch);
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");
-        let file = &|| Ok(OutFile::create(&path)?);
+        let file = &|| Ok(OutFile::create(&path)?.temporary()?);
         let build = BuildOptions { history: History::Current, file, progress: self.progress() };
         let finder = self.recovery_point_finder(now);
         let mut opened = restore::open(&finder, Restorable::Moment(point, build)).await;

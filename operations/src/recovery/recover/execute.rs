@@ -511,7 +511,7 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
-    /// Replays the source's WAL, and copies the source database out of the data directory. The
+    /// Replays the source's WAL, and keeps the source database outside the data directory. The
     /// restore moves that directory aside, and must be able to find its source again if the process
     /// is killed.
     async fn stage_source_database(
@@ -537,7 +537,7 @@ impl RecoveryRun<'_> {
         let in_data_dir = database_in(&host.data_dir).filter(|own_path| own_path == path);
         let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
         if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
-            let copy = self.host_control.copy_database(database)?;
+            let copy = self.host_control.keep_database(database)?;
             // Journals written by earlier versions record the bump, but not the highest revision.
             let highest = journal
                 .highest_revision
@@ -583,6 +583,7 @@ impl RecoveryRun<'_> {
 
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
+            host_control.write_journal(journal)?;
             join.retire_old_member((context.clock)()).await?;
             journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
@@ -627,7 +628,7 @@ impl RecoveryRun<'_> {
                 LocalDatabase::from_data_dir(&host.data_dir, host.wal_dir.as_deref())
         {
             data.check_integrity().await;
-            replay::try_wal_replay(self.context, &mut data).await;
+            replay::try_wal_replay(self.context, &mut data, facts.spare_dir.as_deref()).await;
             let is_foreign = facts.is_foreign_cluster(data.cluster_uid.as_deref());
             expectation.wal_revision = data.restorable_revision().filter(|_| !is_foreign);
             self.accept_omissions(Omissions::of_join(facts, Some(&data), options))?;

@@ -8,8 +8,10 @@ mod space;
 
 use std::path::Path;
 
+use etcdr_restore_engine::restore::check_replaceable;
+
 use self::admission::check_can_join_cluster;
-use self::source::{CheckedSource, SourceSearch, check_disk_space};
+use self::source::{CheckedSource, SourceSearch};
 use self::space::check_space_for_restore;
 use super::cause::find_blocker;
 use super::context::Context;
@@ -23,6 +25,7 @@ use super::plan::RecoveryTask;
 use super::plan::target::ExpectedCluster;
 use super::probe::connect_options;
 use super::probe::facts::{JournalState, RecoveryFacts};
+use super::probe::health::MIN_FREE_BYTES;
 use super::probe::unit_probe::check_unit;
 use super::request::RecoveryRequest;
 use crate::Error;
@@ -158,7 +161,13 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
         }
         Runner::Systemd(unit) => check_unit(facts, unit)?,
     }
-    check_disk_space(facts, 0)?;
+    if let Some(free) = facts.host_health.free_disk_bytes.filter(|free| *free < MIN_FREE_BYTES) {
+        return Err(Error::NoRoom { needed: MIN_FREE_BYTES, free });
+    }
+    if !is_join {
+        check_replaceable(&host.restore_target()?)?;
+    }
+
     match find_blocker(facts, is_join) {
         Some(cause) => Err(RecoverError::EtcdCannotServe(cause.describe()).into()),
         None => Ok(()),

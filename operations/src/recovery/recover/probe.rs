@@ -14,6 +14,7 @@ pub(super) mod members;
 pub(super) mod overtaken;
 pub(super) mod platform;
 pub(super) mod replay;
+pub(super) mod spare_dir;
 pub(super) mod split;
 mod startup;
 pub(super) mod unit_probe;
@@ -44,7 +45,7 @@ use self::unit_probe::find_unit;
 use super::context::Context;
 use super::host::host_control::Recovery;
 use super::host::journal::Journal;
-use super::host::local::{self, LocalDatabase};
+use super::host::local::{self, LocalDatabase, WalReplayState};
 use super::host::member::LocalMember;
 use super::host::service::Service;
 use super::request::{Action, JoinOptions, RecoveryRequest};
@@ -53,6 +54,7 @@ use crate::Error;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::restore::open_source;
 use crate::snapshots::resolve::{Source, snapshot_in_backup_directory};
+use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
 /// Examines this host, the backups and the members, and returns the results.
@@ -69,6 +71,7 @@ pub(crate) async fn gather_facts(
     let backups = wait.run_attempt("the repository", backups).await;
     let (mut facts, recovery) = read_host_facts(request, context, host, backups)?;
 
+    facts.spare_dir = spare_dir::find_spare_dir(context, &facts);
     read_packed_source(context, &mut facts).await;
     facts.set_foreign_backups_aside();
 
@@ -155,7 +158,12 @@ async fn read_cluster(
     if let Some(data) = facts.database.as_mut().filter(|data| data.members.is_empty())
         && facts.backups.snapshot_manifest.is_none()
     {
-        timer().run_attempt("the replay of the WAL", replay::try_wal_replay(context, data)).await;
+        timer()
+            .run_attempt(
+                "the replay of the WAL",
+                replay::try_wal_replay(context, data, facts.spare_dir.as_deref()),
+            )
+            .await;
     }
 
     let members = read_members(request, context, connect, facts);
@@ -308,7 +316,8 @@ pub(crate) fn connect_options(
 
     let mut handles = Vec::new();
     for (path, file) in paths.into_iter().zip(replacements) {
-        let mut handle = (context.new_file)(None)?;
+        let mut handle =
+            (context.new_file)(None).or_else(|_| (context.new_file)(facts.spare_dir.as_deref()))?;
         handle.write_all(regular_file_content(file).unwrap_or_default())?;
         handle.flush()?;
         *path = Some(handle.current_path());
@@ -449,7 +458,16 @@ async fn check_local_databases(
     if let Some(data) = facts.database.as_mut().filter(|_| lists_sources || may_discard_wal)
         && (!is_running || data.corruption.is_some())
     {
-        replay::try_wal_replay(context, data).await;
+        replay::try_wal_replay(context, data, facts.spare_dir.as_deref()).await;
+    }
+    // A join replays that WAL after the stop, when a refusal would come too late.
+    if let Some(data) = facts.database.as_mut().filter(|_| may_discard_wal && !may_restore)
+        && matches!(data.wal, WalReplayState::NotExamined | WalReplayState::Locked)
+        && let Some(error) = data.read_wal_metadata().await
+    {
+        data.skipped.extend(
+            data.wal_dir.as_ref().map(|it| SkippedData::unreadable_file(it.display(), error)),
+        );
     }
     if !lists_sources {
         return;
@@ -460,7 +478,7 @@ async fn check_local_databases(
     if let Some(requested) = &mut facts.requested_database {
         match facts.database.as_ref().filter(|data| data.path == requested.path) {
             Some(data) => requested.clone_from(data),
-            None => replay::try_wal_replay(context, requested).await,
+            None => replay::try_wal_replay(context, requested, facts.spare_dir.as_deref()).await,
         }
     }
 }

@@ -140,7 +140,8 @@ impl NewestBackups {
     /// Copies the snapshot to a temporary file in `scratch`, and verifies its checksums.
     pub(super) async fn download_snapshot(&self, scratch: &Path) -> Result<OutFile, Error> {
         let image = self.repository.open_image(&self.snapshot.image, &self.identities).await?;
-        let mut copy = OutFile::create(&scratch.join(".etcdr-replay-base"))?;
+        let mut copy = OutFile::create(&scratch.join(".etcdr-replay-base"))?.temporary()?;
+        copy.require_room(self.snapshot.image.plain_size)?;
         let chunks = image.chunks();
         let download = move || {
             as_snapshot_file(chunks, &mut |chunk| copy.write_all(&chunk))?;

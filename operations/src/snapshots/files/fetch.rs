@@ -221,7 +221,8 @@ impl Fetcher<'_> {
         file: &FoundFile,
         suffix: &str,
     ) -> Result<OutFile, EngineError> {
-        OutFile::create(&self.scratch.join(format!("etcdr-{}-{suffix}", file.facts.id)))
+        OutFile::create(&self.scratch.join(format!("etcdr-{}-{suffix}", file.facts.id)))?
+            .temporary()
     }
 
     /// Rewrites an error that `file` caused, so that it names the original file instead of a

@@ -7,7 +7,9 @@ use etcdr_repository::{Listing, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{
+    ClusterId, Diagnose, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId,
+};
 
 use crate::Error;
 use crate::archive::{
@@ -119,8 +121,10 @@ impl<'a> Query<'a> {
         notices.extend(self.discarded_revision_note(finder, found.as_ref().err()).await);
         if let Some(recovery_point) = found? {
             // Ignore a corrupt base snapshot here. The code that reads it reports the error.
-            notices
-                .extend(base_snapshot_warnings(finder, &recovery_point).await.unwrap_or_default());
+            match base_snapshot_warnings(finder, &recovery_point).await {
+                Err(error) if !error.is_permanent() => return Err(error),
+                warnings => notices.extend(warnings.unwrap_or_default()),
+            }
             notices.extend(recovery_point.notices());
             return Ok(Stored::PointInTime(recovery_point));
         }

@@ -1,8 +1,10 @@
 //! Explains the state of the host after a recovery that failed or was interrupted.
 
+use etcdr_schemas::plural::counted;
+
 use crate::recovery::recover::context::{Context, Event};
 use crate::recovery::recover::host::host_control::Recovery;
-use crate::recovery::recover::host::journal::Journal;
+use crate::recovery::recover::host::journal::{Journal, RecoveryPhase};
 use crate::recovery::recover::host::service::Service;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::request::{Action, RecoveryRequest};
@@ -24,21 +26,49 @@ impl Drop for UnfinishedRecovery<'_> {
 
         let is_held = Service::new(recovery, member).is_held();
         let state = match (is_held, recovery.is_api_server_stopped()) {
-            (true, true) => "etcd and the API server are stopped on this host",
-            (true, false) => "etcd is stopped on this host",
-            (false, true) => "The API server is stopped on this host",
-            (false, false) => return,
+            (true, true) => Some("etcd and the API server are stopped on this host"),
+            (true, false) => Some("etcd is stopped on this host"),
+            (false, true) => Some("The API server is stopped on this host"),
+            (false, false) => None,
         };
         let journal = recovery.journal().ok().flatten().filter(Journal::is_unfinished);
+        if state.is_none() && journal.as_ref().is_none_or(|it| it.is_untouched_in(&member.data_dir))
+        {
+            return;
+        }
+
         let report = |text: String| (context.on_event)(Event::Info(&text));
 
-        report(format!("{state}, even after a reboot."));
+        if let Some(state) = state {
+            report(format!("{state}, even after a reboot."));
+        }
+        if let Some(old) = journal.as_ref().and_then(|it| it.moved_aside_from(&member.data_dir)) {
+            report(format!("The old database has been moved to {}.", old.display()));
+        }
+        // A member that may have been removed cannot go back to its old data.
+        let has_left = journal
+            .as_ref()
+            .is_some_and(|it| it.joined_cluster.is_some() && it.done < RecoveryPhase::Confirmed);
+        if has_left {
+            report(describe_remaining_voters(facts));
+        }
         if let Some(journal) = journal {
             let is_same =
                 journal.request.is_some() && journal.request == request.action.journal_key();
             let action = if is_same { &request.action } else { &Action::Recover };
             report(format!("To continue, run: {}", request.render_confirmed_command(action)));
         }
-        report(format!("To go back, run: {}", request.render_command(Action::Undo.command())));
+        if !has_left {
+            report(format!("To go back, run: {}", request.render_command(Action::Undo.command())));
+        }
     }
+}
+
+fn describe_remaining_voters(facts: &RecoveryFacts) -> String {
+    let members = facts.serving_peer().into_iter().flat_map(|(_, status)| &status.members);
+    let cluster = match members.filter(|it| !it.learner && it.name != facts.member_name).count() {
+        0 => "the cluster may lack this member".to_owned(),
+        voters => format!("the cluster may have only {}", counted(voters, "voting member")),
+    };
+    format!("Until the join has finished, {cluster}. Keep the other hosts running.")
 }

@@ -216,6 +216,14 @@ impl Recovery {
         Ok(target)
     }
 
+    /// Like [`Self::copy_database`], but needs no space if the file can be linked.
+    pub(crate) fn keep_database(&self, database: &Path) -> Result<PathBuf, Error> {
+        let target = self.copied_database();
+        // If a file remains, the link fails, and the copy replaces that file.
+        let _ = fs::remove_file(&target);
+        durable::link(database, &target).map(|()| target).or_else(|_| self.copy_database(database))
+    }
+
     /// Returns the path that [`Recovery::copy_database`] writes to.
     #[must_use]
     pub fn copied_database(&self) -> PathBuf {

@@ -12,7 +12,7 @@ use super::clients::ClientImpact;
 use super::encryption;
 use crate::Error;
 use crate::archive::accounts::stale_accounts_warning;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::backup_cache::is_unreadable_object;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::error::RecoverError;
@@ -23,6 +23,7 @@ use crate::recovery::recover::plan::{RestoreSource, SourceLocation};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::health::MIN_FREE_BYTES;
 use crate::recovery::recover::probe::replay;
+use crate::recovery::recover::probe::spare_dir::has_ample_room;
 use crate::recovery::recover::request::Action;
 use crate::recovery::recover::wait::PollTimer;
 use crate::recovery::restore::{Fallback, OpenedSource, previous_snapshot};
@@ -50,6 +51,8 @@ pub(crate) struct CheckedSource {
     /// The size without the space that etcd has preallocated, if that differs.
     pub(super) used_bytes: Option<u64>,
     pub(super) is_point_in_time: bool,
+    /// `true` if the source is a stopped member's database, to which its WAL adds nothing.
+    pub(super) is_complete_file: bool,
 }
 
 /// The search for a usable source.
@@ -228,16 +231,8 @@ async fn check_source(
         file_bytes: 0,
         used_bytes: None,
         is_point_in_time: false,
+        is_complete_file: false,
     })
-}
-
-/// Checks that the disk has space for a database of `database_bytes`, plus a minimum reserve.
-pub(super) fn check_disk_space(facts: &RecoveryFacts, database_bytes: u64) -> Result<(), Error> {
-    let needed = database_bytes.saturating_add(MIN_FREE_BYTES);
-    match facts.host_health.free_disk_bytes {
-        Some(free) if free < needed => Err(Error::NoRoom { needed, free }),
-        _ => Ok(()),
-    }
 }
 
 /// Verifies every record of a source, and checks the encryption keys. Returns the source with its
@@ -251,7 +246,9 @@ async fn verify_source(
 ) -> Result<CheckedSource, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
-    let new_file = move || new_file(None);
+    let spare_dir = facts.spare_dir.as_deref();
+    let new_file = move || new_file(spare_dir);
+
     let replayed = replay_wal(context, facts, source).await?;
     let reference = match &source.location {
         SourceLocation::Backup(name) => Reference::Name(name.clone()),
@@ -261,11 +258,11 @@ async fn verify_source(
         }
     };
 
-    let data_dir = data_dir.filter(|dir| can_build_next_to(context, facts, dir));
+    let data_dir = data_dir.filter(|dir| has_ample_room(context, facts, Some(dir)));
     let create_file = context.new_file;
     let create_file = move || match data_dir {
         Some(dir) => create_file(Some(dir)),
-        None => create_file(None).map(resolve::encrypted),
+        None => create_file(spare_dir).map(resolve::encrypted),
     };
     let options = BuildOptions {
         history: RESTORED_HISTORY,
@@ -277,7 +274,7 @@ async fn verify_source(
     let built = resolution.result?;
     let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
 
-    let report = verify_records(context, source, &built).await?;
+    let report = verify_records(context, source, &built, &new_file).await?;
 
     let open_keys = || async {
         if let resolve::Source::PointInTime(_, built) = &built {
@@ -313,6 +310,7 @@ async fn verify_source(
         file_bytes: report.plain_size.unwrap_or_default(),
         used_bytes: if let Reference::Path(path) = &reference { used_bytes_of(path) } else { None },
         is_point_in_time,
+        is_complete_file: replayed.is_some_and(|it| it.written_database_path().is_none()),
     })
 }
 
@@ -320,11 +318,10 @@ async fn verify_records(
     context: &Context<'_>,
     source: &RestoreSource,
     built: &resolve::Source<BuiltMoment>,
+    new_file: &MakeFile<'_>,
 ) -> Result<VerifyReport, Error> {
     let resolver = context.resolver(context.settings);
-    let new_file = context.new_file;
-    let new_file = move || new_file(None);
-    let verify = || resolver.verify_borrowed(built, Level::Semantic, &new_file, &context.stop);
+    let verify = || resolver.verify_borrowed(built, Level::Semantic, new_file, &context.stop);
     let mut report = verify().await?;
     if matches!(source.location, SourceLocation::Database { .. })
         && first_corruption(&report).is_some()
@@ -350,14 +347,6 @@ fn accounts_warning(source: &resolve::Source<BuiltMoment>) -> Result<Option<Stri
     }
 }
 
-/// Returns `true` if the disk of `data_dir` is writable and has ample room for a database. etcd may
-/// still be running on that disk, and would exit if it filled up.
-fn can_build_next_to(context: &Context<'_>, facts: &RecoveryFacts, data_dir: &Path) -> bool {
-    let saved_bytes = facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.db_size);
-    saved_bytes.is_some_and(|bytes| check_disk_space(facts, bytes.saturating_mul(2)).is_ok())
-        && (context.new_file)(Some(data_dir)).is_ok()
-}
-
 /// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
 /// example because etcd is running on it.
 async fn replay_wal(
@@ -374,7 +363,8 @@ async fn replay_wal(
         return Ok(None);
     }
 
-    let opened = replay::build_database_from_wal(context, replay, None).await?;
+    let opened =
+        replay::build_database_from_wal(context, replay, facts.spare_dir.as_deref()).await?;
     context.report_warnings(&replay::wal_replay_warnings(&opened));
     Ok(Some(opened))
 }

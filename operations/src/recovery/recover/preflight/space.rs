@@ -1,5 +1,8 @@
 //! Checks the disk space for the steps of a restore, with the formula that the engine applies.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::restore::RequiredSpace;
 
@@ -42,7 +45,11 @@ pub(super) fn check_space_for_restore(
             || Recovery::new(&request.manifests),
             |unit| Recovery::for_unit(&unit.name),
         );
-        space.add(&recovery.copied_database(), *file_bytes)?;
+        let copy = recovery.copied_database();
+        let device =
+            |path: &Path| path.ancestors().flat_map(Path::metadata).next().map(|it| it.dev());
+        let is_linked = checked.is_complete_file && device(file) == device(&copy);
+        space.add(&copy, if is_linked { 0 } else { *file_bytes })?;
     }
 
     space.check().map_err(|error| match error {

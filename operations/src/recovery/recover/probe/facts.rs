@@ -42,6 +42,8 @@ pub(crate) struct RecoveryFacts {
     /// The state of etcd's service, or `None` if this host has no known member.
     pub(crate) service: Option<ServiceStatus>,
     pub(crate) data_dir: PathBuf,
+    /// A directory on the disk for temporary databases, if the temporary directory has no room.
+    pub(crate) spare_dir: Option<PathBuf>,
     /// The database in the data directory, or `None` if there is neither a database nor a WAL.
     pub(crate) database: Option<LocalDatabase>,
     /// The other databases on this host. They are listed only if the run may restore.
@@ -116,6 +118,7 @@ impl RecoveryFacts {
             host_health: HostHealth::default(),
             service: None,
             data_dir,
+            spare_dir: None,
             database: None,
             database_copies: Vec::new(),
             former_database: None,

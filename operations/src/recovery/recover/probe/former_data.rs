@@ -35,7 +35,7 @@ pub(super) async fn find_former_database(
         seen.push(data.path.clone());
 
         data.check_integrity().await;
-        try_wal_replay(context, &mut data).await;
+        try_wal_replay(context, &mut data, facts.spare_dir.as_deref()).await;
         if data.intact_revision().is_some()
             && data.wal != WalReplayState::Locked
             && !facts.is_foreign_cluster(data.cluster_uid.as_deref())

@@ -87,7 +87,11 @@ pub(crate) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
 
 /// Replays the WAL of a stopped member on the base that recovers the most data, and stores the
 /// result in `database`.
-pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDatabase) {
+pub(crate) async fn try_wal_replay(
+    context: &Context<'_>,
+    database: &mut LocalDatabase,
+    near: Option<&Path>,
+) {
     let Some(replay) =
         database.wal_replay_parameters().filter(|_| database.wal == WalReplayState::NotExamined)
     else {
@@ -97,7 +101,7 @@ pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
     let mut errors = Vec::new();
 
     let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
-    let local_result = match build_database_from_wal(context, &local_replay, None).await {
+    let local_result = match build_database_from_wal(context, &local_replay, near).await {
         Err(error) if is_file_lock_error(&error) => {
             database.wal = WalReplayState::Locked;
             database.reopen_if_unreadable().await;
@@ -112,7 +116,7 @@ pub(crate) async fn try_wal_replay(context: &Context<'_>, database: &mut LocalDa
     let mut best = local_result.map(|opened| (opened, None));
     if !is_complete {
         let is_better = |it: &Salvage| prefers_snapshot(local.as_ref(), it.last_index);
-        match Box::pin(replay_on_newest_snapshot(context, database, &replay)).await {
+        match Box::pin(replay_on_newest_snapshot(context, database, &replay, near)).await {
             Ok(Some((opened, id))) if opened.salvage().is_some_and(is_better) => {
                 best = Some((opened, Some(id)));
             }
@@ -201,6 +205,7 @@ async fn replay_on_newest_snapshot(
     context: &Context<'_>,
     database: &LocalDatabase,
     replay: &WalReplay,
+    near: Option<&Path>,
 ) -> Result<Option<(OpenedSource, SnapshotId)>, Error> {
     let repository = &context.settings.config.repository;
     let has_snapshots = !repository.url.is_empty() && !repository.has_files();
@@ -216,5 +221,5 @@ async fn replay_on_newest_snapshot(
         _ => return Ok(None),
     };
     let replay = WalReplay { snapshot: Some(id), ..replay.clone() };
-    Ok(Some((build_database_from_wal(context, &replay, None).await?, id)))
+    Ok(Some((build_database_from_wal(context, &replay, near).await?, id)))
 }

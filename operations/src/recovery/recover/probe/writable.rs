@@ -31,7 +31,7 @@ fn has_failed(directory: &Path) -> bool {
     match error_in(existing) {
         Some(Errno::ROFS) => true,
         // If only this directory is damaged, a restore can replace it.
-        Some(Errno::IO) => {
+        Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG) => {
             let parent = existing.parent().filter(|parent| device(parent) == device(existing));
             parent.is_none_or(|parent| error_in(parent).is_some())
         }
