@@ -12,6 +12,9 @@ use crate::process::{CommandOutput, command, run_to_exit};
 /// affected paths contain. Standard error has the path `stderr`, and an `fsync` has the path
 /// `fsync(PATH)`. The letter `u` is followed by an inode number instead. If the file `FAULT_LOG`
 /// exists, each opened path is appended to it.
+///
+/// The letters `k` and `x` are followed by the number of the write, sync or rename before which
+/// etcdr is killed, or which fails. That change is then logged with the prefix `interrupted`.
 const LIBRARY_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -31,7 +34,7 @@ static int fails(const char *path, int needs_space) {
         int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
         if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
         errno = saved;
-        if (fault[0] == 'u') break;
+        if (strchr("ukx", fault[0])) break;
         if (!fault[0] || !strstr(path, fault + 1)) break;
         if (fault[0] == 'e') return errno = EIO;
         if (fault[0] == 'f') return needs_space ? errno = ENOSPC : 0;
@@ -50,6 +53,40 @@ static int is_unreadable(const char *path) {
     errno = matches ? EIO : saved;
     return matches;
 }
+static int is_interrupted(const char *call, int file, const char *path) {
+    static int changes;
+    char fault[32] = {0}, link[32], target[512] = {0};
+    int saved = errno;
+    int control = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
+    if (control >= 0) syscall(SYS_read, control, fault, sizeof fault - 1), close(control);
+    int counts = fault[0] == 'k' || fault[0] == 'x';
+    if (counts && !path) {
+        snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+        readlink(link, target, sizeof target - 1);
+        path = target;
+    }
+    errno = saved;
+    // Saves have their own tests.
+    if (!counts || file == 1 || file == 2 || path[0] != '/') return 0;
+    if (strstr(path, "/repository") || strstr(path, "/.local") || strstr(path, "/.cache")) return 0;
+    if (__sync_add_and_fetch(&changes, 1) != atoi(fault + 1)) return 0;
+
+    int log = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
+    dprintf(log, "interrupted/%s%s\n", call, path), close(log);
+    if (fault[0] == 'k') _exit(137);
+    return errno = EIO;
+}
+
+int rename(const char *from, const char *to) {
+    if (is_interrupted("rename", -1, to)) return -1;
+    return NEXT("rename", int, const char *, const char *)(from, to);
+}
+
+ssize_t pwrite64(int file, const void *data, size_t size, off64_t offset) {
+    if (is_interrupted("write", file, NULL)) return -1;
+    return syscall(SYS_pwrite64, file, data, size, offset);
+}
+
 int fault_open(const char *path, int flags, int mode) __asm__("open64");
 int fault_open(const char *path, int flags, int mode) {
     if (is_unreadable(path) || fails(path, flags & O_CREAT)) return -1;
@@ -79,6 +116,7 @@ static int open_file_fails(int file, int needs_space) {
     return has_fault && fails(path, needs_space);
 }
 int fsync(int file) {
+    if (is_interrupted("fsync", file, NULL)) return -1;
     char link[32], path[512] = "fsync(";
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
     readlink(link, path + 6, sizeof path - 8);
@@ -88,6 +126,7 @@ ssize_t read(int file, void *data, size_t size) {
     return open_file_fails(file, 0) ? -1 : syscall(SYS_read, file, data, size);
 }
 ssize_t write(int file, const void *data, size_t size) {
+    if (is_interrupted("write", file, NULL)) return -1;
     return open_file_fails(file, 1) ? -1 : syscall(SYS_write, file, data, size);
 }"#;
 
@@ -100,6 +139,15 @@ pub enum FileFault {
     Full,
     /// Every access blocks until the fault ends.
     Hang,
+}
+
+/// The way in which one write, sync or rename goes wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Interruption {
+    /// The process ends before it, without any cleanup.
+    Kill,
+    /// It fails with an I/O error.
+    Failure,
 }
 
 /// The control over the faults of the processes that have [`FileFaults::env`].
@@ -168,6 +216,23 @@ impl FileFaults {
         command.env("LD_PRELOAD", &self.library).env("FAULT_FILE", &self.control_file);
         let output = run_to_exit(command.env("FAULT_LOG", &log), &[]);
         (output, fs::read_to_string(log).expect("a log").lines().map(PathBuf::from).collect())
+    }
+
+    /// Runs `command`, and interrupts its change with this `number`, counted from 1. Also returns a
+    /// description of that change, or `None` if the command made fewer.
+    pub fn run_interrupted(
+        &self,
+        command: &mut Command,
+        interruption: Interruption,
+        number: usize,
+    ) -> (CommandOutput, Option<PathBuf>) {
+        self.set(&format!(
+            "{}{number}",
+            if interruption == Interruption::Kill { 'k' } else { 'x' }
+        ));
+        let (output, opened) = self.run_traced(command);
+        self.end();
+        (output, opened.into_iter().find(|path| path.starts_with("interrupted")))
     }
 
     fn set(&self, fault: &str) {

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::namespaces::{run_isolated, run_isolated_within};
-use etcdr_tests::process::{command, run_to_exit};
+use etcdr_tests::process::{command, run_to_exit, wait_until};
 
 use super::host::Host;
+use crate::stream::{archiving_agent, durable_revision};
 
 const DATABASE_MIB: usize = 8;
 
@@ -80,5 +81,75 @@ fn disk_that_fails_to_sync_is_refused_although_it_is_mounted_for_writing() {
         let (output, _) = faults.run_traced(&mut host.recover(&["--restore", "--dry-run"]));
         output.assert_code(21).assert_stderr("read-only");
         assert_eq!(host.value(), "one");
+    });
+}
+
+#[test]
+#[ignore = "extended: slow"]
+fn temporary_files_leave_room_for_a_running_etcd() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        host.power_off();
+        shell(
+            &host,
+            "mkdir disk; mount -t tmpfs -o size=250m none disk; mv etcd disk; ln -s disk/* .",
+        );
+        host.power_on();
+        host.wait_for_etcd();
+        for key in ["b", "c", "d"] {
+            host.ctl_with_input(&["put", key], &vec![b'x'; 1 << 20]).assert_ok();
+        }
+        let mut agent = archiving_agent(&host.backup, "one", &host.endpoint);
+        agent.start(&host.backup);
+        for value in ["one", "two"] {
+            host.put(value);
+            wait_until(
+                "the archive",
+                || durable_revision(&agent) == Some(host.revision()),
+                || agent.log(),
+            );
+        }
+        agent.kill();
+        host.backup.run(&["snapshot", "export", "latest", &host.backup.path("file")]).assert_ok();
+        shell(&host, "gzip file");
+
+        let (disk, file) = (host.backup.path("disk"), host.backup.path("file.gz"));
+        host.backup.set_env("TMPDIR", &disk);
+        let commands: [&[&str]; 4] = [
+            &["verify", "now"],
+            &["inspect", "now"],
+            &["snapshot", "export", "now", "-"],
+            &["inspect", &file],
+        ];
+        for args in commands {
+            host.backup.run(args).assert_code(1).assert_stderr(&disk).assert_stderr("TMPDIR");
+        }
+        host.power_off();
+        for args in commands {
+            host.backup.run(&[args, &["--warnings-ok"]].concat()).assert_ok();
+        }
+        shell(&host, "umount -l disk");
+    });
+}
+
+#[test]
+fn data_that_cannot_be_moved_or_compared_is_refused_before_the_stop() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        host.save();
+        shell(&host, "mkdir etcd/member/other; mount -t tmpfs none etcd/member/other");
+        host.run(&["--restore", "--yes"]).assert_code(1).assert_stderr("member/other");
+        assert!(host.manifest().exists());
+        shell(&host, "umount etcd/member/other");
+
+        let faults = FileFaults::new(host.backup.dir(), "wal");
+        faults.make_unreadable(host.backup.path("etcd/member/wal").as_ref());
+        let url = format!("http://127.0.0.1:{}", etcdr_tests::ports::free_port());
+        faults
+            .run_traced(&mut host.recover(&["--join", &url, "--wait", "--yes"]))
+            .0
+            .assert_code(21);
+        assert!(host.manifest().exists());
     });
 }

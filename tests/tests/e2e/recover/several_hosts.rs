@@ -16,14 +16,16 @@ use crate::docs::assert_guide_shows;
 /// Runs a test on three hosts. The test also receives the ID of a snapshot in which the key has the
 /// value "one".
 pub(super) fn on_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
-    run_isolated(|| {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let Some(network) = Bridge::new(3, log.path()) else { return };
-        let mut hosts = Host::start_on_bridge(&network);
-        hosts[0].put("one");
-        let id = hosts[0].save();
-        test(&mut hosts, &id);
-    });
+    run_isolated(|| with_three_hosts(test));
+}
+
+pub(super) fn with_three_hosts(test: impl FnOnce(&mut [Host], &str)) {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let Some(network) = Bridge::new(3, log.path()) else { return };
+    let mut hosts = Host::start_on_bridge(&network);
+    hosts[0].put("one");
+    let id = hosts[0].save();
+    test(&mut hosts, &id);
 }
 
 /// Runs on each host the command that the first host's report suggests for it.

@@ -6,6 +6,7 @@
 
 mod commands;
 mod faults;
+mod interruptions;
 mod oracle;
 mod scene;
 
@@ -15,9 +16,11 @@ use std::time::Duration;
 use etcdr_tests::namespaces::run_isolated_within;
 
 use self::commands::{Case, DIAGNOSES, Kind, OTHERS, RECOVERIES, RESTORES};
-use self::faults::{Fault, Target};
+use self::faults::{Fault, SIZES_KIB, Target};
+use self::interruptions::{OWN_DATA, ROLLBACK, UNDO, sweep_join, sweep_recovery, sweep_restore};
 use self::oracle::Trial;
 use self::scene::Scene;
+use super::several_hosts::with_three_hosts;
 
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -77,6 +80,9 @@ fn sweep(cases: &[Case], depth: Depth) {
 fn keep_sample(scene: &Scene, case: &Case, trials: &mut Vec<(Target, Fault)>) {
     let (mut pairs, mut roles, mut faults) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     trials.retain(|(Target { role, path, .. }, fault)| {
+        if matches!(fault, Fault::Size(kib) if *kib != SIZES_KIB[1]) {
+            return false;
+        }
         let is_new_role = roles.insert(*role);
         match (case.needs(*role), case.starts_etcd()) {
             (true, false) => pairs.insert((*role, *fault)) || scene.path(path).is_dir(),
@@ -112,6 +118,16 @@ mod sample {
     fn other_commands() {
         sweep(OTHERS, Depth::Sample);
     }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn interrupted_commands() {
+        run_isolated_within(TIMEOUT, || {
+            let mut scene = Scene::new();
+            sweep_restore(&scene, "now", scene.archived, 7);
+            sweep_recovery(&mut scene, ROLLBACK, 37);
+        });
+    }
 }
 
 mod whole {
@@ -139,5 +155,39 @@ mod whole {
     #[ignore = "long: hundreds of commands"]
     fn other_commands() {
         sweep(OTHERS, Depth::Whole);
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_restores() {
+        run_isolated_within(TIMEOUT, || {
+            let scene = Scene::new();
+            sweep_restore(&scene, "now", scene.archived, 1);
+            sweep_restore(&scene, "latest --rebuild", scene.newest_snapshot().revision().0, 1);
+        });
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_rollback() {
+        run_isolated_within(TIMEOUT, || sweep_recovery(&mut Scene::new(), ROLLBACK, 1));
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_recovery() {
+        run_isolated_within(TIMEOUT, || sweep_recovery(&mut Scene::new(), OWN_DATA, 1));
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_undo() {
+        run_isolated_within(TIMEOUT, || sweep_recovery(&mut Scene::new(), UNDO, 1));
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_join() {
+        run_isolated_within(TIMEOUT, || with_three_hosts(|hosts, _| sweep_join(hosts, 1)));
     }
 }

@@ -22,7 +22,12 @@ pub(super) enum Fault {
     OtherRecipient,
     Missing,
     ReadOnly,
+    /// The directory is a file system of this many KiB.
+    Size(u32),
 }
+
+/// Sizes from nothing, through parts of the database, to enough for a restore.
+pub(super) const SIZES_KIB: [u32; 7] = [4, 16, 32, 64, 2 << 10, 72 << 10, 73 << 10];
 
 /// What a file or directory contributes to the newest data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +85,11 @@ pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Ve
         _ => None,
     };
     let directories = [("tmp", Fault::Missing), ("tmp", Fault::ReadOnly)].into_iter();
-    for (path, fault) in directories.chain(written.map(|path| (path, Fault::ReadOnly))) {
+    // `disks` has the sizes of a serving member's disk.
+    let empty = ["tmp"].into_iter().chain(written.filter(|path| *path == "out"));
+    let sizes = empty.flat_map(|path| SIZES_KIB.map(|kib| (path, Fault::Size(kib))));
+    for (path, fault) in directories.chain(sizes).chain(written.map(|path| (path, Fault::ReadOnly)))
+    {
         if path != "tmp" || opened.iter().any(|it| it.starts_with(scene.path(path))) {
             trials.push((Target { role: Role::Space, ..Target::new(scene, path.into()) }, fault));
         }
@@ -169,6 +178,7 @@ impl Fault {
                     stem(&id)
                 ),
             }),
+            Self::Size(kib) => scene.shell(&format!("mount -t tmpfs -o size={kib}k none {path}")),
             Self::Missing => scene.shell(&format!("rmdir {path}")),
             Self::ReadOnly => scene.shell(&format!("mount --bind -o ro {path} {path}")),
         }
@@ -179,7 +189,7 @@ impl Fault {
         match self {
             Self::Unreadable => scene.faults.end(),
             Self::Missing => scene.shell(&format!("mkdir -p {path}")),
-            Self::ReadOnly => scene.shell(&format!("umount {path}")),
+            Self::ReadOnly | Self::Size(_) => scene.shell(&format!("umount {path}")),
             _ => return false,
         }
         true

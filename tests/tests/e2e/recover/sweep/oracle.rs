@@ -66,6 +66,9 @@ impl Trial<'_> {
         let is_unaffected = is_same && (code == baseline.output.code || code == 3 && is_named);
         require(is_unaffected || case.needs(target.role), "an unneeded file has an effect", run)?;
 
+        let has_other_disk = matches!(case.kind, Kind::Recover | Kind::Diagnose) && name == "tmp";
+        require(is_same || !has_other_disk, "it does not use the data disk instead", run)?;
+
         let is_corrupt = matches!(fault, Fault::Truncated | Fault::FlippedBit);
         let is_older = !is_same && run.revision.is_some() && !is_corrupt;
         let is_listed = run.report["unevaluated"].to_string().contains(&name);

@@ -240,6 +240,16 @@ impl Scene {
         }
     }
 
+    /// Like [`Self::revision_in`], for the host's member once it serves.
+    pub(super) fn served_revision(&self) -> i64 {
+        self.host.wait_for_etcd();
+        self.shell("mkdir -p out/served/member/snap");
+        self.host
+            .ctl(&["snapshot", "save", &self.host.backup.path("out/served/member/snap/db")])
+            .assert_ok();
+        self.revision_in("out/served")
+    }
+
     /// Returns the revision whose acknowledged keys and leases a data directory has, or -1 if it
     /// has data that the cluster never had.
     pub(super) fn revision_in(&self, data_dir: &str) -> i64 {
