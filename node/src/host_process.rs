@@ -59,8 +59,8 @@ impl ProcessFilter {
     #[must_use]
     pub fn youngest(&self) -> Option<(i32, Duration)> {
         let matching = other_process_ids().filter(|pid| self.matches(*pid));
-        let with_age = |pid: Pid| Some((pid.as_raw_nonzero().get(), process_age(pid)?));
-        matching.filter_map(with_age).min_by_key(|(_, age)| *age)
+        let statuses = matching.filter_map(|pid| ProcessStatus::of(pid.as_raw_nonzero().get()));
+        statuses.map(|it| (it.pid, it.age)).min_by_key(|(_, age)| *age)
     }
 
     /// Sends SIGTERM to the matching processes.
@@ -148,14 +148,32 @@ fn read_command_line(pid: Pid) -> Vec<String> {
     bytes.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
-/// Returns the time since a process started. proc(5) gives the start as field 22, in hundredths of
-/// a second since boot.
-fn process_age(pid: Pid) -> Option<Duration> {
-    let stat = fs::read_to_string(proc_dir(pid).join("stat")).ok()?;
-    let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
-    let uptime = fs::read_to_string("/proc/uptime").ok()?;
-    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
-    Some(uptime.saturating_sub(Duration::from_millis(ticks.saturating_mul(10))))
+/// The state of a process.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct ProcessStatus {
+    /// The ID of the process.
+    pub pid: i32,
+    /// The time since it started.
+    pub age: Duration,
+    /// `true` if a signal has suspended it.
+    pub is_suspended: bool,
+}
+
+impl ProcessStatus {
+    /// Returns the state of a process, or `None` if it has exited.
+    #[must_use]
+    pub fn of(pid: i32) -> Option<Self> {
+        // proc(5) gives the state as field 3, and the start as field 22, in hundredths of a second
+        // since boot.
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let (_, fields) = stat.rsplit_once(") ")?;
+        let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
+        let uptime = fs::read_to_string("/proc/uptime").ok()?;
+        let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+        let age = uptime.saturating_sub(Duration::from_millis(ticks.saturating_mul(10)));
+        Some(Self { pid, age, is_suspended: fields.starts_with('T') })
+    }
 }
 
 /// Returns the device and inode numbers of a file.

@@ -87,7 +87,7 @@ pub use detached::{
 pub use dial::server_certificate_expires;
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
-pub use host_process::ProcessFilter;
+pub use host_process::{ProcessFilter, ProcessStatus};
 pub use http::{read_v2_root, read_versions};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
@@ -100,7 +100,8 @@ pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{
-    client_config, private_key, skip_etcd_certificate_verification, verifies_etcd_certificates,
+    client_config, find_certificate_problem, private_key, skip_etcd_certificate_verification,
+    verifies_etcd_certificates,
 };
 pub use trust::client_cert_verifier;
 pub use watch::{Change, Watch, WatchEvent};

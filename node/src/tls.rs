@@ -9,12 +9,12 @@ use etcdr_schemas::{file_watch, key_text};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InconsistentKeys, RootCertStore};
 
 use crate::error::{Error, TlsFault, TlsFilesError};
-use crate::options::ConnectOptions;
+use crate::options::{ConnectOptions, DialTarget};
 use crate::trust;
 
 /// The maximum size of a PEM file, which is about four times a bundle of all public CAs.
@@ -172,6 +172,32 @@ fn builder_trusting_any_server() -> Result<ConfigBuilderWithVerifier, TlsFilesEr
     })
 }
 
+/// Returns the reason why a client that trusts `cacert` would reject the certificate `cert` of a
+/// server at `url`. Without a CA, the issuer is not checked.
+///
+/// Returns `None` if that cannot be determined, and for the objections that Go does not share.
+pub async fn find_certificate_problem(
+    cert: &Path,
+    cacert: Option<&Path>,
+    url: &str,
+) -> Option<&'static str> {
+    let read = async |path| parse_certificates(&read_pem(path).await.ok()?).ok();
+    let (chain, anchors) = (read(cert).await?, read(cacert.unwrap_or(cert)).await?);
+    let (leaf, intermediates) = chain.split_first()?;
+    let name = ServerName::try_from(DialTarget::parse(url, true).ok()?.host().to_owned()).ok()?;
+
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = trust::server_cert_verifier(anchors, &provider).ok()?;
+    let error =
+        verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()).err()?;
+    match classify_rustls_error(&error) {
+        TlsFault::UnknownIssuer if cacert.is_some() => Some("is not signed by the trusted CA"),
+        TlsFault::ServerNotYetValid => Some("is not valid yet, or this host's clock is behind"),
+        TlsFault::NameMismatch => Some("was issued for another address"),
+        _ => None,
+    }
+}
+
 fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsFilesError> {
     let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
     if certificates.is_empty() { Err(TlsFilesError::NoCertificate) } else { Ok(certificates) }
@@ -281,6 +307,31 @@ mod tests {
         MAoGCCqGSM49BAMCA0cAMEQCIC9tFpJALx2nz8KOy+KNljvYDs0+xi7hiCKGBYIs\n\
         MJxDAiB7X/A1336GzRbpimf397HCoYYZakyUURStJyiIEPY9vQ==\n\
         -----END CERTIFICATE-----";
+
+    #[tokio::test]
+    async fn certificate_is_checked_for_its_issuer_its_date_and_its_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let issue = |file: &str, year| {
+            let mut params = rcgen::CertificateParams::new(["10.0.0.1".to_owned()]).unwrap();
+            params.not_before = rcgen::date_time_ymd(year, 1, 1);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            let path = dir.path().join(file);
+            std::fs::write(&path, certificate.pem()).unwrap();
+            path
+        };
+        let [valid, other, future] = [issue("a", 2000), issue("b", 2000), issue("c", 3000)];
+        for (cert, cacert, host, word) in [
+            (&valid, Some(&*valid), "10.0.0.1", None),
+            (&valid, None, "10.0.0.1", None),
+            (&valid, Some(&other), "10.0.0.1", Some("CA")),
+            (&valid, Some(&valid), "10.0.0.2", Some("address")),
+            (&future, None, "10.0.0.1", Some("behind")),
+        ] {
+            let problem =
+                find_certificate_problem(cert, cacert, &format!("https://{host}:2380")).await;
+            assert_eq!(problem.and_then(|it| it.rsplit(' ').next()), word, "{cert:?} {host}");
+        }
+    }
 
     #[test]
     fn key_must_match_unless_the_certificate_is_x509_v1() {

@@ -358,8 +358,15 @@ impl Args {
             on_event: &super::progress_text::print_recovery_event,
             stop,
         };
-        let Conclusion { outcome, verdict, cause, unevaluated, abandoned_recovery, .. } =
-            recover::run_to_conclusion(&request, &options, &context).await?;
+        let Conclusion {
+            outcome,
+            verdict,
+            cause,
+            is_fix_enough,
+            unevaluated,
+            abandoned_recovery,
+            ..
+        } = recover::run_to_conclusion(&request, &options, &context).await?;
 
         let mut result = RecoverWithCause::new(outcome.report, cause);
         (result.unevaluated, result.abandoned_recovery) = (unevaluated, abandoned_recovery);
@@ -383,6 +390,12 @@ impl Args {
                 comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
+        if is_fix_enough {
+            // The fix stays the last thing on the screen.
+            outcome.warning.iter().for_each(output::print_notice);
+            output::print(global.output, result, |report| render::render_fix(report, verdict))?;
+            return Ok(outcome.code);
+        }
         output::print(global.output, result, |report| {
             render::render_recovery_preview(report, verdict)
         })?;

@@ -115,9 +115,10 @@ pub struct RecoverCause {
     /// - The disk: `not_mounted`, `data_moved`, `disk_read_only`, `disk_full`.
     ///
     /// - The service: `held`, `runtime_stopped`, `kubelet_stopped`, `duplicate_manifest`,
-    ///   `image_unavailable`, `unit_masked`, `user_missing`, `stopped`.
+    ///   `image_unavailable`, `unit_masked`, `user_missing`, `stopped`, `starting`.
     ///
-    /// - etcd: `certificates_expired`, `flag_rejected`, `exited`, `unknown`.
+    /// - etcd: `certificates_expired`, `peer_certificate`, `flag_rejected`, `database_locked`,
+    ///   `frozen`, `exited`, `unknown`, and the symptoms `killed` and `start_limit`.
     ///
     /// - The other members: `peer_urls_blocked`, `peers_down`.
     pub code: String,
@@ -125,8 +126,8 @@ pub struct RecoverCause {
     pub summary: String,
     /// Whether etcd may run on this host's data: `safe`, or `unverified` if the data cannot be
     /// compared with the backups. Any other value is a reason not to start etcd: `held`,
-    /// `later_restore`, `other_cluster`, `other_data`, `not_a_member`, `force_new_cluster` or
-    /// `behind`.
+    /// `later_restore`, `other_cluster`, `other_data`, `not_a_member`, `force_new_cluster`,
+    /// `behind` or `log_behind`.
     pub start: String,
     /// The steps that replace no data, in order. They start etcd only if `start` allows it.
     pub steps: Vec<RecoverInstruction>,

@@ -2,7 +2,7 @@
 
 use etcdr_operations::recover::{Situation, Verdict};
 use etcdr_schemas::escape::escape;
-use etcdr_schemas::report::{RecoverReport, RecoverWithCause};
+use etcdr_schemas::report::{RecoverCause, RecoverReport, RecoverWithCause};
 
 use crate::commands::comparison;
 use crate::commands::progress_text::{format_list_item, render_instructions};
@@ -11,17 +11,7 @@ use crate::text_wrap;
 /// Renders a run that changed nothing. The next steps come last, so that they stay on the screen.
 pub(super) fn render_recovery_preview(preview: &RecoverWithCause, verdict: Verdict) -> String {
     let report = &preview.report;
-    let summary = match verdict {
-        Verdict::Situation(situation) => describe_cluster_situation(situation),
-        Verdict::ApiServerDown => "etcd is healthy, but the API server is not ready",
-        Verdict::MemberStarting => "this host's member is still starting",
-        Verdict::AddressChanged => "this host no longer has its member's IP address",
-        Verdict::SettingsDiffer => "etcd has default settings instead of the saved ones",
-        other => other.code(),
-    };
-    let mut lines =
-        vec![text_wrap::wrap_indented_for_stdout(&format!("Host {}: {summary}", report.host), 2)];
-    lines.extend(report.found.iter().map(|finding| format_list_item(finding)));
+    let mut lines = render_findings(report, verdict);
 
     // Skip the data directory itself, which is already listed among the findings.
     let copies = report.survivors.iter().filter(|database| !report.found.contains(database));
@@ -63,14 +53,43 @@ pub(super) fn render_recovery_preview(preview: &RecoverWithCause, verdict: Verdi
     lines.join("\n")
 }
 
+/// Renders a diagnosis that ends with the fix of its cause, without the backups and the restore.
+pub(super) fn render_fix(preview: &RecoverWithCause, verdict: Verdict) -> String {
+    let alternative = if verdict.needs_restore() { "restore" } else { "next option" };
+    let mut lines = render_findings(&preview.report, verdict);
+    lines.push(format!(
+        "Nothing was changed. If the fix does not help, --dry-run shows the {alternative}."
+    ));
+    lines.extend(preview.cause.iter().flat_map(render_cause));
+    lines.join("\n")
+}
+
+fn render_findings(report: &RecoverReport, verdict: Verdict) -> Vec<String> {
+    let summary = match verdict {
+        Verdict::Situation(situation) => describe_cluster_situation(situation),
+        Verdict::ApiServerDown => "etcd is healthy, but the API server is not ready",
+        Verdict::MemberStarting => "this host's member is still starting",
+        Verdict::AddressChanged => "this host no longer has its member's IP address",
+        Verdict::SettingsDiffer => "etcd has default settings instead of the saved ones",
+        other => other.code(),
+    };
+    let mut lines =
+        vec![text_wrap::wrap_indented_for_stdout(&format!("Host {}: {summary}", report.host), 2)];
+    lines.extend(report.found.iter().map(|finding| format_list_item(finding)));
+
+    lines
+}
+
+fn render_cause(cause: &RecoverCause) -> Vec<String> {
+    let summary = text_wrap::wrap_indented_for_stdout(&format!("Cause: {}.", cause.summary), 2);
+    [summary].into_iter().chain(render_instructions(&cause.steps)).collect()
+}
+
 /// Renders the cause and the steps that replace no data, and then the other instructions.
 fn render_next_steps(preview: &RecoverWithCause, verdict: Verdict) -> Vec<String> {
     let mut instructions = preview.report.instructions.clone();
     let Some(cause) = &preview.cause else { return render_instructions(&instructions) };
-    let mut lines =
-        vec![text_wrap::wrap_indented_for_stdout(&format!("Cause: {}.", cause.summary), 2)];
-    lines.extend(render_instructions(&cause.steps));
-
+    let mut lines = render_cause(cause);
     instructions.retain(|step| cause.steps.iter().all(|it| it.commands != step.commands));
     if !instructions.is_empty() && !cause.steps.is_empty() {
         let has_peers = preview.report.members.len() > 1;

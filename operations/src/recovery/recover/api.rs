@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{RecoverCause, Unevaluated};
 
-use super::cause::find_cause;
+use super::cause::{Cause, check_start, find_cause};
 use super::context::Context;
 use super::diagnosis::{Diagnosis, diagnose, diagnose_cluster};
 use super::report::remedy::Remedy;
 use super::request::{Action, LeaseChoice, Mode, RecoveryRequest};
 use super::{Outcome, run_request};
 use crate::Error;
+use crate::setup::settings::Settings;
 
 /// Diagnoses this host, and runs the recovery if the request's mode is [`Mode::Execute`].
 ///
@@ -32,7 +33,7 @@ pub async fn run_with_diagnosis(
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
     let (outcome, facts, _) =
-        run_request(&to_private(request, &Options::default()), context).await?;
+        run_request(&to_private(request, &Options::default(), context), context).await?;
     Ok((outcome, to_situation(diagnose_cluster(&facts))))
 }
 
@@ -45,17 +46,24 @@ pub async fn run_to_conclusion(
     options: &Options,
     context: &Context<'_>,
 ) -> Result<Conclusion, Error> {
-    let request = &to_private(request, options);
+    let request = &to_private(request, options, context);
     let (outcome, facts, omissions) = run_request(request, context).await?;
     let diagnosis = diagnose(&facts);
 
     let is_diagnosis = request.action == Action::Recover && !outcome.is_executed;
     let cause = find_cause(&facts, diagnosis).filter(|_| is_diagnosis);
+    let is_fixable =
+        |cause: &Cause| cause.is_known_and_local() && check_start(&facts, cause).allows_start();
+    let is_fix_enough = cause.as_ref().is_some_and(is_fixable)
+        && request.mode == Mode::Diagnose
+        && !request.force
+        && !omissions.need_attention();
     let cause = cause.map(|cause| Remedy { request, facts: &facts }.report(&cause));
     Ok(Conclusion {
         outcome,
         verdict: to_verdict(diagnosis),
         cause,
+        is_fix_enough,
         unevaluated: omissions.unevaluated(),
         abandoned_recovery: facts.abandoned_journal().map(|journal| journal.began_at),
     })
@@ -71,6 +79,8 @@ pub struct Conclusion {
     pub verdict: Verdict,
     /// The reason why this host's etcd does not serve its data, if the run looked for one.
     pub cause: Option<RecoverCause>,
+    /// `true` if the steps of `cause` should end the outage, and no restore was asked for.
+    pub is_fix_enough: bool,
     /// The data that could not be evaluated and may be newer than the source.
     pub unevaluated: Vec<Unevaluated>,
     /// The start of the interrupted recovery that the cluster has overtaken, if there is one.
@@ -115,7 +125,12 @@ pub struct Options {
     pub discard_v2_keys: bool,
 }
 
-fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
+fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> RecoveryRequest {
+    let Settings { config, variables, .. } = context.settings;
+    let has_shell_credentials = config.repository.credentials_file.is_none()
+        && !variables.is_empty()
+        && request.global_arguments.iter().any(|it| it.starts_with("--repository"));
+
     let (request, options) = (request.clone(), options.clone());
     RecoveryRequest {
         action: request.action,
@@ -131,6 +146,7 @@ fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
         leases: options.leases,
         clients_stopped: options.clients_stopped,
         discard_v2_keys: options.discard_v2_keys,
+        has_shell_credentials,
     }
 }
 

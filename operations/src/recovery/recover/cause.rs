@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use etcdr_schemas::Revision;
 
 use super::diagnosis::Diagnosis;
-use super::host::etcd_log::rejected_flag;
+use super::host::etcd_log::{rejected_flag, shows_lost_entries};
 use super::host::local::LocalDatabase;
 use super::host::status::ProcessState;
 use super::plan::target::was_restored_after_revision;
@@ -44,6 +44,17 @@ pub(crate) enum Cause {
     /// etcd exits with this error.
     Exited(String),
     Stopped,
+    /// The process with this ID and name has locked the database.
+    DatabaseLocked(i32, String),
+    /// etcd is suspended. This command resumes it.
+    Frozen(String),
+    /// etcd was killed in this way. Like the start limit, that may be a symptom of corrupt data.
+    Killed(String),
+    StartLimit,
+    /// etcd, the kubelet or an election may need this many more seconds.
+    Starting(u64),
+    /// This peer certificate has this problem.
+    PeerCertificate(PathBuf, &'static str),
     /// The members with these peer URLs run, but this host cannot connect to those URLs.
     PeerUrlsBlocked(Vec<String>),
     /// etcd runs, but too few of the other members do.
@@ -72,6 +83,8 @@ pub(crate) enum StartCheck {
     ForceNewCluster,
     /// The backups have writes that this data lacks.
     Behind,
+    /// The member has acknowledged Raft entries that this data lacks.
+    LogBehind,
 }
 
 impl Cause {
@@ -93,10 +106,24 @@ impl Cause {
             Self::FlagRejected { .. } => "flag_rejected",
             Self::Exited(_) => "exited",
             Self::Stopped => "stopped",
+            Self::DatabaseLocked(..) => "database_locked",
+            Self::Frozen(_) => "frozen",
+            Self::Killed(_) => "killed",
+            Self::StartLimit => "start_limit",
+            Self::Starting(_) => "starting",
+            Self::PeerCertificate(..) => "peer_certificate",
             Self::PeerUrlsBlocked(_) => "peer_urls_blocked",
             Self::PeersDown => "peers_down",
             Self::Unknown => "unknown",
         }
+    }
+
+    /// Returns `true` if this is a known cause on this host, and not just a symptom.
+    pub(crate) const fn is_known_and_local(&self) -> bool {
+        !matches!(
+            self,
+            Self::Held | Self::Killed(_) | Self::StartLimit | Self::PeersDown | Self::Unknown
+        )
     }
 
     /// Describes the cause in a clause.
@@ -128,6 +155,18 @@ impl Cause {
                 format!("etcd fails to run: {error}")
             }
             Self::Stopped => "etcd is stopped, and has not failed".to_owned(),
+            Self::DatabaseLocked(pid, name) => {
+                format!("process {pid} ({name}) has locked the database")
+            }
+            Self::Frozen(_) => "etcd's process is frozen".to_owned(),
+            Self::Killed(how) => format!("etcd was killed {how}, which may be only a symptom"),
+            Self::StartLimit => {
+                "the unit has reached its start limit, which is only a symptom".to_owned()
+            }
+            Self::Starting(_) => "etcd is still starting".to_owned(),
+            Self::PeerCertificate(file, problem) => {
+                format!("the peer certificate {} {problem}", file.display())
+            }
             Self::PeerUrlsBlocked(urls) => {
                 format!("this host cannot connect to running members at {}", urls.join(", "))
             }
@@ -155,6 +194,7 @@ impl StartCheck {
             Self::NotAMember => "not_a_member",
             Self::ForceNewCluster => "force_new_cluster",
             Self::Behind => "behind",
+            Self::LogBehind => "log_behind",
         }
     }
 }
@@ -168,6 +208,7 @@ pub(crate) fn find_cause(facts: &RecoveryFacts, diagnosis: Diagnosis) -> Option<
         D::QuorumLost
             | D::EmptyCluster
             | D::MemberLost
+            | D::MemberStarting
             | D::PeerIsNewer
             | D::PeersUnqueryable
             | D::ArchiveAdvancing
@@ -190,7 +231,14 @@ pub(crate) fn find_cause(facts: &RecoveryFacts, diagnosis: Diagnosis) -> Option<
         return None;
     }
     let held = facts.is_etcd_manifest_parked.then_some(Cause::Held);
-    Some(held.or(service_causes(facts).next()).unwrap_or_else(|| cause_in_cluster(facts)))
+    let cause = held.or(service_causes(facts).next()).unwrap_or_else(|| cause_in_cluster(facts));
+    match facts.service.as_ref()?.time_to_start {
+        Some(time) if cause == Cause::Unknown => {
+            Some(Cause::Starting((time.as_secs() + 1).next_multiple_of(10)))
+        }
+        _ if cause == Cause::Unknown && diagnosis == D::MemberStarting => None,
+        _ => Some(cause),
+    }
 }
 
 /// Returns the problems of this host that keep etcd from running, in the order to fix them.
@@ -213,6 +261,7 @@ fn service_causes(facts: &RecoveryFacts) -> impl Iterator<Item = Cause> {
         (!expired.is_empty()).then_some(Cause::CertificatesExpired(expired)),
         health.is_disk_full().then_some(Cause::DiskFull),
         health.duplicate_manifests.first().cloned().map(Cause::DuplicateManifest),
+        service.lock_holder.map(|(pid, name)| Cause::DatabaseLocked(pid, name)),
         cause_in_process(facts, service.process),
     ];
     causes.into_iter().flatten()
@@ -223,6 +272,9 @@ fn cause_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Caus
         ProcessState::Running => return None,
         ProcessState::Stopped => Cause::Stopped,
         ProcessState::ImageUnavailable(image) => Cause::ImageUnavailable(image),
+        ProcessState::Frozen(resume) => Cause::Frozen(resume),
+        ProcessState::Killed(how) => Cause::Killed(how),
+        ProcessState::StartLimit => Cause::StartLimit,
         ProcessState::Unknown => Cause::Unknown,
         ProcessState::Failed(error) => {
             let Some((flag, value)) = rejected_flag(&error) else {
@@ -241,8 +293,10 @@ fn cause_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Caus
 
 /// Returns the reason why an etcd that is running has no quorum.
 fn cause_in_cluster(facts: &RecoveryFacts) -> Cause {
-    let running = facts.current_peers().filter(|peer| peer.state.is_running()).count();
-    if 2 * (running + 1) <= facts.current_peers().count() + 1 {
+    let rejected = facts.service.as_ref().and_then(|it| it.rejected_certificate.clone());
+    if let Some((file, problem)) = rejected.filter(|_| !facts.peers.is_empty()) {
+        Cause::PeerCertificate(file, problem)
+    } else if !facts.has_running_majority() {
         Cause::PeersDown
     } else if facts.blocked_peer_urls.is_empty() {
         Cause::Unknown
@@ -275,6 +329,11 @@ pub(crate) fn find_blocker(facts: &RecoveryFacts, is_join: bool) -> Option<Cause
         health.read_only_directory.clone().map(Cause::DiskReadOnly),
         service.masked_unit.map(Cause::UnitMasked),
         service.missing_user.map(Cause::UserMissing),
+        // Stopping the service may end another etcd, but no other program.
+        service
+            .lock_holder
+            .filter(|(_, name)| name != "etcd")
+            .map(|(pid, name)| Cause::DatabaseLocked(pid, name)),
         service
             .stopped_runtime
             .filter(|_| !service.kubelet_starts_runtime)
@@ -291,11 +350,14 @@ pub(crate) fn find_blocker(facts: &RecoveryFacts, is_join: bool) -> Option<Cause
 
 /// Decides whether etcd may run on the data that it would use once `cause` is fixed.
 pub(crate) fn check_start(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
-    let is_held = facts.is_etcd_manifest_parked || facts.unfinished_journal().is_some();
     let is_declared = |peer: &Peer| {
         !peer.state.is_running() && facts.members_declared_stopped.contains(&peer.member.id)
     };
-    if is_held || facts.peers.iter().any(is_declared) {
+    let has_stopped_peer = facts.peers.iter().any(is_declared);
+    // A hold is the first step for moved data, possibly on every host.
+    let is_moved = matches!(cause, Cause::DataMoved(_));
+    let is_held = facts.is_etcd_manifest_parked || has_stopped_peer;
+    if is_held && !is_moved || facts.unfinished_journal().is_some() {
         return StartCheck::Held;
     }
 
@@ -322,9 +384,33 @@ pub(crate) fn check_start(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
         return StartCheck::ForceNewCluster;
     }
 
-    let is_in_place = !matches!(cause, Cause::DataMoved(_));
-    check_against_peers(facts, data)
-        .unwrap_or_else(|| check_against_backups(facts, data, is_in_place))
+    if has_lost_entries(facts, cause, data) {
+        return StartCheck::LogBehind;
+    }
+
+    match check_against_peers(facts, data)
+        .unwrap_or_else(|| check_against_backups(facts, data, !is_moved))
+    {
+        StartCheck::Safe if has_stopped_peer => StartCheck::Unverified,
+        check => check,
+    }
+}
+
+/// Returns `true` if the member has acknowledged Raft entries that `data` lacks. On that data, it
+/// could help to elect a leader without them.
+fn has_lost_entries(facts: &RecoveryFacts, cause: &Cause, data: &LocalDatabase) -> bool {
+    match cause {
+        Cause::Exited(error) => shows_lost_entries(error),
+        // The member has joined from the other directory, and has not applied its log yet.
+        Cause::DataMoved(_) if !facts.peers.is_empty() && !facts.serves_wrong_data() => {
+            let current = facts.database.as_ref().filter(|it| it.cluster_id == data.cluster_id);
+            let positions = current.and_then(|it| it.raft_position.zip(data.raft_position));
+            positions.is_some_and(|((term, index), (old_term, old_index))| {
+                term >= old_term && index > old_index
+            })
+        }
+        _ => false,
+    }
 }
 
 /// Returns the objection that a responding member raises against `data`, if any.

@@ -718,7 +718,7 @@ impl RecoveryRun<'_> {
             self.add_instruction(host_instruction(
                 &name,
                 why,
-                self.request.render_confirmed_command(&join),
+                self.request.render_for_other_host(&join),
             ));
         }
     }

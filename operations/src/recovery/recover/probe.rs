@@ -11,6 +11,7 @@ pub(super) mod files;
 pub(super) mod former_data;
 pub(super) mod health;
 pub(super) mod members;
+mod obstacles;
 pub(super) mod overtaken;
 pub(super) mod platform;
 pub(super) mod replay;
@@ -133,7 +134,12 @@ async fn inspect_service(
     facts: &mut RecoveryFacts,
 ) {
     let Some(member) = &facts.member else { return };
-    facts.service = Some(Service::new(recovery, member).inspect().await);
+    let mut service = Service::new(recovery, member).inspect().await;
+    if facts.own_member_state.status().is_none() {
+        service.lock_holder = obstacles::find_lock_holder(member, &service);
+    }
+    service.rejected_certificate = obstacles::find_rejected_certificate(member).await;
+    facts.service = Some(service);
     if facts.own_status_if_serving().is_some() {
         return;
     }

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::kubeadm::MANIFESTS;
 
+const LOAD_CREDENTIALS: &str = "set -a; [ ! -e store.env ] || . ./store.env; set +a; ";
+
 /// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
@@ -26,6 +28,8 @@ pub(crate) struct RecoveryRequest {
     pub(crate) leases: Option<LeaseChoice>,
     pub(crate) clients_stopped: bool,
     pub(crate) discard_v2_keys: bool,
+    /// `true` if a flag names the repository and the shell has credentials, as on a new machine.
+    pub(crate) has_shell_credentials: bool,
 }
 
 /// The treatment of leased keys in a restore.
@@ -167,6 +171,13 @@ impl RecoveryRequest {
     /// Renders the command that executes `action`, including `--yes`.
     pub(crate) fn render_confirmed_command(&self, action: &Action) -> String {
         self.render_command(action.command().args(["--yes"]))
+    }
+
+    /// Like [`Self::render_confirmed_command`], for another host. If this one is a new machine,
+    /// that one may be new too, and then needs the credentials that `agent install` was given.
+    pub(crate) fn render_for_other_host(&self, action: &Action) -> String {
+        let load = if self.has_shell_credentials { LOAD_CREDENTIALS } else { "" };
+        format!("{load}{}", self.render_confirmed_command(action))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -25,7 +25,7 @@ const FATAL_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "error verifying 
 /// Returns the last fatal error in the output of `journalctl --output=json`, if it comes from the
 /// process that was `started` at this time after the boot.
 pub(super) fn last_error_in_journal(output: &str, started: Duration) -> Option<String> {
-    output.lines().rev().find_map(|line| {
+    lines_since_ready(output).find_map(|line| {
         let entry: Value = serde_json::from_str(line).ok()?;
         let time = Duration::from_micros(entry["__MONOTONIC_TIMESTAMP"].as_str()?.parse().ok()?);
         (time >= started.saturating_sub(MAX_START_TIME_LAG)).then_some(())?;
@@ -35,22 +35,30 @@ pub(super) fn last_error_in_journal(output: &str, started: Duration) -> Option<S
     })
 }
 
-/// Returns the last fatal error in the newest log of the pods whose directory in `logs` starts with
-/// `prefix`. The kubelet starts a new log with each container.
-pub(super) fn last_error_in_pod_log(logs: &Path, prefix: &str) -> Option<String> {
+/// Returns the lines after etcd's last successful start, newest first.
+fn lines_since_ready(log: &str) -> impl Iterator<Item = &str> {
+    log.lines().rev().take_while(|line| !line.contains("ready to serve client requests"))
+}
+
+/// Returns the newest log of the pods whose directory in `logs` starts with `prefix`. The kubelet
+/// starts a new log with each container.
+pub(super) fn newest_pod_log(logs: &Path, prefix: &str) -> Option<PathBuf> {
     let pods = list_paths_with_prefix(logs, prefix);
     let files = pods.flat_map(|pod| list_paths_with_prefix(&pod.join("etcd"), ""));
     let current = files.filter(|file| file.extension().is_some_and(|it| it == "log"));
-    let newest = current.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())?;
+    current.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())
+}
 
-    let mut file = File::open(newest).ok()?;
+/// Returns the last fatal error in a pod's log.
+pub(super) fn last_error_in_pod_log(log: &Path) -> Option<String> {
+    let mut file = File::open(log).ok()?;
     let start = file.metadata().ok()?.len().saturating_sub(MAX_LOG_BYTES);
     file.seek(SeekFrom::Start(start)).ok()?;
     let mut bytes = Vec::new();
     file.take(MAX_LOG_BYTES).read_to_end(&mut bytes).ok()?;
 
     let text = String::from_utf8_lossy(&bytes);
-    text.lines().rev().find_map(|line| fatal_error(&container_output(line)?, false))
+    lines_since_ready(&text).find_map(|line| fatal_error(&container_output(line)?, false))
 }
 
 /// Returns what the container wrote. Docker wraps each line in a JSON object, and the other
@@ -100,6 +108,12 @@ pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
     let (value, rest) = rest.strip_prefix('"')?.split_once("\" for ")?;
     let flag = rest.trim_start_matches("flag ").strip_prefix('-')?.split(':').next()?;
     Some((flag, Some(value)))
+}
+
+/// Returns `true` for Raft's panic when the leader commits entries that this member has
+/// acknowledged, but no longer has.
+pub(crate) fn shows_lost_entries(error: &str) -> bool {
+    error.contains("tocommit(") && error.contains("is out of range")
 }
 
 #[cfg(test)]
@@ -168,7 +182,7 @@ mod tests {
             let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
             File::open(path).unwrap().set_modified(modified).unwrap();
         };
-        let last_error = || last_error_in_pod_log(root.path(), "etcd-cp1_");
+        let last_error = || last_error_in_pod_log(&newest_pod_log(root.path(), "etcd-cp1_")?);
         assert_eq!(last_error(), None);
 
         write("etcd-cp1_b/etcd/9.log", 1, "panic: first");

@@ -37,7 +37,7 @@ impl<'a> Service<'a> {
     pub(crate) async fn inspect(&self) -> ServiceStatus {
         match self {
             Self::StaticPods(recovery, host) => {
-                ServiceStatus::of_pod(host, recovery.manifests_dir(), self.is_running().await).await
+                ServiceStatus::of_pod(host, recovery.manifests_dir()).await
             }
             Self::Systemd(unit) => ServiceStatus::of_unit(unit.unit).await,
         }

@@ -4,11 +4,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_node::{ProcessFilter, ProcessStatus};
 use etcdr_schemas::message::quote;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
-use super::etcd_log::{abbreviate, last_error_in_journal, last_error_in_pod_log};
+use super::etcd_log::{abbreviate, last_error_in_journal, last_error_in_pod_log, newest_pod_log};
 use super::member::LocalMember;
 use crate::kubernetes::kubeadm::{ETCD, Host};
 use crate::support::response_timeout::response_timeout;
@@ -19,6 +20,14 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POD_LOGS_DIR: &str = "/var/log/pods";
 const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
 const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";
+/// The time within which a restarted kubelet starts etcd. It first waits for requests to an API
+/// server that hangs without etcd.
+const KUBELET_START_TIME: Duration = Duration::from_secs(150);
+/// The time within which the kubelet acts on a changed manifest, which it reads every 20 seconds.
+const MANIFEST_CHANGE_TIME: Duration = Duration::from_secs(40);
+/// The time within which a new etcd process opens its database and finds a leader.
+const ETCD_START_TIME: Duration = Duration::from_secs(60);
+
 /// The units and the sockets of the runtimes that kubeadm detects. The first is the default.
 const RUNTIMES: [(&str, &str); 3] = [
     ("containerd", "/run/containerd/containerd.sock"),
@@ -37,6 +46,12 @@ pub(crate) enum ProcessState {
     Stopped,
     /// etcd has exited or cannot be started, with this error.
     Failed(String),
+    /// etcd runs, but is suspended. This command resumes it.
+    Frozen(String),
+    /// etcd was killed in this way, and has logged no error.
+    Killed(String),
+    /// systemd refuses further starts, and etcd has logged no error.
+    StartLimit,
     /// The kubelet cannot get this image.
     ImageUnavailable(String),
     /// etcd is not running, and no log has the reason.
@@ -56,65 +71,154 @@ pub(crate) struct ServiceStatus {
     pub(crate) masked_unit: Option<String>,
     /// The user of etcd's unit, if it does not exist.
     pub(crate) missing_user: Option<String>,
+    /// The time that etcd, or what starts it, may still need without help.
+    pub(crate) time_to_start: Option<Duration>,
+    /// `true` if systemd has given up on the unit, possibly at its start limit.
+    pub(crate) has_failed_unit: bool,
+    /// The ID of etcd's process.
+    pub(crate) pid: Option<i32>,
+    /// The ID and the name of another process that has locked the database.
+    pub(crate) lock_holder: Option<(i32, String)>,
+    /// The peer certificate and its problem, if the other members would reject it.
+    pub(crate) rejected_certificate: Option<(PathBuf, &'static str)>,
 }
 
 impl ServiceStatus {
-    /// Reads the state of a unit, and the journal of its last start if that failed.
-    pub(super) async fn of_unit(unit: &Unit) -> Self {
-        let properties =
-            "--property=LoadState,ActiveState,MainPID,ExecMainPID,ExecMainStartTimestampMonotonic";
-        let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
-        let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name));
-        let started = get("ExecMainStartTimestampMonotonic=").and_then(|it| it.parse().ok());
-
-        let process = match (get("ActiveState="), get("MainPID="), get("ExecMainPID=").zip(started))
-        {
-            (_, Some(pid), _) if pid != "0" => ProcessState::Running,
-            (Some("inactive"), ..) => ProcessState::Stopped,
-            (.., Some((pid, started))) => {
-                // If a process exits at once, journald may record neither its unit nor its
-                // invocation ID.
-                let [by_unit, by_pid] =
-                    [format!("_SYSTEMD_UNIT={}", unit.name), format!("_PID={pid}")];
-                let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
-                let log = query("journalctl", &filter).await;
-                let error = last_error_in_journal(&log, Duration::from_micros(started));
-                error.map_or(ProcessState::Unknown, ProcessState::Failed)
-            }
-            _ => ProcessState::Unknown,
-        };
-        let masked_unit = (get("LoadState=") == Some("masked")).then(|| unit.name.clone());
+    fn of_process(process: ProcessStatus) -> Self {
+        let ProcessStatus { pid, age, is_suspended, .. } = process;
         Self {
-            process,
-            masked_unit,
-            missing_user: find_missing_user(unit).await,
+            process: if is_suspended {
+                ProcessState::Frozen(format!("kill -CONT {pid}"))
+            } else {
+                ProcessState::Running
+            },
+            pid: Some(pid),
+            time_to_start: ETCD_START_TIME.checked_sub(age),
             ..Self::default()
         }
     }
 
+    /// Reads the state of a unit, and the journal of its last start if that failed.
+    pub(super) async fn of_unit(unit: &Unit) -> Self {
+        let properties = "--property=LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
+                          MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";
+        let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
+        let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
+
+        let mut status = Self::default();
+        if let Some(process) = get("MainPID=").parse().ok().and_then(ProcessStatus::of) {
+            status = Self::of_process(process);
+        } else if get("ActiveState=") == "inactive" {
+            status.process = ProcessState::Stopped;
+        } else if get("SubState=") == "start-pre" {
+            status.time_to_start = Some(ETCD_START_TIME);
+        } else {
+            let started = get("ExecMainStartTimestampMonotonic=");
+            status.process = match last_unit_error(unit, get("ExecMainPID="), started).await {
+                Some(error) => ProcessState::Failed(error),
+                None => symptom(get("Result="), get("ExecMainStatus=")),
+            };
+        }
+        if get("FreezerState=") == "frozen" {
+            status.process = ProcessState::Frozen(format!("systemctl thaw {}", quote(&unit.name)));
+        }
+
+        Self {
+            // A process that systemd keeps restarting is always young.
+            time_to_start: status.time_to_start.filter(|_| get("NRestarts=") == "0"),
+            has_failed_unit: get("ActiveState=") == "failed",
+            masked_unit: (get("LoadState=") == "masked").then(|| unit.name.clone()),
+            missing_user: find_missing_user(unit).await,
+            ..status
+        }
+    }
+
     /// Reads the state of a static pod in `manifests` from the kubelet's log and its own.
-    pub(super) async fn of_pod(host: &Host, manifests: &Path, is_running: bool) -> Self {
-        let mut status = Self { process: ProcessState::Running, ..Self::default() };
+    pub(super) async fn of_pod(host: &Host, manifests: &Path) -> Self {
+        let process = host.etcd_process_filter().youngest();
+        let mut status = match process.and_then(|(pid, _)| ProcessStatus::of(pid)) {
+            Some(process) => Self::of_process(process),
+            None => Self::of_absent_pod(host, manifests).await,
+        };
         status.stopped_runtime = find_stopped_runtime(manifests).await;
         if let Some(runtime) = status.stopped_runtime {
             let units = query("systemctl", &["show", "--property=Wants,Requires", "kubelet"]).await;
             status.kubelet_starts_runtime = units.contains(runtime);
         }
-        if is_running {
-            return status;
-        }
+        status
+    }
 
-        // The kubelet repeats the error of a pod about every 15 seconds.
-        let recent = ["--unit=kubelet", "--since=-1min", "--lines=3000", "--output=cat"];
+    async fn of_absent_pod(host: &Host, manifests: &Path) -> Self {
+        let log =
+            newest_pod_log(Path::new(POD_LOGS_DIR), &format!("kube-system_etcd-{}_", host.name));
+        let age_of = |path: &Path| path.metadata().ok()?.modified().ok()?.elapsed().ok();
+        let ages = PodAges {
+            kubelet: ProcessFilter::in_host_network("kubelet").youngest().map(|(_, age)| age),
+            manifest: age_of(&manifests.join(ETCD)),
+            log: log.as_deref().and_then(age_of),
+        };
+
+        let since = format!("--since=-{}s", ages.of_kubelet_errors().as_secs());
+        let recent = ["--unit=kubelet", &since, "--lines=3000", "--output=cat"];
         let from_kubelet = match host.etcd.image() {
             Some(image) => kubelet_error(&query("journalctl", &recent).await, &host.name, image),
             None => None,
         };
-        let prefix = format!("kube-system_etcd-{}_", host.name);
-        let from_etcd = || last_error_in_pod_log(Path::new(POD_LOGS_DIR), &prefix);
-        status.process =
+        let from_etcd = || last_error_in_pod_log(&log.filter(|_| ages.is_log_current())?);
+        let process =
             from_kubelet.or_else(|| from_etcd().map(ProcessState::Failed)).unwrap_or_default();
-        status
+        Self { process, time_to_start: ages.time_to_start(), ..Self::default() }
+    }
+}
+
+/// The times since the kubelet started, and since etcd's manifest and its log last changed.
+#[derive(Debug, Clone, Copy)]
+struct PodAges {
+    kubelet: Option<Duration>,
+    manifest: Option<Duration>,
+    log: Option<Duration>,
+}
+
+impl PodAges {
+    /// Returns the age up to which an error of the kubelet still applies. The kubelet repeats such
+    /// an error about every 15 seconds, and one from before etcd's last output has been overcome.
+    fn of_kubelet_errors(self) -> Duration {
+        let events = [self.kubelet, self.manifest, self.log];
+        events.into_iter().flatten().fold(Duration::from_secs(60), Duration::min)
+    }
+
+    /// Returns `true` unless the operator may have fixed the error in etcd's log since.
+    fn is_log_current(self) -> bool {
+        let edit = self.manifest.filter(|age| *age < MANIFEST_CHANGE_TIME);
+        [self.kubelet, edit].into_iter().flatten().all(|fix| self.log <= Some(fix))
+    }
+
+    fn time_to_start(self) -> Option<Duration> {
+        let remaining = |age: Option<Duration>, limit: Duration| {
+            limit.checked_sub(age.filter(|age| self.log.is_none_or(|log| log > *age))?)
+        };
+        remaining(self.kubelet, KUBELET_START_TIME)
+            .max(remaining(self.manifest, MANIFEST_CHANGE_TIME))
+    }
+}
+
+/// Returns the error of the unit's last process, which `started` that many microseconds after boot.
+async fn last_unit_error(unit: &Unit, pid: &str, started: &str) -> Option<String> {
+    let started = Duration::from_micros(started.parse().ok()?);
+    // If a process exits at once, journald may record neither its unit nor its invocation ID.
+    let [by_unit, by_pid] = [format!("_SYSTEMD_UNIT={}", unit.name), format!("_PID={pid}")];
+    let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
+    last_error_in_journal(&query("journalctl", &filter).await, started)
+}
+
+/// Interprets a unit's `Result` and `ExecMainStatus`.
+fn symptom(result: &str, status: &str) -> ProcessState {
+    match result {
+        "signal" | "core-dump" => ProcessState::Killed(format!("by signal {status}")),
+        "oom-kill" => ProcessState::Killed("for lack of memory".to_owned()),
+        "timeout" | "watchdog" => ProcessState::Killed("by systemd after a timeout".to_owned()),
+        "start-limit-hit" => ProcessState::StartLimit,
+        _ => ProcessState::Unknown,
     }
 }
 
@@ -133,12 +237,16 @@ pub(crate) struct ServiceCommands {
 }
 
 impl ServiceCommands {
-    pub(crate) fn new(member: Option<&LocalMember>, manifests: &Path) -> Self {
+    pub(crate) fn new(
+        member: Option<&LocalMember>,
+        status: Option<&ServiceStatus>,
+        manifests: &Path,
+    ) -> Self {
         let Some(unit) = member.and_then(LocalMember::unit) else {
             return Self {
                 // This also ends the kubelet's back-off.
                 start: "systemctl restart kubelet".to_owned(),
-                // The kubelet first waits for requests to an API server that hangs without etcd.
+
                 start_delay: ". The kubelet can take two minutes",
                 show_log: format!(
                     "journalctl -u kubelet -n 20 --no-pager && \
@@ -150,8 +258,11 @@ impl ServiceCommands {
             };
         };
         let name = quote(&unit.name);
+        let has_failed = status.is_some_and(|it| it.has_failed_unit);
+        let reset =
+            if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
         Self {
-            start: format!("systemctl daemon-reload && systemctl restart --no-block {name}"),
+            start: format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}"),
             start_delay: "",
             show_log: format!("journalctl -u {name} -n 50 --no-pager"),
             renew_certificates: None,
@@ -223,6 +334,27 @@ fn runtime_socket(config: &str, flags: &str, manifests: &Path) -> Option<String>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn evidence_from_before_a_fix_is_replaced_by_a_wait() {
+        // The ages of the kubelet, the manifest and the log. Then the age of usable errors of the
+        // kubelet, whether the log counts, and the wait.
+        let cases = [
+            ([900, 900, 200], (60, true, None)),
+            ([900, 900, 5], (5, true, None)),
+            ([10, 900, 30], (10, false, Some(140))),
+            ([10, 900, 5], (5, true, None)),
+            ([900, 10, 30], (10, false, Some(30))),
+            ([900, 100, 200], (60, true, None)),
+            ([200, 900, 300], (60, false, None)),
+        ];
+        for (seconds, expected) in cases {
+            let [kubelet, manifest, log] = seconds.map(|it| Some(Duration::from_secs(it)));
+            let ages = PodAges { kubelet, manifest, log };
+            let wait = ages.time_to_start().map(|it| it.as_secs());
+            assert_eq!((ages.of_kubelet_errors().as_secs(), ages.is_log_current(), wait), expected);
+        }
+    }
 
     #[test]
     fn only_the_kubelets_last_error_about_this_pod_and_image_counts() {

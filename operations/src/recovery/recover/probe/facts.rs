@@ -448,6 +448,12 @@ impl RecoveryFacts {
         self.peers.iter().filter(|peer| !peer.is_former_member)
     }
 
+    /// Returns `true` if the running peers and this host's member could form a quorum.
+    pub(crate) fn has_running_majority(&self) -> bool {
+        let running = self.current_peers().filter(|peer| peer.state.is_running()).count();
+        2 * (running + 1) > self.current_peers().count() + 1
+    }
+
     /// Returns `true` if a member, the newest snapshot or the local database has a CORRUPT alarm.
     pub(crate) fn has_corrupt_alarm(&self) -> bool {
         let live =

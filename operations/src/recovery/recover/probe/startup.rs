@@ -18,6 +18,9 @@ const MAX_STARTING_AGE: Duration = Duration::from_secs(120);
 /// The maximum time that a diagnosis waits for a process that is starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The time for an election after another member has started: three default election timeouts.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
+
 /// The ID and the age of a process.
 type Process = (i32, Duration);
 
@@ -79,7 +82,13 @@ pub(crate) async fn wait_for_own_member(
     let is_serving = async || query_member_state(connect).await.status_if_serving().is_some();
     let outcome = wait_while_starting(context, "etcd", &process, is_serving).await;
     facts.is_own_member_starting = outcome == Some(true);
-    outcome.is_some()
+    let may_be_electing = outcome.is_none()
+        && facts.has_running_majority()
+        && matches!(facts.own_member_state, MemberState::NoQuorum(_) | MemberState::NotReady);
+    if may_be_electing {
+        tokio::time::sleep(ELECTION_TIME).await;
+    }
+    outcome.is_some() || may_be_electing
 }
 
 /// Describes the API servers if this host's is not ready although its member serves. Returns

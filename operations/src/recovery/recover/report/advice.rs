@@ -172,8 +172,12 @@ impl RecoveryAdviser<'_> {
         let facts = self.facts;
         if facts.member.is_some() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
-            let command =
-                self.request.render_confirmed_command(&Action::Join(url.to_owned(), options));
+            let join = Action::Join(url.to_owned(), options);
+            let command = if host == facts.member_name {
+                self.request.render_confirmed_command(&join)
+            } else {
+                self.request.render_for_other_host(&join)
+            };
             return host_instruction(host, why, command);
         }
         self.manual_rejoin(host, url)

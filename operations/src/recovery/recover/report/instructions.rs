@@ -229,7 +229,7 @@ fn restore_instructions(
         .map(|peer| {
             let name = &peer.member.name;
             let why = format!("Stop {name}, wait for the restored cluster, and join that cluster:");
-            host_instruction(name, why, request.render_confirmed_command(&join))
+            host_instruction(name, why, request.render_for_other_host(&join))
         })
         .collect();
 

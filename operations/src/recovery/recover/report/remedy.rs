@@ -8,6 +8,7 @@ use etcdr_schemas::report::{RecoverCause, RecoverInstruction};
 
 use super::manual::host_instruction;
 use crate::recovery::recover::cause::{Cause, StartCheck, check_start};
+use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::status::ServiceCommands;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberState;
@@ -38,8 +39,10 @@ impl Remedy<'_> {
         if check.allows_start() {
             report.steps = self.fix(cause);
         }
-        if check.allows_start() || check == StartCheck::Behind {
-            report.steps.extend(self.check_other_hosts());
+        if check.allows_start() || matches!(check, StartCheck::Behind | StartCheck::LogBehind) {
+            let is_settled =
+                matches!(cause, Cause::Starting(_)) && self.facts.has_running_majority();
+            report.steps.extend(self.check_other_hosts().filter(|_| !is_settled));
         }
         if let Some(first) = report.steps.first_mut().filter(|_| check == StartCheck::Unverified) {
             first.why.insert_str(0, UNVERIFIED_CONDITION);
@@ -78,13 +81,9 @@ impl Remedy<'_> {
     /// Returns the steps on this host that fix a cause.
     pub(crate) fn fix(&self, cause: &Cause) -> Vec<RecoverInstruction> {
         let Self { request, facts } = self;
-        let service = ServiceCommands::new(facts.member.as_ref(), &request.manifests);
+        let service = self.service_commands();
         let step = |why: &str, command: String| host_instruction(&facts.member_name, why, command);
-        let search = |text: &str| {
-            let files = quote_paths(&service.settings_files);
-            format!("grep -Hni -e {} {files}", quote(text))
-        };
-
+        let again = request.render_command(Subcommand::Recover.command());
         let start = |why: &str, before: &str| {
             step(&format!("{why}{}:", service.start_delay), format!("{before}{}", service.start))
         };
@@ -111,49 +110,76 @@ impl Remedy<'_> {
                 (why.to_owned(), self.create_user_command(user))
             }
             Cause::NotMounted(point) => {
-                let again = request.render_command(Subcommand::Recover.command());
                 let why = "The data may be intact. Mount its disk, and check again:";
                 return vec![step(why, format!("mount {} && {again}", quote_paths(&[point])))];
             }
             Cause::PeerUrlsBlocked(_) => {
                 let why = "The data is intact. Open the peer ports in the firewalls of all hosts, \
                            and check their routes. etcd then elects a leader on its own. To check:";
-                return vec![step(why, request.render_command(Subcommand::Recover.command()))];
+                return vec![step(why, again)];
             }
-            cause => self.repair(cause, &service, search),
+            Cause::Starting(seconds) => {
+                return vec![step(
+                    &format!("Wait up to {seconds} seconds, and check again:"),
+                    again,
+                )];
+            }
+            Cause::Frozen(resume) => {
+                return vec![step("The data is intact. Resume etcd:", resume.clone())];
+            }
+            Cause::DataMoved(directory) => return self.move_back(directory),
+            cause => self.repair(cause, &service),
         };
-        if !matches!(cause, Cause::DataMoved(_)) || !facts.serves_wrong_data() {
-            return vec![step(&why, command), start("Then start etcd", "")];
+        vec![step(&why, command), start("Then start etcd", "")]
+    }
+
+    fn service_commands(&self) -> ServiceCommands {
+        let Self { request, facts } = self;
+        let recovery = Recovery::new(&request.manifests);
+        let manifests =
+            if facts.is_etcd_manifest_parked { recovery.directory() } else { &request.manifests };
+        ServiceCommands::new(facts.member.as_ref(), facts.service.as_ref(), manifests)
+    }
+
+    /// Returns the steps that point etcd at its data in `directory` again.
+    fn move_back(&self, directory: &Path) -> Vec<RecoverInstruction> {
+        let Self { request, facts } = self;
+        let step = |why: &str, command: String| host_instruction(&facts.member_name, why, command);
+        if !facts.is_etcd_manifest_parked {
+            let why = "On the wrong directory, this member can acknowledge writes, which it would \
+                       forget after the correction. Hold it down, and check again:";
+            let stop = request.render_confirmed_command(&Action::Stop);
+            let again = request.render_command(Subcommand::Recover.command());
+            return vec![step(why, format!("{stop} && {again}"))];
         }
 
-        // An API server would keep serving the empty cluster from its caches.
-        let stop = "Then stop etcd, and any API server on this host:";
-        let resume = "Start them again. Restart clients on other hosts too, to clear their caches:";
+        let service = self.service_commands();
+        let current = facts.data_dir.to_string_lossy();
+        let edit = format!(
+            "Set {} back to {}. Anything that etcd has written since stays in {current}. To find \
+             the setting:",
+            service.data_dir_setting,
+            directory.display(),
+        );
+        let start = "Then start etcd. Restart any clients that have seen an empty cluster:";
         vec![
-            step(&why, command),
-            step(stop, request.render_confirmed_command(&Action::Stop)),
-            step(resume, request.render_confirmed_command(&Action::Undo)),
+            step(&edit, search_command(&service, &current)),
+            step(start, request.render_confirmed_command(&Action::Undo)),
         ]
     }
 
     /// Returns the explanation and the command for a cause that must be repaired before a start.
-    fn repair(
-        &self,
-        cause: &Cause,
-        service: &ServiceCommands,
-        search: impl Fn(&str) -> String,
-    ) -> (String, String) {
+    fn repair(&self, cause: &Cause, service: &ServiceCommands) -> (String, String) {
         let data_dir = quote_paths(&[&self.facts.data_dir]);
+        let search = |text| search_command(service, text);
         let (why, command) = match cause {
-            Cause::DataMoved(directory) => {
-                let why = format!(
-                    "Set {} back to {}. Anything that etcd has written since stays in {data_dir}. \
-                     To find the setting:",
-                    service.data_dir_setting,
-                    directory.display(),
-                );
-                return (why, search(&self.facts.data_dir.to_string_lossy()));
+            Cause::DatabaseLocked(pid, _) => {
+                ("The data is intact. End that process. To see it:", format!("ps -fp {pid}"))
             }
+            Cause::PeerCertificate(file, _) => (
+                "The data is intact. Replace the certificate, or correct the clock. To see it:",
+                format!("openssl x509 -noout -text -in {}", quote_paths(&[file])),
+            ),
             Cause::DiskReadOnly(directory) => (
                 "The data is intact. If the kernel's log shows disk errors, repair the file \
                  system. Otherwise, remount it:",
@@ -250,10 +276,18 @@ fn describe_objection(check: &StartCheck) -> Option<String> {
         }
         StartCheck::NotAMember => "its data is not that of a current member".to_owned(),
         StartCheck::ForceNewCluster => "force-new-cluster would split the cluster".to_owned(),
+        StartCheck::LogBehind => {
+            "it has lost writes that it acknowledged, so it must rejoin".to_owned()
+        }
         StartCheck::Behind => {
             "the backups have writes that it lacks. Start with a member that has them".to_owned()
         }
     })
+}
+
+/// Returns the command that finds `text` in etcd's settings.
+fn search_command(service: &ServiceCommands, text: &str) -> String {
+    format!("grep -Hni -e {} {}", quote(text), quote_paths(&service.settings_files))
 }
 
 fn quote_paths(paths: &[impl AsRef<Path>]) -> String {

@@ -86,16 +86,29 @@ const MASKED: FactsChange = |f| f.service.as_mut().unwrap().masked_unit = Some("
 const NO_USER: FactsChange = |f| f.service.as_mut().unwrap().missing_user = Some("u".into());
 const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
 const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
+const HELD: FactsChange = |f| f.is_etcd_manifest_parked = true;
+const LOCKED: FactsChange = |f| f.service.as_mut().unwrap().lock_holder = Some((7, "bbolt".into()));
+const YOUNG: FactsChange =
+    |f| f.service.as_mut().unwrap().time_to_start = Some(std::time::Duration::from_secs(25));
+const WRONG_CERTIFICATE: FactsChange =
+    |f| f.service.as_mut().unwrap().rejected_certificate = Some(("/peer.crt".into(), "is wrong"));
 const BEHIND: FactsChange = |f| f.database = Some(database("/d", 80));
 const RESTORED_LATER: FactsChange =
     |f| f.backups.highest_revision = Some(Revision(RESTORED_REVISION));
 
 /// Each cause, the changes that produce it, and a part of its first command.
-const CAUSES: [(&str, &[FactsChange], &str); 18] = [
+const CAUSES: [(&str, &[FactsChange], &str); 25] = [
     ("stopped", &[], "systemctl"),
     ("stopped", &[|f| fail_with(f, "flag provided but not defined: -removed")], "systemctl"),
     ("not_mounted", &[NO_DATA, |f| f.host_health.unmounted_disk = Some("/d".into())], "mount /d"),
-    ("data_moved", &[NO_DATA, MOVED], "grep -Hni -e /d "),
+    ("database_locked", &[RUNNING, LOCKED], "ps -fp 7"),
+    ("frozen", &[|f| set_process(f, ProcessState::Frozen("kill -CONT 7".into()))], "kill -CONT"),
+    ("killed", &[|f| set_process(f, ProcessState::Killed("by signal 9".into()))], "journalctl"),
+    ("start_limit", &[|f| set_process(f, ProcessState::StartLimit)], "journalctl"),
+    ("peer_certificate", &[RUNNING, PEERS_WAIT, YOUNG, WRONG_CERTIFICATE], "-in /peer.crt"),
+    ("starting", &[RUNNING, PEERS_WAIT, YOUNG], "etcdr recover"),
+    ("starting", &[|f| set_process(f, ProcessState::Unknown), YOUNG], "etcdr recover"),
+    ("exited", &[|f| fail_with(f, "permission denied"), YOUNG], "journalctl"),
     ("disk_read_only", &[READ_ONLY, |f| fail_with(f, "read-only")], "remount,rw"),
     ("disk_full", &[|f| f.host_health.free_disk_bytes = Some(1)], "df -h /d"),
     ("runtime_stopped", &[NO_RUNTIME, NO_KUBELET], "systemctl start crio"),
@@ -131,7 +144,9 @@ fn each_cause_is_found_and_fixed_without_replacing_data() {
             assert!(commands[0].contains(command), "{platform:?}: {cause:#?}");
             assert!(!commands.concat().contains("--yes"), "{platform:?}: {cause:#?}");
 
-            let needs_start = !["not_mounted", "peer_urls_blocked", "peers_down"].contains(&code);
+            let needs_start =
+                !["not_mounted", "peer_urls_blocked", "peers_down", "frozen", "starting"]
+                    .contains(&code);
             let starts = commands.iter().any(|it| it.ends_with(platform.start_command()));
             assert_eq!(starts, needs_start, "{platform:?}: {cause:#?}");
         }
@@ -139,13 +154,54 @@ fn each_cause_is_found_and_fixed_without_replacing_data() {
 }
 
 #[test]
-fn api_server_is_restarted_after_it_has_served_an_empty_cluster() {
+fn member_is_held_down_before_its_directory_is_corrected() {
     for platform in PLATFORMS {
-        let cause = cause_of(&platform.outage(&[EMPTY, MOVED])).unwrap();
-        assert_eq!(cause.code, "data_moved");
-        let restart = ["etcdr recover --stop --yes", "etcdr recover --undo --yes"];
-        assert_eq!(commands_of(&cause)[1..3], restart);
+        for state in [NO_DATA, EMPTY] {
+            let cause = cause_of(&platform.outage(&[state, MOVED])).unwrap();
+            assert_eq!(cause.code, "data_moved");
+            assert_eq!(
+                commands_of(&cause),
+                ["etcdr recover --stop --yes && etcdr recover", "etcdr recover"]
+            );
+        }
+
+        let commands = commands_of(&cause_of(&platform.outage(&[NO_DATA, MOVED, HELD])).unwrap());
+        assert!(commands[0].starts_with("grep -Hni -e /d ") && !commands[0].contains("manifests"));
+        assert_eq!(commands[1], "etcdr recover --undo --yes");
     }
+}
+
+#[test]
+fn member_is_not_pointed_back_at_data_that_it_has_left_behind() {
+    fn set_positions(facts: &mut RecoveryFacts, term: u64, index: u64) {
+        use etcdr_schemas::{RaftIndex, Term};
+        facts.former_database.as_mut().unwrap().raft_position = Some((Term(5), RaftIndex(120)));
+        let raft_position = Some((Term(term), RaftIndex(index)));
+        facts.database = Some(LocalDatabase { raft_position, ..database("/d", 1) });
+    }
+    let cases: [(FactsChange, &str); 5] = [
+        (|f| set_positions(f, 6, 125), "log_behind"),
+        (|f| set_positions(f, 6, 3), "safe"),
+        (|f| set_positions(f, 2, 125), "safe"),
+        (|f| f.members_declared_stopped = vec![MemberId(2)], "unverified"),
+        (RESTORED_LATER, "later_restore"),
+    ];
+    for (change, start) in cases {
+        let cause = cause_of(&Platform::Kubeadm.outage(&[NO_DATA, MOVED, HELD, change])).unwrap();
+        assert_eq!(cause.start, start);
+        let edits = commands_of(&cause).concat().contains("grep");
+        assert_eq!(edits, ["safe", "unverified"].contains(&start), "{cause:#?}");
+    }
+}
+
+#[test]
+fn only_the_commands_for_other_hosts_load_the_credentials() {
+    let facts = &Platform::Systemd.outage(&[]);
+    let request = &RecoveryRequest { has_shell_credentials: true, ..request(Action::Recover) };
+    let steps =
+        instructions::plan_instructions(request, facts, &plan_recovery(request, facts).unwrap());
+    let loads: Vec<_> = steps.iter().map(|it| it.commands[0].contains(". ./store.env")).collect();
+    assert_eq!(loads, [true, true, false]);
 }
 
 #[test]
@@ -221,7 +277,7 @@ fn start_is_advised_only_for_a_current_member_without_a_sign_of_a_recovery() {
     };
     let other_id: FactsChange =
         |f| f.peers[0].state = NoQuorum(MemberStatus { cluster_id: NEW_CLUSTER_ID, ..status(95) });
-    let cases: [(&[FactsChange], &str); 19] = [
+    let cases: [(&[FactsChange], &str); 20] = [
         (&[], "safe"),
         (&[BEHIND, PEERS_SERVE], "safe"),
         (&[BEHIND, PEERS_WAIT], "safe"),
@@ -229,6 +285,7 @@ fn start_is_advised_only_for_a_current_member_without_a_sign_of_a_recovery() {
         (&[given_up_host], "safe"),
         (&[NO_BACKUPS], "unverified"),
         (&[BEHIND], "behind"),
+        (&[|f| fail_with(f, "panic: tocommit(9) is out of range [lastIndex(5)]")], "log_behind"),
         (&[BEHIND, |f| f.peers[0].state = NoQuorum(status(85))], "behind"),
         (&[NO_DATA, |f| f.former_database = Some(database("/old", 80))], "behind"),
         (&[|f| split_from_backups(f, this_host(), [5, 15])], "behind"),
@@ -332,11 +389,13 @@ fn restore_and_join_are_refused_only_on_proof() {
     let starts_runtime: FactsChange = |f| f.service.as_mut().unwrap().kubelet_starts_runtime = true;
     let both = |code| [Some(code); 2];
     // The changes, and the cause that blocks a restore and a join.
-    let cases: [(&[FactsChange], [Option<&str>; 2]); 20] = [
+    let cases: [(&[FactsChange], [Option<&str>; 2]); 22] = [
         (&[], [None; 2]),
         (&[NO_KUBELET], [None; 2]),
         (&[|f| fail_with(f, "panic: corrupt WAL")], [None; 2]),
         (&[READ_ONLY], both("disk_read_only")),
+        (&[LOCKED], both("database_locked")),
+        (&[|f| set_process(f, ProcessState::StartLimit)], [None; 2]),
         (&[RUNNING, MASKED], both("unit_masked")),
         (&[NO_DATA, NO_USER], both("user_missing")),
         (&[NO_DATA, NO_RUNTIME], both("runtime_stopped")),
