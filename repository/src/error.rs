@@ -716,7 +716,7 @@ fn key_or_root(key: &str) -> &str {
 }
 
 /// The maximum length of an object_store error in a message.
-const MAX_STORE_MESSAGE_CHARS: usize = 400;
+const MAX_STORE_MESSAGE_CHARS: usize = 900;
 
 /// Displays the backend's error response if there is one, and otherwise the library's error with
 /// its causes. Duplicates are skipped, because some errors repeat their cause in their own text.

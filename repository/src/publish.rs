@@ -68,6 +68,31 @@ impl Repository {
         nonce: u32,
         tap: T,
     ) -> Result<ImageUpload<T>> {
+        self.begin_image_of_size(cluster, options, started_at, nonce, tap, 0).await
+    }
+
+    /// Tests that the storage backend accepts a part of snapshot data, without storing anything.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`], as behind a proxy that limits the size of requests.
+    pub async fn test_upload(&self, cluster: &ClusterName, now: DateTime<Utc>) -> Result<()> {
+        let key = layout::staging(cluster, now, 0);
+        crate::store::upload::send_test_part(&self.store, &key, &self.retry_policy).await
+    }
+
+    /// Like [`Self::begin_image`], with equal parts for a snapshot of up to `max_bytes`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Self::begin_image`].
+    pub async fn begin_image_of_size<T: Tap>(
+        &self,
+        cluster: &ClusterName,
+        options: SealOptions,
+        started_at: DateTime<Utc>,
+        nonce: u32,
+        tap: T,
+        max_bytes: u64,
+    ) -> Result<ImageUpload<T>> {
         let key = layout::staging(cluster, started_at, nonce);
         ImageUpload::begin(
             self.store.clone(),
@@ -75,7 +100,7 @@ impl Repository {
             key,
             options,
             tap,
-            self.upload_part_channel(),
+            self.upload_part_channel(max_bytes),
             self.retry_policy.clone(),
         )
         .await

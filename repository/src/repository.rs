@@ -232,9 +232,13 @@ impl Repository {
         self
     }
 
-    /// Creates the two halves of an upload to this repository.
-    pub(crate) fn upload_part_channel(&self) -> (UploadPartWriter, UploadPartReceiver) {
-        let (writer, parts) = upload_part_channel(UploadPartSize::for_location(&self.location));
+    /// Creates the two halves of an upload of about `max_bytes` at most, or 0 if that is unknown.
+    pub(crate) fn upload_part_channel(
+        &self,
+        max_bytes: u64,
+    ) -> (UploadPartWriter, UploadPartReceiver) {
+        let (writer, parts) =
+            upload_part_channel(UploadPartSize::for_location(&self.location).for_object(max_bytes));
         (writer, parts.with_window_like(&self.download_window))
     }
 

@@ -40,6 +40,8 @@ struct HeaderReplacement {
     old_header_len: usize,
     /// The old snapshot data.
     old_object: StoredSnapshotObject,
+    /// Its size in bytes.
+    size: u64,
 }
 
 impl Repository {
@@ -69,7 +71,12 @@ impl Repository {
         let new_header = wrapping.join().await?;
 
         let key = layout::staging(cluster, id.time(), id.nonce());
-        let input = HeaderReplacement { new_header, old_header_len: old_header.len(), old_object };
+        let input = HeaderReplacement {
+            new_header,
+            old_header_len: old_header.len(),
+            old_object,
+            size: old.stored_size,
+        };
         let stored_checksums = self.write_with_new_age_header(&key, input, progress).await?;
 
         let encryption = Encryption::Age { recipients: recipients.texts().to_vec() };
@@ -99,9 +106,9 @@ impl Repository {
         input: HeaderReplacement,
         progress: &dyn Progress,
     ) -> Result<StoredObjectChecksums> {
-        let HeaderReplacement { new_header, mut old_header_len, old_object } = input;
+        let HeaderReplacement { new_header, mut old_header_len, old_object, size } = input;
         let handle = Handle::current();
-        let (writer, parts) = self.upload_part_channel();
+        let (writer, parts) = self.upload_part_channel(size);
         let upload =
             upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);

@@ -222,9 +222,8 @@ fn open_s3(
 ) -> Result<OpenedStore> {
     // Bulk deletes need a checksum that some backends reject, and other backends do not implement
     // bulk deletes at all. Only a client whose callers can do without them sends them.
-    let mut builder = AmazonS3Builder::new()
-        .with_region("us-east-1")
-        .with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
+    let mut builder =
+        AmazonS3Builder::new().with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
 
     let mut settings: Vec<(AmazonS3ConfigKey, String)> = recognized_variables(options).collect();
     let virtual_hosted = settings.iter().any(|(key, value)| {
@@ -247,6 +246,8 @@ fn open_s3(
     for (key, value) in settings {
         builder = builder.with_config(key, value);
     }
+    // This applies only if no variable has named a region.
+    builder = builder.with_config(AmazonS3ConfigKey::DefaultRegion, "us-east-1");
 
     let client_options = build_client_options(options, plain_http)?;
     let skip_reason = location::imds_skip_reason(&options.variables, "AWS_");

@@ -202,7 +202,7 @@ impl Repository {
             source.open_object(key.clone(), size).await.map_err(TransferError::Source)?;
 
         let handle = Handle::current();
-        let (mut writer, parts) = self.upload_part_channel();
+        let (mut writer, parts) = self.upload_part_channel(size);
         let upload =
             upload::upload_parts(self.store.clone(), key.clone(), parts, self.retry_policy.clone());
         let uploading = handle.spawn(upload);

@@ -241,7 +241,7 @@ pub struct RepositoryConfig {
     ///
     /// These rules apply to the connection:
     ///
-    /// - Region: `us-east-1`, unless you set `AWS_REGION`.
+    /// - Region: `us-east-1`, unless you set `AWS_REGION` or `AWS_DEFAULT_REGION`.
     ///
     /// - Addressing: Requests are path-style (`https://host/bucket/key`). With
     ///   `AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true`, etcdr prepends the bucket name to the host in

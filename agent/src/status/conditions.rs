@@ -533,7 +533,7 @@ const MAX_ACTIVE_WARNINGS: usize = 40;
 /// The maximum number of warnings in a report.
 pub(super) const MAX_REPORTED_WARNINGS: usize = 20;
 /// The maximum length of a condition's subject, text or advice, in characters.
-const MAX_TEXT_CHARS: usize = 500;
+pub(super) const MAX_TEXT_CHARS: usize = 1000;
 
 /// The active conditions, keyed by code and subject.
 #[derive(Debug, Default)]

@@ -480,9 +480,8 @@ impl ObservedState {
     }
 }
 
-/// Truncates `text` to 500 characters.
 fn truncate_text(text: &str) -> String {
-    text.chars().take(500).collect()
+    text.chars().take(super::conditions::MAX_TEXT_CHARS).collect()
 }
 
 fn prune_status(totals: &PruneSummary, at: DateTime<Utc>) -> PruneStatus {

@@ -379,6 +379,7 @@ impl SnapshotSaveContext<'_> {
             started_at,
             snapshot_id_nonce: ordered_nonce(started_at, random),
             stream_throttle: pace,
+            size: stream.total(),
             scanner: SnapshotScanner::new().measuring(revision, self.predecessors.ranges()),
         };
         let upload = async {

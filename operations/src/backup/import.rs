@@ -114,6 +114,7 @@ pub async fn import(
         started_at,
         snapshot_id_nonce: request.nonce,
         stream_throttle: None,
+        size: 0,
         scanner: SnapshotScanner::new(),
     };
     let UploadedSnapshot { id, verified_object, scan_result, .. } =

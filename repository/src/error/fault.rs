@@ -525,9 +525,7 @@ fn classify_response(response: &StoreErrorResponse) -> Option<StoreFault> {
         Some(Region) if code == "AuthorizationHeaderMalformed" && !mentions(&["region"]) => {
             Some(Credentials)
         }
-        Some(Denied) if mentions(&["object lock", "worm", "retention", "legal hold"]) => {
-            Some(Locked)
-        }
+        Some(Denied) if describes_object_lock(&message) => Some(Locked),
         Some(Denied) if mentions(&["request has expired", "request date"]) => Some(Clock),
         Some(Credentials) if mentions(&["too old", "clock", "not a valid time"]) => Some(Clock),
         Some(Credentials) if mentions(&["expired"]) => Some(Expired),
@@ -539,6 +537,13 @@ fn classify_response(response: &StoreErrorResponse) -> Option<StoreFault> {
         None if code == "notFound" && mentions(&["bucket"]) => Some(NoBucket),
         None => None,
     }
+}
+
+/// Searches only whole words, because a denial also names a role, a bucket, an object or an action.
+fn describes_object_lock(message: &str) -> bool {
+    let words: Vec<_> = message.split(' ').map(|word| word.trim_end_matches([',', '.'])).collect();
+    let text = format!(" {} ", words.join(" "));
+    [" object lock ", " worm ", " retention ", " legal hold "].iter().any(|it| text.contains(it))
 }
 
 // The description, retry behavior and advice for each fault.

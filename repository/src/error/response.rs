@@ -4,8 +4,9 @@ use etcdr_schemas::secrets::hide_in_answer;
 use http::HeaderMap;
 use serde_json::Value;
 
-/// The maximum length of a backend's error message that is displayed.
-const MAX_MESSAGE_CHARS: usize = 200;
+/// The maximum length of a backend's error message that is displayed. Amazon S3 names the caller
+/// and the object before the policy that denied a request.
+const MAX_MESSAGE_CHARS: usize = 700;
 /// The maximum length of an error code or a region name.
 const MAX_IDENTIFIER_CHARS: usize = 64;
 

@@ -209,20 +209,8 @@ pub(crate) async fn upload_parts(
         Some(UploadPartBody::Intermediate(first)) => first,
     };
 
-    let mut options =
-        PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
     let mut source = PartSource { incoming, unconfirmed: vec![first], has_ended: false };
-    let mut upload = RunningUpload::start(&store, &key, &options, &retry_policy).await?;
-    let mut result = upload.send_parts(&mut source, &retry_policy).await;
-
-    let fault = result.as_ref().err().and_then(Error::store_fault);
-    if fault.is_some_and(may_be_checksum_fault) && !source.unconfirmed.is_empty() {
-        tracing::debug!(%key, "the storage backend rejects a part; uploading without checksums");
-        wait_for_abort(&key, upload.abort()).await;
-        options.extensions.insert(WithoutPartChecksums);
-        upload = RunningUpload::start(&store, &key, &options, &retry_policy).await?;
-        result = upload.send_parts(&mut source, &retry_policy).await;
-    }
+    let (mut upload, mut result) = start_and_send(&store, &key, &mut source, &retry_policy).await?;
     // This stops the writer, which would otherwise wait for the abort.
     drop(source);
 
@@ -232,6 +220,43 @@ pub(crate) async fn upload_parts(
     if result.is_err() {
         wait_for_abort(&key, clean_up_failed_upload(upload, store)).await;
     }
+    result
+}
+
+/// Starts a multipart upload, and returns it with the result of sending all parts.
+async fn start_and_send(
+    store: &Store,
+    key: &Path,
+    source: &mut PartSource,
+    retry_policy: &RetryPolicy,
+) -> Result<(RunningUpload, Result<()>)> {
+    let mut options =
+        PutMultipartOptions::default().with_retry_policy(Arc::new(retry_policy.clone()));
+    let mut upload = RunningUpload::start(store, key, &options, retry_policy).await?;
+    let mut result = upload.send_parts(source, retry_policy).await;
+
+    let fault = result.as_ref().err().and_then(Error::store_fault);
+    if fault.is_some_and(may_be_checksum_fault) && !source.unconfirmed.is_empty() {
+        tracing::debug!(%key, "the storage backend rejects a part; uploading without checksums");
+        wait_for_abort(key, upload.abort()).await;
+        options.extensions.insert(WithoutPartChecksums);
+        upload = RunningUpload::start(store, key, &options, retry_policy).await?;
+        result = upload.send_parts(source, retry_policy).await;
+    }
+    Ok((upload, result))
+}
+
+/// Sends one part of the usual size, and aborts the upload, so that nothing is stored.
+pub(crate) async fn send_test_part(
+    store: &Store,
+    key: &Path,
+    retry_policy: &RetryPolicy,
+) -> Result<()> {
+    let (_, incoming) = upload_part_channel(UploadPartSize::REMOTE);
+    let part = vec![0; UploadPartSize::REMOTE.next_part_bytes(0)];
+    let mut source = PartSource { incoming, unconfirmed: vec![part.into()], has_ended: true };
+    let (upload, result) = start_and_send(store, key, &mut source, retry_policy).await?;
+    wait_for_abort(key, upload.abort()).await;
     result
 }
 
@@ -462,16 +487,19 @@ impl RangeRequestSize {
     }
 }
 
-/// The initial size of an upload's parts, in bytes. It is small, so that small and large databases
-/// use the same amount of memory.
+/// The size of an upload's parts, in bytes. Cloudflare R2 requires all but the last to be equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct UploadPartSize(u64);
 
-/// The ratio of the bytes uploaded so far to the size of the next part.
-///
-/// Growing parts keep a 5 TiB object, the largest that S3 allows, within S3's limit of 10,000
-/// parts. The first 1024 parts reach 5 GiB, and each further 1024 parts multiply the total by e.
-const UPLOADED_TO_PART_SIZE_RATIO: u64 = 1024;
+/// The number of parts that are planned. S3 allows 10,000.
+const PLANNED_PARTS: u64 = 8000;
+/// The limit on the memory that an announced size can claim. It is enough for 500 GiB.
+const MAX_PLANNED_PART_BYTES: u64 = 64 << 20;
+/// The number of equal parts. The margin covers the framing of incompressible data.
+const MAX_EQUAL_PARTS: u64 = 8200;
+/// The ratio of the bytes uploaded so far to the size of each further part. It keeps an object of
+/// unknown size within 10,000 parts up to 5 TiB.
+const UPLOADED_TO_PART_SIZE_RATIO: u64 = 256;
 
 impl UploadPartSize {
     /// The smallest part size that S3 accepts.
@@ -484,11 +512,21 @@ impl UploadPartSize {
         if location.is_local() { Self::LOCAL } else { Self::REMOTE }
     }
 
+    /// Raises the size as far as an object of `max_bytes` needs.
+    pub(crate) fn for_object(self, max_bytes: u64) -> Self {
+        Self(
+            max_bytes
+                .div_ceil(PLANNED_PARTS)
+                .next_multiple_of(1 << 20)
+                .clamp(self.0, MAX_PLANNED_PART_BYTES),
+        )
+    }
+
     /// Returns the size of the next part after `sent_bytes` bytes have been uploaded.
     pub(crate) fn next_part_bytes(self, sent_bytes: u64) -> usize {
-        let size = (sent_bytes / UPLOADED_TO_PART_SIZE_RATIO)
-            .next_multiple_of(1 << 20)
-            .clamp(self.0, 5 << 30);
+        let is_planned = sent_bytes / self.0 < MAX_EQUAL_PARTS;
+        let grown = if is_planned { 0 } else { sent_bytes / UPLOADED_TO_PART_SIZE_RATIO };
+        let size = grown.next_multiple_of(1 << 20).clamp(self.0, 5 << 30);
         usize::try_from(size).unwrap_or(usize::MAX)
     }
 }
@@ -537,7 +575,7 @@ mod tests {
 
     #[test]
     fn largest_s3_object_fits_in_ten_thousand_parts() {
-        for size in [UploadPartSize::REMOTE, UploadPartSize::LOCAL] {
+        for size in [0, 5 << 40].map(|known| UploadPartSize::REMOTE.for_object(known)) {
             let mut sent_bytes = 0u64;
             let mut parts = 0u32;
             while sent_bytes < 5 << 40 {
@@ -546,9 +584,14 @@ mod tests {
             }
             assert!(parts < 10_000, "{size:?}: {parts}");
         }
+    }
 
-        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(0), 5 << 20);
-        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(5 << 30), 5 << 20);
-        assert_eq!(UploadPartSize::REMOTE.next_part_bytes(80 << 30), 80 << 20);
+    #[test]
+    fn parts_of_an_object_of_known_size_are_equal() {
+        for (bytes, mebibytes) in [(0, 5), (8 << 30, 5), (39 << 30, 5), (100 << 30, 13)] {
+            let size = UploadPartSize::REMOTE.for_object(bytes);
+            let parts = [0, bytes + bytes / 100].map(|sent| size.next_part_bytes(sent));
+            assert_eq!(parts, [mebibytes << 20; 2], "{bytes}");
+        }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct SnapshotUploadTarget<'a> {
     pub(crate) snapshot_id_nonce: u32,
     /// The limits on the rate and duration of the stream, or `None` for no limits.
     pub(crate) stream_throttle: Option<&'a Pace>,
+    /// The size of the snapshot, or 0 if it is unknown.
+    pub(crate) size: u64,
     /// The scanner that the data passes through.
     pub(crate) scanner: SnapshotScanner,
 }
@@ -81,6 +83,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
         started_at,
         snapshot_id_nonce: nonce,
         stream_throttle: pace,
+        size,
         scanner,
     } = target;
     let tap = UploadScanner {
@@ -90,8 +93,9 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     };
 
     let start = Instant::now();
-    let mut upload =
-        repository.begin_image(cluster, encoding_options, started_at, nonce, tap).await?;
+    let mut upload = repository
+        .begin_image_of_size(cluster, encoding_options, started_at, nonce, tap, size)
+        .await?;
     let copy = write_stream_to_upload(&mut upload, stream, progress, pace);
     let copy_result = match pace {
         Some(pace) => pace.with_time_limit(copy).await,

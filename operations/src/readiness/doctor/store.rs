@@ -190,6 +190,12 @@ impl ConfigChecker<'_> {
             Ok(probed) => {
                 self.check_conditional_writes(probed.kept, repository.write_condition());
                 self.check_delete_permission(probed.deleted);
+                if self.task.is_none() && !repository.location().is_local() {
+                    match Box::pin(repository.test_upload(cluster, now)).await {
+                        Ok(()) => self.record_passed("store.upload", "parts of 5 MiB are accepted"),
+                        Err(error) => self.record_failed("store.upload", &error),
+                    }
+                }
                 match probed.stored_at {
                     Some(stored_at) => self.check_clock_skew((now - stored_at).num_seconds()),
                     None => self.record_skipped("clock.skew", "no test object was written"),
