@@ -38,6 +38,7 @@ pub(super) struct MemberHashChecker {
     last_computed_at: Option<Instant>,
     /// The duration of the last hash that the members computed.
     timing: Option<HashTiming>,
+    started_at: Instant,
     /// Whether the last due hash was skipped, which has then been logged.
     is_skipping: bool,
     /// A compact revision whose hash the members have cached.
@@ -51,6 +52,7 @@ impl MemberHashChecker {
     /// from the last full comparison of a save.
     pub(super) fn new(interval: Duration, timing: Option<HashTiming>) -> Self {
         Self {
+            started_at: Instant::now(),
             next_hash_due_at: Instant::now() + interval.min(MIN_HASH_INTERVAL),
             last_computed_at: None,
             timing,
@@ -124,6 +126,8 @@ impl MemberHashChecker {
         }
 
         let bytes_in_use = client.status().await.ok()?.db_size_in_use;
+        let age = self.last_computed_at.unwrap_or(self.started_at).elapsed();
+        self.timing = self.timing.and_then(|timing| timing.unless_expired(age));
         let Err(reason) = archiver.agreement_policy().permit_hash(self.timing, bytes_in_use) else {
             self.is_skipping = false;
             return Some(bytes_in_use);

@@ -118,7 +118,7 @@ impl ArchiveWriter {
         let resolved = read_timeline_record(&repository, &cluster, history).await?;
         let base_manifest = repository.manifest(&cluster, &base).await.ok();
         let last_full = base_manifest.and_then(|loaded| loaded.manifest.last_full());
-        let hash_timing = HashTiming::from_last_full(last_full.as_ref());
+        let hash_timing = HashTiming::from_last_full(last_full.as_ref(), (archiver.clock)());
 
         let started_by =
             resolved.as_ref().map(|resolved| (&resolved.record.by, resolved.record.begun_at));

@@ -292,7 +292,7 @@ impl<'a> Archiver<'a> {
         let Some(manifest) = manifest else { return Ok(findings) };
         let state = State::from_manifest(&manifest);
 
-        let timing = HashTiming::from_last_full(manifest.last_full().as_ref());
+        let timing = HashTiming::from_last_full(manifest.last_full().as_ref(), (self.clock)());
         let permit = self.agreement_policy().permit_hash(timing, member_status.db_size_in_use);
         let saved = manifest.hash_kv.filter(|it| it.agreed.contains(&member_status.member_id));
         if let Some(saved) =

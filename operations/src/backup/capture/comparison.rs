@@ -69,7 +69,7 @@ pub(crate) async fn compare_member_hashes(
     let last_full = previous.last_full_comparison.as_ref();
     let HashComparisonPlan { method, method_reason: reason } =
         policy::plan_hash_comparison(policy, last_full, bytes_in_use, now);
-    let timing = HashTiming::from_last_full(last_full);
+    let timing = HashTiming::from_last_full(last_full, now);
     let expected_stall = policy::estimate_write_stall(timing, bytes_in_use);
 
     let empty = HashComparison {

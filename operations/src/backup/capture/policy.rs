@@ -62,9 +62,20 @@ pub(crate) struct HashTiming {
 
 impl HashTiming {
     /// Returns the timing that a manifest records for the last full comparison.
-    pub(crate) fn from_last_full(last_full: Option<&FullAgreement>) -> Option<Self> {
+    pub(crate) fn from_last_full(
+        last_full: Option<&FullAgreement>,
+        now: DateTime<Utc>,
+    ) -> Option<Self> {
         let duration = Duration::from_millis(last_full?.slowest_ms?);
-        Some(Self { duration, bytes_in_use: last_full?.db_size_in_use? })
+        let age = (now - last_full?.at).abs().to_std().ok()?;
+        Self { duration, bytes_in_use: last_full?.db_size_in_use? }.unless_expired(age)
+    }
+
+    /// Forgets an old measurement that is slower than the default. It may have been an outlier, and
+    /// can prevent the hash that would correct it.
+    pub(crate) fn unless_expired(self, age: Duration) -> Option<Self> {
+        let is_slow = self.duration > estimate_write_stall(None, self.bytes_in_use);
+        (!is_slow || age < SLOW_TIMING_LIFETIME).then_some(self)
     }
 }
 
@@ -100,6 +111,7 @@ pub(crate) struct HashComparisonPlan {
 /// measured. In a benchmark, 1.35 GB in use blocked writes for 0.54 s.
 const WRITE_STALL_PER_GIB: Duration = Duration::from_millis(400);
 const GIB: u64 = 1 << 30;
+const SLOW_TIMING_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 
 /// Estimates the time for which a full HashKV blocks writes on the slowest member, by scaling the
 /// duration of the last full comparison to the current database size.
@@ -138,7 +150,8 @@ pub(crate) fn plan_hash_comparison(
         return cached(format!("the last full comparison was only {age} ago"));
     }
 
-    if let Err(stall) = policy.permit_hash(HashTiming::from_last_full(last_full), bytes_in_use) {
+    if let Err(stall) = policy.permit_hash(HashTiming::from_last_full(last_full, now), bytes_in_use)
+    {
         return cached(stall.to_string());
     }
 
@@ -164,6 +177,15 @@ mod tests {
             slowest_ms: Some(slowest_ms),
             db_size_in_use: Some(in_use),
             dissent,
+        }
+    }
+
+    #[test]
+    fn only_a_slow_measurement_expires() {
+        for (millis, days, is_kept) in [(3000, 6, true), (3000, 7, false), (100, 90, true)] {
+            let timing = HashTiming { duration: Duration::from_millis(millis), bytes_in_use: GIB };
+            let kept = timing.unless_expired(Duration::from_secs(days * 86_400));
+            assert_eq!(kept.is_some(), is_kept, "{millis} ms, {days} days");
         }
     }
 
