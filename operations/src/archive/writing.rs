@@ -14,6 +14,7 @@
 
 pub mod accounts;
 pub mod archiver;
+mod attempts;
 mod auth_state;
 pub(super) mod backlog;
 mod changes;

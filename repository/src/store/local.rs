@@ -9,13 +9,15 @@
 //!
 //! Every file system call runs on a blocking thread, within the directory's [`ThreadLimit`].
 //!
-//! A write never recreates a repository whose directory was moved, deleted or unmounted.
+//! A write never recreates a repository whose directory was moved, deleted or unmounted, and never
+//! goes to another repository that has been mounted in its place.
 //!
 //! A small reserve file makes it possible to log deletions when the disk is full.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
+use std::io::{BufReader, Read as _};
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
@@ -86,6 +88,8 @@ pub(super) struct LocalStore {
     is_initialized: Arc<AtomicBool>,
     /// Whether `etcdr.json` belongs to a user other than root.
     has_service_owner: bool,
+    /// The ID of the repository that was opened, if it could be read.
+    opened_id: Option<Arc<str>>,
     limit: ThreadLimit,
 }
 
@@ -102,7 +106,15 @@ impl LocalStore {
         let has_service_owner =
             fs::metadata(root.join(layout::REPOSITORY)).is_ok_and(|metadata| metadata.uid() != 0);
         let (inner, limit) = (Arc::new(inner), ThreadLimit::of(root));
-        Self { inner, root: root.into(), modes, is_initialized, has_service_owner, limit }
+        Self {
+            inner,
+            root: root.into(),
+            modes,
+            is_initialized,
+            has_service_owner,
+            opened_id: read_repository_id(root),
+            limit,
+        }
     }
 
     /// Runs one operation on `key` within the thread limit.
@@ -160,10 +172,22 @@ impl LocalStore {
         if !is_missing(&self.root.join(layout::REPOSITORY)) {
             self.is_initialized.store(true, Ordering::Relaxed);
         } else if self.is_initialized.load(Ordering::Relaxed) || is_missing(&self.root) {
-            let source = Box::new(RepositoryGone(self.root.to_path_buf()));
-            return Err(object_store::Error::Generic { store: "etcdr", source });
+            return Err(self.gone_error());
         }
-        Ok(())
+        self.check_same_id()
+    }
+
+    /// Fails if another repository has taken the place of the one that was opened.
+    fn check_same_id(&self) -> Result<()> {
+        match self.opened_id.as_ref().zip(read_repository_id(&self.root)) {
+            Some((opened, found)) if *opened != found => Err(self.gone_error()),
+            _ => Ok(()),
+        }
+    }
+
+    fn gone_error(&self) -> object_store::Error {
+        let source = Box::new(RepositoryGone(self.root.to_path_buf()));
+        object_store::Error::Generic { store: "etcdr", source }
     }
 
     /// Returns the device and inode of the directory that is now at the repository's path.
@@ -174,6 +198,10 @@ impl LocalStore {
     /// Removes an object that was written in place of a repository, and its empty parents. The root
     /// stays, because it may be a mount point.
     fn remove_stray_object(&self, key: &Path) {
+        // In another repository, the object may not be the one that was just written.
+        if self.root.join(layout::REPOSITORY).exists() {
+            return;
+        }
         let file = self.object_path(key);
         drop(fs::remove_file(&file));
         for directory in file.ancestors().skip(1).take_while(|path| *path != &*self.root) {
@@ -294,6 +322,13 @@ impl LocalStore {
     }
 }
 
+fn read_repository_id(root: &FsPath) -> Option<Arc<str>> {
+    let path = Some(root.join(layout::REPOSITORY)).filter(|path| path.is_file())?;
+    let text = BufReader::new(fs::File::open(path).ok()?.take(1 << 20));
+    let info: serde_json::Value = serde_json::from_reader(text).ok()?;
+    info.get("repository_id")?.as_str().map(Into::into)
+}
+
 /// Returns the time of the file system that contains `directory`, which may be a file server's.
 pub(super) fn file_system_time(directory: &FsPath) -> Option<DateTime<Utc>> {
     let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
@@ -375,7 +410,16 @@ impl ObjectStore for LocalStore {
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.limit.stream(self.inner.delete_stream(locations))
+        let store = self.clone();
+        let checked = locations.then(move |key| {
+            let store = store.clone();
+            async move {
+                store
+                    .blocking(&key?, |store, key| store.check_same_id().map(|()| key.clone()))
+                    .await?
+            }
+        });
+        self.limit.stream(self.inner.delete_stream(checked.boxed()))
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {

@@ -163,7 +163,8 @@ impl ObservedState {
                 until: until.or(previous.until),
                 writes: *writes,
                 compared: compared.or(previous.compared),
-                error: None,
+                // A failure lasts for as long as the archive is stuck.
+                error: previous.error.filter(|_| *behind > 0 && previous.durable == Some(*durable)),
                 ..previous
             },
             ArchiveUpdate::Failed(error) => {

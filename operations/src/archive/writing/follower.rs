@@ -11,12 +11,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
+use super::attempts::is_storage_outage;
 use super::backlog::Backlog;
 use super::changes::{ChangeBatchStatus, WatchReader};
 use super::housekeeping::{Merge, merge_queue};
 use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
-use super::spool::{SegmentSpool, is_storage_outage};
+use super::spool::SegmentSpool;
 use super::timeline_join::JoinHistory;
 use super::timeline_start::ActiveTimeline;
 use super::witness::{CrossCheckQueue, SegmentCrossChecker};
@@ -62,6 +63,8 @@ struct OutvotedMember {
 
 /// A signal that becomes `true` when the archiver must stop.
 type StopSignal = watch::Receiver<bool>;
+/// The callback for a failure after which the archiver tries again.
+type OnFailure<'a> = &'a (dyn Fn(&Error) + Sync);
 
 /// Waits until a stop is requested.
 async fn wait_for_stop(stop: &mut StopSignal) {
@@ -118,7 +121,8 @@ impl<'a> Archiver<'a> {
         let mut joins = JoinHistory::default();
         while !*stop.borrow() && stop.has_changed().is_ok() {
             let started_at = Instant::now();
-            let archive = self.archive_timelines(backlog, &mut stop, &mut outvoted, &mut joins);
+            let archive =
+                self.archive_timelines(backlog, &mut stop, &mut outvoted, &mut joins, on_failure);
             let Err(error) = archive.await else {
                 sleep_unless_stopped(ARCHIVE_RETRY_INTERVAL, &mut stop).await;
                 continue;
@@ -149,10 +153,11 @@ impl<'a> Archiver<'a> {
         stop: &mut StopSignal,
         outvoted: &mut OutvotedMember,
         joins: &mut JoinHistory,
+        on_failure: OnFailure<'_>,
     ) -> Result<(), Error> {
         let mut offline = None;
         let started = tokio::select! {
-            started = self.open_timeline(outvoted, &mut offline, joins) => started,
+            started = self.open_timeline(outvoted, &mut offline, joins, on_failure) => started,
             () = wait_for_stop(stop) => Ok(None),
         };
         self.spool_offline_changes(&mut offline).await;
@@ -162,7 +167,8 @@ impl<'a> Archiver<'a> {
             outvoted.mismatch = None;
             let ended = Some(timeline.position.timeline);
             joins.record_joined(timeline.position.timeline);
-            let Err(error) = self.archive_watched_changes(&session, timeline, backlog, stop).await
+            let Err(error) =
+                self.archive_watched_changes(&session, timeline, backlog, stop, on_failure).await
             else {
                 return Ok(());
             };
@@ -182,7 +188,7 @@ impl<'a> Archiver<'a> {
                 }
                 // The repository may have been initialized again.
                 session.repository = self.open_repository(false).await?;
-                self.upload_spool_before_base(&session).await?;
+                self.upload_spool_before_base(&session, on_failure).await?;
                 self.start_timeline(&session, ended, &error).await
             };
             let next = tokio::select! {
@@ -205,6 +211,7 @@ impl<'a> Archiver<'a> {
         outvoted: &OutvotedMember,
         offline: &mut Option<StorageOutageReader<'a>>,
         joins: &mut JoinHistory,
+        on_failure: OnFailure<'_>,
     ) -> Result<Option<(ArchiveSession, ActiveTimeline<'a>)>, Error> {
         let mut spool = SegmentSpool::open(self.settings)?;
         let (client, status) = match self.connect_to_member(outvoted.member).await {
@@ -221,7 +228,8 @@ impl<'a> Archiver<'a> {
             None => self.open_repository(!spool.is_empty()).await?,
         };
 
-        let upload_failure = self.upload_whole_spool(&repository, &mut spool, offline).await?;
+        let upload_failure =
+            self.upload_whole_spool(&repository, &mut spool, offline, on_failure).await?;
 
         let session = ArchiveSession { repository, client, member_status: status };
         let newest = session.newest_timeline(&self.settings.config.cluster).await?;
@@ -239,17 +247,22 @@ impl<'a> Archiver<'a> {
             }
         };
         self.spool_offline_changes(offline).await;
-        self.upload_spool_before_base(&session).await?;
+        self.upload_spool_before_base(&session, on_failure).await?;
         let timeline = self.start_timeline(&session, newest, &reason).await?;
         Ok(timeline.map(|timeline| (session, timeline)))
     }
 
     /// Uploads the spool before a new timeline starts, because its base snapshot is compared with a
     /// fork only as far as the fork is stored by then.
-    async fn upload_spool_before_base(&self, session: &ArchiveSession) -> Result<(), Error> {
+    async fn upload_spool_before_base(
+        &self,
+        session: &ArchiveSession,
+        on_failure: OnFailure<'_>,
+    ) -> Result<(), Error> {
         let mut spool = SegmentSpool::open(self.settings)?;
         let mut offline = None;
-        let upload = self.upload_whole_spool(&session.repository, &mut spool, &mut offline);
+        let upload =
+            self.upload_whole_spool(&session.repository, &mut spool, &mut offline, on_failure);
         Box::pin(upload).await.map(drop)
     }
 
@@ -260,6 +273,7 @@ impl<'a> Archiver<'a> {
         repository: &Repository,
         spool: &mut SegmentSpool,
         offline: &mut Option<StorageOutageReader<'a>>,
+        on_failure: OnFailure<'_>,
     ) -> Result<Option<String>, Error> {
         let mut failure = None;
         while !spool.is_empty() {
@@ -269,6 +283,7 @@ impl<'a> Archiver<'a> {
             };
             let upload = async {
                 let result = spool.upload(repository, later, (self.clock)()).await;
+                spool.attempts.take_lasting_failure().inspect(on_failure);
                 if !spool.is_empty() {
                     sleep(FAILURE_BACKOFF.first).await;
                 }
@@ -347,6 +362,7 @@ impl<'a> Archiver<'a> {
         timeline: ActiveTimeline<'_>,
         backlog: &mut Backlog,
         stop: &mut StopSignal,
+        on_failure: OnFailure<'_>,
     ) -> Result<(), Error> {
         let ActiveTimeline { position, mut reader } = timeline;
         let (merge_sender, merges) = merge_queue();
@@ -355,7 +371,7 @@ impl<'a> Archiver<'a> {
 
         let has_witness = self.settings.config.stream.witness;
         let result = tokio::select! {
-            Err(error) = self.flush_periodically(&session.client, &mut reader, &mut writer) => {
+            Err(error) = self.flush_periodically(&session.client, &mut reader, &mut writer, on_failure) => {
                 Err(error)
             }
             () = wait_for_stop(stop) => Ok(()),
@@ -431,6 +447,7 @@ impl<'a> Archiver<'a> {
         client: &Client,
         reader: &mut WatchReader<'_>,
         writer: &mut ArchiveWriter,
+        on_failure: OnFailure<'_>,
     ) -> Result<Infallible, Error> {
         let mut flush_interval = tokio::time::interval(self.settings.config.stream.interval.0);
         loop {
@@ -448,6 +465,7 @@ impl<'a> Archiver<'a> {
 
             let current = self.catch_up_with_cluster(client, reader, writer).await?;
             reader.read_during(writer.flush(self)).await??;
+            writer.attempts().take_lasting_failure().inspect(on_failure);
             let behind = reader.revisions_behind(current);
             if behind > MAX_WATCH_LAG_REVISIONS {
                 let why = format!("the watch on etcd has fallen {behind} revisions behind");

@@ -12,10 +12,11 @@ use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::sleep;
 
 use super::archiver::Archiver;
+use super::attempts::is_storage_outage;
 use super::changes::WatchReader;
 use super::leases::LeaseTracker;
 use super::placement::position_after;
-use super::spool::{LaterChanges, SegmentSpool, is_storage_outage};
+use super::spool::{LaterChanges, SegmentSpool};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
 use crate::backup::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};

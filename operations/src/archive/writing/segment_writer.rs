@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::attempts::StorageAttempts;
 use super::changes::MvccRecordBuffer;
 use super::housekeeping::Merge;
 use super::leases::LeaseTracker;
@@ -24,7 +25,7 @@ use super::merge_buffer::SegmentMergeBuffer;
 use super::placement::{AppendDecision, Trail, decide_append, position_after};
 use super::presence_check::{ArchivePresenceCheck, is_same_repository};
 use super::segment_keys::{REPOSITORY_REOPEN_TIMEOUT, SegmentKeys};
-use super::spool::{LaterChanges, SegmentSpool, try_storage_request, try_storage_step};
+use super::spool::{LaterChanges, SegmentSpool};
 use super::standby::{PeerSegmentStatus, SegmentWriteSchedule, StandbyState};
 use super::stored_end::{StoredEnd, read_headers_around};
 use super::witness::SegmentCrossChecker;
@@ -232,6 +233,7 @@ impl ArchiveWriter {
             && self.presence_check.has_repository()
         {
             self.complete_until = Some(requested_at);
+            self.spool.attempts = StorageAttempts::default();
         }
         self.merge_if_due(archiver).await?;
         self.report_progress(archiver);
@@ -446,14 +448,15 @@ impl ArchiveWriter {
         // The first request shows quickly whether the storage backend responds.
         let Self { repository, cluster, timeline, .. } = &*self;
         let own = self.pending_trail();
-        let stored = match try_storage_request(0, repository.has_history(cluster, *timeline))
-            .await?
-        {
-            Some(_) => {
-                try_storage_step(read_headers_around(repository, cluster, *timeline, &own)).await?
-            }
-            None => None,
-        };
+        let stored =
+            match self.attempts().request(0, repository.has_history(cluster, *timeline)).await? {
+                Some(_) => {
+                    self.attempts()
+                        .step(0, read_headers_around(repository, cluster, *timeline, &own))
+                        .await?
+                }
+                None => None,
+            };
         let Some(stored) = stored else {
             self.spool.pause_uploads();
             return Ok(PeerSegmentStatus::Unknown);
@@ -493,6 +496,10 @@ impl ArchiveWriter {
             self.conflict = Some(Revision(current.0.saturating_add(1)));
         }
         Ok(PeerSegmentStatus::Ahead)
+    }
+
+    pub(super) const fn attempts(&self) -> &StorageAttempts {
+        &self.spool.attempts
     }
 
     fn pending_trail(&self) -> Trail {
@@ -615,6 +622,7 @@ impl ArchiveWriter {
         let start = std::mem::replace(&mut self.written, end);
         if self.spool.is_empty() {
             self.durable_revision = end.revision;
+            self.spool.attempts = StorageAttempts::default();
         }
         self.pending_since = None;
         // Only one agent merges. If that agent fails, its successor starts merging with the first
@@ -628,7 +636,7 @@ impl ArchiveWriter {
     /// revision, and `None` if the storage backend is unavailable.
     async fn upload_segment(&self, segment: &SealedSegment) -> Result<Option<bool>, Error> {
         let size = segment.bytes().len() as u64;
-        Ok(try_storage_request(size, self.repository.write_segment(segment)).await?)
+        Ok(self.attempts().request(size, self.repository.write_segment(segment)).await?)
     }
 
     /// Compares the pending records with the segments that other agents have stored, and marks the
@@ -650,7 +658,7 @@ impl ArchiveWriter {
                 {
                     break;
                 }
-                None => match try_storage_request(0, self.read_segment_header(first)).await? {
+                None => match self.attempts().request(0, self.read_segment_header(first)).await? {
                     Some(Some(head)) => {
                         if head.writer.instance != archiver.instance {
                             (archiver.heard_other)();
@@ -715,7 +723,7 @@ impl ArchiveWriter {
     async fn look_for_next_timeline(&self) -> Result<(), Error> {
         let next = HistoryId { number: self.timeline.number.saturating_add(1), ..self.timeline };
         let lookup = self.repository.has_history(&self.cluster, next);
-        if try_storage_request(0, lookup).await? == Some(true) {
+        if self.attempts().request(0, lookup).await? == Some(true) {
             self.confirm_timeline_is_newest().await?;
         }
         Ok(())
@@ -733,7 +741,7 @@ impl ArchiveWriter {
             let recorded = repository.recorded_histories(cluster).await?;
             newest_timeline(repository, cluster, recorded, timeline.cluster_id).await
         };
-        match try_storage_request(0, Box::pin(find_newest)).await? {
+        match self.attempts().request(0, Box::pin(find_newest)).await? {
             Some(Some(newest)) if newest > self.timeline => Err(Error::Replaced { newest }),
             newest => Ok(newest.is_some()),
         }
@@ -797,7 +805,7 @@ impl ArchiveWriter {
         start: Position,
         records: &MvccRecordBuffer,
     ) -> bool {
-        let read = try_storage_request(0, self.repository.stored_segment_head(own)).await;
+        let read = self.attempts().request(0, self.repository.stored_segment_head(own)).await;
         let Ok(Some(stored)) = read else { return false };
         let mut trail = Trail::new(start);
         trail.extend(records.revision_sums());

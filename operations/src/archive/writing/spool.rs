@@ -20,6 +20,7 @@ use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{Instant, timeout};
 
 use super::archiver::Archiver;
+use super::attempts::StorageAttempts;
 use super::fork_writer::ForkWriter;
 use super::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
 use super::stored_end::read_headers_around;
@@ -27,18 +28,11 @@ use crate::Error;
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
-/// The base timeout of a storage request, after which its segment is spooled instead.
-const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time between two attempts to upload the spool. New changes are spooled in the meantime.
 const UPLOAD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The transfer rate assumed for a slow storage backend, used to extend the timeout for large
-/// segments.
-const SLOW_STORAGE_BYTES_PER_SECOND: u64 = 100 << 10;
 /// The maximum number of retries for reading a spooled file, with a pause before each. A read can
 /// fail temporarily, for example if the agent has too many open files.
 const MAX_READ_RETRIES: u32 = 12;
-/// The timeout for a step that takes many requests, once the storage backend has responded.
-const STORAGE_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of files that are compared with the timeline at once.
 const MAX_COMPARED_FILES: usize = 1024;
 /// The number of revisions after which no further file is added to a comparison.
@@ -49,49 +43,6 @@ const MAX_WAITS_FOR_PROOF: u32 = 3;
 const SUMS_PREFIX: &str = ".positions-";
 /// The size of one revision's entry in that file: the CRC-32C and the length, little-endian.
 const SUM_BYTES: usize = 12;
-
-/// Runs a storage request with a timeout that grows with `bytes`.
-///
-/// Returns `None` if the request times out or is rejected, for example because the storage is full
-/// or the credentials have expired. The changes must then wait until the problem is fixed.
-pub(super) async fn try_storage_request<T>(
-    bytes: u64,
-    request: impl Future<Output = Result<T, RepositoryError>>,
-) -> Result<Option<T>, RepositoryError> {
-    let time_limit =
-        STORAGE_REQUEST_TIMEOUT + Duration::from_secs(bytes / SLOW_STORAGE_BYTES_PER_SECOND);
-    try_within(time_limit, request).await
-}
-
-/// Like [`try_storage_request`], for a step that takes many requests.
-pub(super) async fn try_storage_step<T>(
-    step: impl Future<Output = Result<T, RepositoryError>>,
-) -> Result<Option<T>, RepositoryError> {
-    try_within(STORAGE_STEP_TIMEOUT, Box::pin(step)).await
-}
-
-async fn try_within<T>(
-    time_limit: Duration,
-    request: impl Future<Output = Result<T, RepositoryError>>,
-) -> Result<Option<T>, RepositoryError> {
-    match timeout(time_limit, request).await {
-        Ok(Err(error)) if is_storage_outage(&error) => {
-            tracing::debug!(%error, "cannot archive changes until the storage backend responds");
-            Ok(None)
-        }
-        Ok(result) => result.map(Some),
-        Err(_) => Ok(None),
-    }
-}
-
-/// Returns `true` if `error` is a temporary or fixable storage problem, in which case the changes
-/// are kept and the write is retried.
-pub(super) fn is_storage_outage(error: &RepositoryError) -> bool {
-    let is_rejection = |fault| !matches!(fault, StoreFault::Missing | StoreFault::Exists);
-    !error.is_permanent()
-        || matches!(error, RepositoryError::RepositoryMissing { .. })
-        || error.store_fault().is_some_and(is_rejection)
-}
 
 /// A segment file in the spool.
 #[derive(Debug, Clone)]
@@ -145,6 +96,7 @@ pub(super) struct SegmentSpool {
     waits: u32,
     /// The time before which no storage request is attempted.
     retry_at: Option<Instant>,
+    pub(super) attempts: StorageAttempts,
     /// The number of consecutive failures to read the oldest file.
     read_failures: u32,
 }
@@ -323,7 +275,16 @@ impl SegmentSpool {
     ) -> Result<NextStep, Error> {
         let Some(oldest) = self.read_oldest()? else { return Ok(NextStep::Pause) };
         let oldest = oldest.head();
-        let Some(ids) = try_storage_request(0, repository.forks(&oldest.cluster)).await? else {
+        // In another repository, the same timeline ID can name other changes.
+        let own_ids = [repository.id(), &repository.info().repository_id];
+        if let Some(id) = oldest.repository_id.as_deref().filter(|id| !own_ids.contains(id))
+            && let Some(file) = self.files.front().cloned()
+        {
+            let path = self.quarantine_file(&file, "foreign");
+            tracing::warn!(id, ?path, "spooled changes belong to another repository; keeping them");
+            return Ok(NextStep::CompareAgain);
+        }
+        let Some(ids) = self.attempts.request(0, repository.forks(&oldest.cluster)).await? else {
             return Ok(NextStep::Pause);
         };
 
@@ -336,7 +297,7 @@ impl SegmentSpool {
             let stored = read_headers_around(repository, &oldest.cluster, oldest.history, &own);
             Ok((stored.await?, ForkWriter::load(repository, oldest, ids).await?))
         };
-        let Some((stored, mut forks)) = try_storage_step(read).await? else {
+        let Some((stored, mut forks)) = self.attempts.step(0, read).await? else {
             return Ok(NextStep::Pause);
         };
 
@@ -442,17 +403,16 @@ impl SegmentSpool {
         let is_stored = match free_kind {
             _ if decision == SpoolDecision::Delete => Some(true),
             Some(SegmentKind::Live) => {
-                try_storage_request(size, repository.write_segment(&segment)).await?
+                self.attempts.request(size, repository.write_segment(&segment)).await?
             }
             Some(SegmentKind::Pack) => {
                 let pack = segment.into_pack(repository.signer())?;
-                try_storage_request(size, repository.write_segment(&pack)).await?
+                self.attempts.request(size, repository.write_segment(&pack)).await?
             }
             None => {
-                let transfer = Duration::from_secs(size / SLOW_STORAGE_BYTES_PER_SECOND);
                 let store = Box::pin(forks.store(segment, differs, now));
                 // If another agent interferes, the next attempt reads the forks again.
-                try_within(STORAGE_STEP_TIMEOUT + transfer, store).await?.filter(|stored| *stored)
+                self.attempts.step(size, store).await?.filter(|stored| *stored)
             }
         };
         match is_stored {
@@ -494,6 +454,7 @@ impl SegmentSpool {
 
     /// Deletes the oldest file and its checksums.
     fn delete_oldest(&mut self) {
+        self.attempts = StorageAttempts::default();
         self.taken_keys.clear();
         let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front()) else { return };
         let sums = sums_path(dir, &file.name);
