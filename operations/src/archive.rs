@@ -64,7 +64,7 @@ pub(crate) use retention::merged::{
 pub(crate) use retention::passes::ShortSegmentPasses;
 pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
-pub use writing::deadline::{SeenRevisions, is_archived};
+pub use writing::deadline::{SeenRevisions, due_by_snapshots, is_archived};
 pub use writing::{accounts, archiver, follower};
 
 #[doc(hidden)]

@@ -561,8 +561,8 @@ async fn verify_and_send_heartbeat(
         shared.emit_event(&Event::Verified { id, level: level.max(Level::Object), verdict });
     }
 
-    if is_healthy {
-        heartbeat::send(shared).await;
+    if is_healthy && let Some(saved) = saved.first() {
+        heartbeat::send(shared, &saved.manifest).await;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use etcdr_operations::{archive, webhook};
-use etcdr_schemas::Revision;
+use etcdr_schemas::{Manifest, Revision};
 use tokio::time::{Instant, timeout};
 
 use super::SharedState;
@@ -13,7 +13,7 @@ use crate::event::{Event, ObservedMember, cluster_of};
 const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Calls the heartbeat URL, if one is configured, and reports the result.
-pub(super) async fn send(shared: &SharedState) {
+pub(super) async fn send(shared: &SharedState, saved: &Manifest) {
     let url = match shared.settings().heartbeat() {
         Ok(Some(url)) => url,
         Ok(None) => return,
@@ -22,7 +22,7 @@ pub(super) async fn send(shared: &SharedState) {
         }
     };
 
-    if let Some(Revision(revision)) = overdue_revision(shared).await {
+    if let Some(Revision(revision)) = overdue_revision(shared, saved).await {
         tracing::warn!(revision, "heartbeat withheld: a revision has not reached the archive");
         return;
     }
@@ -45,10 +45,18 @@ pub(super) fn record_revision(shared: &SharedState, members: &[ObservedMember]) 
 }
 
 /// Returns a revision that should be in the change archive, but cannot be found there.
-async fn overdue_revision(shared: &SharedState) -> Option<Revision> {
+async fn overdue_revision(shared: &SharedState, saved: &Manifest) -> Option<Revision> {
     let settings = shared.settings();
-    let (cluster_id, revision) =
-        shared.seen_revisions.lock().ok()?.due(&settings.config, Instant::now())?;
+    let seen = shared.seen_revisions.lock().ok()?.due(&settings.config, Instant::now());
+    let (cluster_id, revision) = if let Some(seen) = seen {
+        seen
+    } else {
+        let read = Box::pin(archive::due_by_snapshots(&settings, saved));
+        match timeout(ARCHIVE_READ_TIMEOUT, read).await {
+            Ok(Ok(due)) => due?,
+            _ => (saved.cluster_id?, saved.revision),
+        }
+    };
     let progress = *shared.archive_progress.borrow();
     if progress.is_some_and(|own| own.history.cluster_id == cluster_id && own.durable >= revision) {
         return None;

@@ -445,6 +445,20 @@ pub(super) static FILES_INCOMPLETE: WarningKind = non_urgent_kind("files.incompl
     ]
 });
 
+/// The last audit found damage, which also stops the heartbeat of the upkeep.
+pub(super) static AUDIT_DAMAGED: WarningKind = non_urgent_kind("audit.damaged", || {
+    message![
+        "Run ",
+        Subcommand::Audit.args(["--last"]),
+        " to see the damage, and save a new snapshot. Put each damaged object back from a replica \
+         or an older version, or delete its snapshot with ",
+        Subcommand::SnapshotDelete.args(["ID", "--force"]),
+        ". Damaged changes are reported until they expire. Then audit again: on an upkeep host, ",
+        Message::code("systemctl start etcdr-audit"),
+        " also resumes the heartbeat."
+    ]
+});
+
 /// The storage credentials cannot replace an existing object.
 pub(super) static CANNOT_OVERWRITE: WarningKind = non_urgent_kind("store.cannot_overwrite", || {
     message![

@@ -156,6 +156,9 @@ fn describe_health_state(state: HealthState, report: &StatusReport) -> String {
             let error = archive_error(report).unwrap_or_default();
             format!("Changes are not being archived, and the agent is retrying: {error}.")
         }
+        _ if report.not_ready.is_empty() => {
+            "The agent is starting. Check again in a moment.".to_owned()
+        }
         _ => format!("{}.", report.not_ready.join("; ")),
     }
 }

@@ -9,15 +9,15 @@ use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
-    StoreStatus,
+    StoreStatus, UpkeepOutcome,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ARCHIVE_FORKED, CANNOT_OVERWRITE, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN,
-    LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK,
-    SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
+    ARCHIVE_FORKED, AUDIT_DAMAGED, CANNOT_OVERWRITE, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE,
+    LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE,
+    ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -44,7 +44,7 @@ pub(super) fn build_report(
     warnings.extend(snapshot_overdue_warning(agent, state, newest_snapshot, &newest, now));
     warnings.extend(rollback_warning(state, &newest, &losses, now));
     warnings.extend(upkeep.forks.borrow().iter().filter_map(|fork| fork_warning(fork, now)));
-    warnings.extend(audit_corruption_warning(state, now));
+    warnings.extend(audit_corruption_warning(state, now).or(damaged_audit_warning(upkeep, now)));
     warnings.extend(replication_warnings(state, now));
     warnings.extend(file_watch::failures().iter().map(|failure| file_warning(failure, now)));
     warnings.extend(drills.as_ref().and_then(|drills| super::drill_warning(agent, drills, now)));
@@ -111,6 +111,11 @@ fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWar
     let (problems, since) = &*upkeep.host_file_problems.borrow();
     let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.message()]);
     texts.take(3).map(|text| FILES_INCOMPLETE.build_warning(*since, now, text)).collect()
+}
+
+fn damaged_audit_warning(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Option<StatusWarning> {
+    let audit = upkeep.last_audit().filter(|audit| audit.outcome == UpkeepOutcome::Damaged)?;
+    Some(AUDIT_DAMAGED.build_warning(audit.at, now, "The last audit found damaged backups."))
 }
 
 fn overwrite_warning(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Option<StatusWarning> {

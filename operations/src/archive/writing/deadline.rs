@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{ClusterId, Revision};
+use etcdr_schemas::{ClusterId, Manifest, Revision, SnapshotId};
 use tokio::time::Instant;
 
 use crate::Error;
@@ -65,6 +65,30 @@ pub async fn is_archived(
         Ok(newest.archived(last).end() >= revision)
     });
     Ok(has_reached.await?)
+}
+
+/// Like [`SeenRevisions::due`], for an agent that has not run for long enough. The earlier
+/// snapshots of the cluster that `saved` is from show which revisions were seen.
+///
+/// # Errors
+/// Fails if the snapshots cannot be listed or read.
+pub async fn due_by_snapshots(
+    settings: &Settings,
+    saved: &Manifest,
+) -> Result<Option<(ClusterId, Revision)>, Error> {
+    let config = &settings.config;
+    let Some(cluster_id) = saved.cluster_id.filter(|_| config.stream.enabled) else {
+        return Ok(None);
+    };
+    let repository = settings.open().await?;
+    let is_old = |id: &SnapshotId| {
+        (saved.id.time() - id.time()).to_std().is_ok_and(|age| age >= allowed_delay(config))
+    };
+    let earlier = repository.list(&config.cluster).await?.ids.into_iter().filter(is_old).max();
+    // After a restore, the archive need not reach the earlier revisions.
+    let Some(id) = earlier.filter(|id| id.revision() <= saved.revision) else { return Ok(None) };
+    let loaded = repository.manifest(&config.cluster, &id).await?;
+    Ok((loaded.manifest.cluster_id == Some(cluster_id)).then_some((cluster_id, id.revision())))
 }
 
 fn allowed_delay(config: &Config) -> Duration {
