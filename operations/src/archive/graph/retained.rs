@@ -5,6 +5,8 @@
 //! includes the last changes of an ended lineage, so those stay for as long as it has a snapshot.
 //!
 //! Modification times determine only the age of an object, and never what it descends from.
+//!
+//! `rules` has each decision, with the reason why it is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +19,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
 
+use self::rules::{Bases, EndBase, LAST_REVISION, Link};
 use super::base_snapshots::Candidates;
 use super::coverage::{RevisionSpan, contiguous_ranges};
 use super::ends::archived_timelines;
@@ -28,7 +31,7 @@ use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, SegmentQuery, Uncac
 /// The number of short segments that are held in memory.
 pub(in crate::archive) const SHORT_SEGMENTS_PER_PASS: usize = 100_000;
 
-const LAST_REVISION: Revision = Revision(i64::MAX);
+mod rules;
 
 /// The object keys of the segments that no retained recovery point needs. A huge backlog of short
 /// segments is included only in part, which at worst keeps a snapshot until the next prune.
@@ -86,8 +89,7 @@ struct BaseSnapshot {
     id: SnapshotId,
     /// Whether its own save, or a later one in its lineage, proves that it lies on the timeline.
     is_proved: bool,
-    /// The last revision whose segment it makes unnecessary. A restore must compare the snapshot
-    /// of an older version with the segment that has its revision.
+    /// The last revision whose segment it makes unnecessary.
     supersedes: Revision,
     /// The later of the snapshot's own timestamp and its modification time in the storage backend.
     available_at: DateTime<Utc>,
@@ -127,11 +129,9 @@ impl<'a> RetainedPlans<'a> {
         let listings = self.timelines.iter().map(|it| list_stored(self.cache, it.timeline.id));
         let listings = UncachedObjects::collect_all(listings)?;
 
-        // Measure ages from the newest object, by the storage backend's clock. A clock that is
-        // ahead then expires nothing, and the last changes are kept if archiving has stopped.
         let snapshot_times = self.snapshots.inventory.objects.stored_at.values().copied();
         let last_stored = listings.iter().filter_map(|(_, time)| *time).chain(snapshot_times).max();
-        let since = last_stored.map_or(now, |stored| stored.min(now)) - retention_period(keep);
+        let since = rules::period_start(last_stored, now, retention_period(keep));
         let old_bases = UncachedObjects::collect_all(self.timelines.iter().map(|own| {
             let old = own.bases.iter().rev().filter(|it| it.is_usable && it.available_at <= since);
             self.first_confirmed(own, old)
@@ -141,30 +141,34 @@ impl<'a> RetainedPlans<'a> {
         for (index, (own, (packs, stored_at))) in self.timelines.iter().zip(listings).enumerate() {
             let Timeline { id: history, base_snapshot, replaced_at, .. } = own.timeline;
             let mut later = self.timelines.iter().zip(&old_bases).skip(index + 1);
-            // Without a break, a snapshot that is behind the end does not include it.
+
             let is_superseded = later.any(|(later, old)| {
-                let is_past =
-                    |old: &BaseSnapshot| old.id.revision() >= own.end || replaced_at.is_some();
+                let is_past = |old: &BaseSnapshot| {
+                    rules::supersedes_timeline(old.id.revision(), own.end, replaced_at.is_some())
+                };
                 later.timeline.id.cluster_id == history.cluster_id && old.is_some_and(is_past)
             });
             // A fork may start where the timeline does.
             let has_start = own.bases.iter().any(|it| it.id.revision() == base_snapshot.revision());
 
-            let is_useless = if own.bases.is_empty() && self.has_unusable_manifest(&own.timeline) {
-                is_superseded && !self.precedes_divergence(index)
+            let [before, after] = self.neighbors(index);
+            let bases = if !own.bases.is_empty() {
+                let old_base = old_bases.get(index).copied().flatten();
+                Bases::Present(old_base.map(|it| it.supersedes).unwrap_or_default())
+            } else if self.has_unusable_manifest(&own.timeline) {
+                Bases::Unreadable { precedes_divergence: rules::precedes_divergence(&after) }
             } else {
-                is_superseded || own.bases.is_empty() && stored_at.is_some_and(|at| at <= since)
+                Bases::Absent { is_old: stored_at.is_some_and(|at| at <= since) }
             };
-            let old_base = old_bases.get(index).copied().flatten().map(|it| it.supersedes);
-            let until = if is_useless { LAST_REVISION } else { old_base.unwrap_or_default() };
+            let is_referenced = has_start || rules::marks_break(&before, own.link(), &after);
             expired.push(ExpiredChanges {
                 history,
-                until: until.min(own.kept_after),
-                // The last record of an etcd cluster keeps its timeline IDs from being used again.
-                is_record_obsolete: stored_at.is_none()
-                    && is_superseded
-                    && !has_start
-                    && !self.marks_break(index),
+                until: rules::expired_until(bases, is_superseded, own.kept_after),
+                is_record_obsolete: rules::is_record_obsolete(
+                    stored_at.is_some(),
+                    is_superseded,
+                    is_referenced,
+                ),
                 packs: packs.to_vec(),
             });
         }
@@ -180,18 +184,17 @@ impl<'a> RetainedPlans<'a> {
     ) -> Result<BTreeSet<SnapshotId>, UncachedObjects> {
         let own_bases = self.timelines.iter().enumerate().map(|(index, own)| {
             let ranges = retained_ranges(self.cache, own.timeline.id, expired)?;
-            let mut required = UncachedObjects::collect_all(ranges.iter().map(|(first, last)| {
-                let usable = first.0 - 1..=last.0;
-                let bases = own.bases.iter().filter(|it| usable.contains(&it.id.revision().0));
+            let mut required = UncachedObjects::collect_all(ranges.iter().map(|range| {
+                let bases =
+                    own.bases.iter().filter(|it| rules::leads_into(it.id.revision(), *range));
                 self.first_usable(own, bases)
             }))?;
 
-            let is_last = own.end_base.is_some() || self.later_of_cluster(index).next().is_none();
-            if is_last || !ranges.is_empty() {
+            let [_, later] = self.neighbors(index);
+            if rules::keeps_newest_base(own.link(), &later, !ranges.is_empty()) {
                 required.push(self.first_usable(own, own.bases.iter().rev())?);
             }
-            // The saves of an older version do not repeat the only evidence that the end is lost.
-            if own.end_base.is_some() && !self.precedes_divergence(index) {
+            if rules::keeps_contradiction(own.link(), &later) {
                 let newest = self.snapshots.inventory.objects.ids.first();
                 required.push(own.contradicted_by.filter(|id| Some(id) != newest));
             }
@@ -249,16 +252,15 @@ impl<'a> RetainedPlans<'a> {
             let Some(own) = self.timelines.get(index) else { continue };
             let end = end_of(own).and_then(|end| ends.get(end).zip(limits.get_mut(end)));
             let is_last = end.as_ref().is_some_and(|(_, it)| it.is_none()) || is_furthest(own);
-            let is_lost = is_last && end.as_ref().is_some_and(|(end, _)| end.is_lost);
+            let is_lost = end.as_ref().is_some_and(|(end, _)| end.is_lost);
+            let [_, later] = self.neighbors(index);
+            let is_disputed = own.contradicted_by.is_some() || rules::precedes_divergence(&later);
 
-            let end_base =
-                if is_lost || own.contradicted_by.is_some() || self.precedes_divergence(index) {
-                    self.last_certain_base(own)?
-                } else if is_last {
-                    self.first_usable(own, own.bases.iter().rev())?
-                } else {
-                    None
-                };
+            let end_base = match EndBase::choose(is_last, is_lost, is_disputed) {
+                EndBase::LastCertain => self.last_certain_base(own)?,
+                EndBase::Newest => self.first_usable(own, own.bases.iter().rev())?,
+                EndBase::Unneeded => None,
+            };
             let mut kept_after = end_base.map(|id| id.revision());
             if let Some((_, limit)) = end {
                 *limit = limit.or(kept_after);
@@ -291,32 +293,15 @@ impl<'a> RetainedPlans<'a> {
         })
     }
 
-    /// Returns `true` if an agent found other data in etcd before the next timeline that still has
-    /// a snapshot.
-    fn precedes_divergence(&self, index: usize) -> bool {
-        let mut later = self.later_of_cluster(index);
-        let next = later.find(|it| it.timeline.diverged_from_previous || !it.bases.is_empty());
-        next.is_some_and(|next| next.timeline.diverged_from_previous)
-    }
-
-    /// Returns `true` if the record of a timeline is needed to find an end that is being kept.
-    fn marks_break(&self, index: usize) -> bool {
-        let Some((earlier, [own, ..])) = self.timelines.split_at_checked(index) else {
-            return false;
+    /// Returns the timelines of the same etcd cluster before and after the one at `index`.
+    fn neighbors(&self, index: usize) -> [Vec<Link>; 2] {
+        let Some((earlier, [own, later @ ..])) = self.timelines.split_at_checked(index) else {
+            return Default::default();
         };
-        let cluster_id = own.timeline.id.cluster_id;
-        let earlier = earlier.iter().rev().filter(|it| it.timeline.id.cluster_id == cluster_id);
-        let searched = if own.timeline.diverged_from_previous { usize::MAX } else { 1 };
-
-        earlier.take(searched).any(|it| it.end_base.is_some())
-            || own.end_base.is_some() && self.later_of_cluster(index).next().is_some()
-    }
-
-    /// Returns the timelines of the same etcd cluster after the one at `index`.
-    fn later_of_cluster(&self, index: usize) -> impl Iterator<Item = &TimelineBases> {
-        let cluster_id = self.timelines.get(index).map(|it| it.timeline.id.cluster_id);
-        let later = self.timelines.iter().skip(index + 1);
-        later.filter(move |it| Some(it.timeline.id.cluster_id) == cluster_id)
+        let is_same_cluster =
+            |it: &&TimelineBases| it.timeline.id.cluster_id == own.timeline.id.cluster_id;
+        [earlier, later]
+            .map(|all| all.iter().filter(is_same_cluster).map(TimelineBases::link).collect())
     }
 
     // The choice among base snapshots.
@@ -355,7 +340,6 @@ impl<'a> RetainedPlans<'a> {
     }
 
     /// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
-    /// If earlier changes have expired, its base snapshot lies within that segment.
     fn snapshots_around_start(
         &self,
         history: HistoryId,
@@ -364,9 +348,8 @@ impl<'a> RetainedPlans<'a> {
         let candidates = self.snapshots.candidates.iter();
         let ids = candidates.filter(|it| it.cluster_id == Some(history.cluster_id)).map(|it| it.id);
 
-        let before = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) < first).max();
-        let within = ids.clone().map(|id| id.revision()).filter(|it| Some(*it) >= first).min();
-        Ok(ids.filter(|id| [before, within].contains(&Some(id.revision()))).collect())
+        let kept = rules::around_start(ids.clone().map(|id| id.revision()), first);
+        Ok(ids.filter(|id| kept.contains(&Some(id.revision()))).collect())
     }
 
     /// Exchanges each snapshot that was re-encrypted to other recipients for its replacement.
@@ -382,6 +365,14 @@ impl<'a> RetainedPlans<'a> {
 }
 
 impl TimelineBases {
+    const fn link(&self) -> Link {
+        Link {
+            has_diverged: self.timeline.diverged_from_previous,
+            has_bases: !self.bases.is_empty(),
+            has_kept_end: self.end_base.is_some(),
+        }
+    }
+
     fn new(
         (timeline, archived): (Timeline, &ArchivedTimeline),
         KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
@@ -399,7 +390,7 @@ impl TimelineBases {
         for (id, (_, state)) in &saved {
             let until = archived
                 .answer(state, Contains)
-                .map(|it| if it < end { it } else { id.revision() });
+                .map(|it| rules::witnessed_until(it, end, id.revision()));
             let known: &mut Option<_> = witnessed.entry(lineages.index_of(id)).or_default();
             *known = until.max(*known);
         }
@@ -437,15 +428,18 @@ impl TimelineBases {
             let is_proved =
                 placement.is_proved() || *witnessed.get(&lineage)? >= Some(id.revision());
             let (candidate, state) = saved.get(&id)?;
-            let is_compared =
-                !placement.is_proved() && state.timeline_checks.is_empty() && id.revision() < end;
+            let is_checked = placement.is_proved() || !state.timeline_checks.is_empty();
             let stored_at = inventory.objects.stored_at.get(&id);
             Some(BaseSnapshot {
                 id,
                 is_proved,
-                supersedes: Revision(id.revision().0 - i64::from(is_compared)),
-                available_at: stored_at.map_or(id.time(), |stored_at| id.time().max(*stored_at)),
-                is_usable: candidate.proof.is_healthy() && (is_proved || lineage == last_lineage),
+                supersedes: rules::last_superseded(id.revision(), end, is_checked),
+                available_at: rules::available_at(id.time(), stored_at.copied()),
+                is_usable: rules::is_usable_base(
+                    candidate.proof.is_healthy(),
+                    is_proved,
+                    lineage == last_lineage,
+                ),
             })
         };
         let bases = placed.into_iter().filter_map(to_base).collect();
