@@ -15,8 +15,8 @@ pub(crate) const FLAGS_REJECTED_BY_AGENT: [(&str, &str, &str); 5] = [
 
 /// The global flags that `upkeep install` rejects, as (argument ID, flag). It writes its own
 /// configuration, and takes the keys from `--keys`.
-pub(crate) const FLAGS_REJECTED_BY_UPKEEP: [(&str, &str); 3] =
-    [("config", "--config"), ("identity", "--identity"), ("public_key", "--public-key")];
+pub(crate) const FLAGS_REJECTED_BY_UPKEEP: [(&str, &str); 2] =
+    [("config", "--config"), ("identity", "--identity")];
 
 /// Returns `true` if `command` rejects `flag`.
 pub(crate) fn command_rejects_flag(command: &SuggestedCommand, flag: &str) -> bool {

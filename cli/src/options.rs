@@ -214,6 +214,13 @@ impl Global {
         overrides.cli_only_options.repository_id.clone_from(&self.repository_id);
     }
 
+    /// Returns `--public-key` if it was typed. A variable must not change what a service trusts.
+    pub(crate) fn typed_public_key(&self) -> Option<PathBuf> {
+        let is_flag =
+            |word: std::ffi::OsString| word.as_encoded_bytes().starts_with(b"--public-key");
+        self.public_key.clone().filter(|_| std::env::args_os().any(is_flag))
+    }
+
     /// Returns `--repository`, `--cluster` and `--store-cacert`, for a command that reads no
     /// configuration file.
     pub(crate) fn repository_flags(

@@ -250,6 +250,11 @@ pub(crate) fn last_prune(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/claims/_check/last-prune.json"))
 }
 
+/// Returns the key of the record of a cluster's retention policy, beside [`last_prune`].
+pub(crate) fn prune_policy(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/claims/_check/prune-policy.json"))
+}
+
 /// The format of timestamps in the keys of lock records, reports and deletion log pages.
 const KEY_TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 

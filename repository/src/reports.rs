@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::ClusterName;
+use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{SignatureState, UpkeepRun};
 use object_store::ObjectMeta;
 use object_store::path::Path;
@@ -210,13 +211,60 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`].
     pub async fn last_prune(&self, cluster: &ClusterName) -> Result<Option<UpkeepRun>> {
-        match self.read_record(&layout::last_prune(cluster)).await {
+        self.read_unsigned_record(&layout::last_prune(cluster)).await
+    }
+
+    /// Replaces the record of the policy that a cluster's scheduled prunes apply.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`].
+    pub async fn record_prune_policy(
+        &self,
+        cluster: &ClusterName,
+        retention: &Retention,
+        at: DateTime<Utc>,
+    ) -> Result<()> {
+        self.put_record(
+            &layout::prune_policy(cluster),
+            &PolicyRecord { at, retention: retention.clone() },
+        )
+        .await
+    }
+
+    /// Reads that policy and the time of its record. The record is not signed, so it must never
+    /// cause a deletion.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`].
+    pub async fn prune_policy(
+        &self,
+        cluster: &ClusterName,
+    ) -> Result<Option<(Retention, DateTime<Utc>)>> {
+        let record = self.read_unsigned_record(&layout::prune_policy(cluster)).await?;
+        Ok(record.map(|PolicyRecord { at, retention }| (retention, at)))
+    }
+
+    async fn read_unsigned_record<T: JsonRecord>(
+        &self,
+        key: &object_store::path::Path,
+    ) -> Result<Option<T>> {
+        match self.read_record(key).await {
             Err(Error::Damaged { .. }) => Ok(None),
             // Credentials that may list only some prefixes get "access denied" for a missing key.
             Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(None),
             result => none_if_missing(result),
         }
     }
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct PolicyRecord {
+    at: DateTime<Utc>,
+    retention: Retention,
+}
+
+impl JsonRecord for PolicyRecord {
+    const NAME: &str = "retention policy record";
 }
 
 impl JsonRecord for UpkeepRun {

@@ -12,6 +12,7 @@
 use std::fmt;
 use std::io::Cursor;
 use std::path::Path;
+use std::time::SystemTime;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 use etcdr_schemas::stream::HistoryRecord;
@@ -33,6 +34,11 @@ const GLOBAL_SIGNATURE_BASE64_LEN: usize = 88;
 
 /// The prefix of every trusted comment that etcdr writes.
 const TRUSTED_COMMENT_PREFIX: &str = "etcdr ";
+
+/// The start of a line with an earlier key in a public key file.
+const EARLIER_KEY_PREFIX: &str = "earlier ";
+/// The maximum size of a public key file, which is enough for 700 rotations.
+const MAX_PUBLIC_KEY_FILE_BYTES: u64 = 64 << 10;
 
 /// The identity of a signed object, which binds a signature to that object.
 #[derive(Debug, Clone)]
@@ -241,6 +247,16 @@ struct TrustedKey {
     retired_at: Option<DateTime<Utc>>,
 }
 
+impl TrustedKey {
+    fn parse_earlier(line: &str) -> Option<Self> {
+        let (key, until) = line.strip_prefix(EARLIER_KEY_PREFIX)?.split_once(" until ")?;
+        Some(Self {
+            key: minisign::PublicKey::from_base64(key).ok()?,
+            retired_at: Some(until.parse().ok()?),
+        })
+    }
+}
+
 impl PublicKey {
     fn from_single_key(key: minisign::PublicKey) -> Self {
         Self(vec![TrustedKey { key, retired_at: None }])
@@ -250,7 +266,10 @@ impl PublicKey {
     /// for objects dated before that time.
     #[must_use]
     pub fn or(mut self, other: Self, retired_at: Option<DateTime<Utc>>) -> Self {
-        self.0.extend(other.0.into_iter().map(|trusted| TrustedKey { retired_at, ..trusted }));
+        self.0.extend(other.0.into_iter().map(|trusted| TrustedKey {
+            retired_at: retired_at.into_iter().chain(trusted.retired_at).min(),
+            ..trusted
+        }));
         self
     }
 
@@ -260,20 +279,51 @@ impl PublicKey {
     /// Returns [`Error::File`] if the file cannot be read, or [`Error::BadKey`] if it is invalid.
     pub fn read(path: &Path) -> Result<Self> {
         Self::parse(
-            &files::read_bounded_text_file(path, MAX_MINISIGN_FILE_BYTES)?,
+            &files::read_bounded_text_file(path, MAX_PUBLIC_KEY_FILE_BYTES)?,
             &path.display().to_string(),
         )
     }
 
     /// Parses a public key file, or only its base64 line. `origin` identifies the key in errors.
     ///
+    /// After a rotation, the file ends with a line `earlier KEY until TIME` for each earlier key.
+    /// minisign ignores these lines.
+    ///
     /// # Errors
     /// Returns [`Error::BadKey`] if the text is not a minisign public key.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
         let text = key_text::key(text.as_bytes());
-        minisign::PublicKey::from_base64(text.lines().next_back().unwrap_or_default())
+        let (earlier, rest): (Vec<_>, Vec<_>) =
+            text.lines().partition(|it| it.starts_with(EARLIER_KEY_PREFIX));
+        let mut keys = minisign::PublicKey::from_base64(rest.last().unwrap_or(&""))
             .map(Self::from_single_key)
-            .map_err(|_| bad_key_error(origin, "not a minisign public key"))
+            .map_err(|_| bad_key_error(origin, "not a minisign public key"))?;
+        for line in earlier {
+            let invalid = || bad_key_error(origin, "expected lines of `earlier KEY until TIME`");
+            keys.0.push(TrustedKey::parse_earlier(line).ok_or_else(invalid)?);
+        }
+        Ok(keys)
+    }
+
+    /// Returns the lines with which a new public key file keeps trusting these keys, at most for
+    /// objects dated before `until`.
+    #[must_use]
+    pub fn to_earlier_lines(&self, until: DateTime<Utc>) -> String {
+        let line = |TrustedKey { key, retired_at }: &TrustedKey| {
+            let until = retired_at.unwrap_or(until).min(until).format("%FT%TZ");
+            format!("{EARLIER_KEY_PREFIX}{} until {until}\n", key.to_base64())
+        };
+        self.0.iter().map(line).collect()
+    }
+
+    /// Returns `true` if these keys accept every object that `other` accepts and is dated by `now`.
+    #[must_use]
+    pub fn includes(&self, other: &Self, now: DateTime<Utc>) -> bool {
+        let end = |it: &TrustedKey| it.retired_at.unwrap_or(now).min(now);
+        other
+            .0
+            .iter()
+            .all(|old| self.0.iter().any(|new| new.key == old.key && end(new) >= end(old)))
     }
 
     /// Verifies the signature of a manifest's bytes.
@@ -349,14 +399,15 @@ impl PublicKey {
     }
 }
 
-/// Rejects an object that is undated, or dated at or after `until`, if its key was retired at
-/// `until`.
+/// Rejects an object that is dated at or after the retirement of its key. An undated object counts
+/// as new, so a key stays fully usable until a retirement that lies in the future.
+#[expect(clippy::disallowed_methods, reason = "a key expires in real time, like a certificate")]
 fn check_key_not_retired(
     until: Option<DateTime<Utc>>,
     timestamp: Option<DateTime<Utc>>,
 ) -> Result<(), SignatureError> {
     match until {
-        Some(until) if timestamp.is_none_or(|timestamp| timestamp >= until) => {
+        Some(until) if timestamp.unwrap_or_else(|| SystemTime::now().into()) >= until => {
             Err(SignatureError::KeyRetired { until })
         }
         _ => Ok(()),

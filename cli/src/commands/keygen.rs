@@ -5,7 +5,10 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process;
+use std::time::Duration;
 
+use chrono::{DateTime, Utc};
+use etcdr_operations::keys::{drop_earlier_key, replace_signing_key};
 use etcdr_repository::keys::{self, AgePair};
 use etcdr_repository::sign;
 use etcdr_restore_engine::outfile;
@@ -14,22 +17,23 @@ use etcdr_schemas::report::KeygenReport;
 
 use crate::exit::CliError;
 use crate::failure::{FailureContext as _, Result};
-use crate::options::Global;
-use crate::output;
+use crate::options::{Global, parse_duration};
+use crate::{context, output};
 
 /// Generate encryption and signing keys
 ///
 /// Writes an age key pair (identity.txt and recipient.txt), a minisign key pair for backups
 /// (signing.key and signing.pub), and another for drill reports (drill.key and drill.pub).
-/// identity.txt, signing.key and drill.key are secret and have mode 0600. Existing files are never
-/// overwritten.
+/// identity.txt, signing.key and drill.key are secret and have mode 0600. Only a rotation replaces
+/// files, and keeps each as `NAME.previous`.
 ///
 /// Do not keep identity.txt on the hosts that take backups. They need only recipient.txt to
 /// encrypt.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr keygen --dir keys
-  etcdr keygen --dir keys --drill-key")]
+  etcdr keygen --dir keys --drill-key
+  etcdr keygen --dir keys --rotate-signing-key")]
 pub(super) struct Args {
     /// Directory to write the files to; created if it does not exist
     #[arg(long, value_name = "DIR")]
@@ -43,14 +47,32 @@ pub(super) struct Args {
     /// Only add drill.key and drill.pub to an existing key directory
     #[arg(long, conflicts_with = "post_quantum")]
     drill_key: bool,
+    /// Only replace signing.key. signing.pub gets the new key, and keeps the earlier ones
+    #[arg(long, conflicts_with_all = ["post_quantum", "drill_key"])]
+    rotate_signing_key: bool,
+    /// Time for which hosts may still sign with the old key [default: 7d]
+    #[arg(long, value_name = "TIME", requires = "rotate_signing_key", value_parser = parse_duration)]
+    overlap: Option<Duration>,
+    /// Only remove this earlier key from signing.pub, because it is compromised
+    #[arg(long, value_name = "KEY")]
+    #[arg(conflicts_with_all = ["post_quantum", "drill_key", "rotate_signing_key"])]
+    drop_key: Option<String>,
 }
+
+const DEFAULT_OVERLAP: Duration = Duration::from_secs(7 * 86_400);
+const MAX_OVERLAP: Duration = Duration::from_secs(365 * 86_400);
 
 const SECRET_FILE_MODE: u32 = 0o600;
 const PUBLIC_FILE_MODE: u32 = 0o644;
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
-        let report = if self.drill_key {
+        let until = context::now() + self.overlap.unwrap_or(DEFAULT_OVERLAP).min(MAX_OVERLAP);
+        let report = if self.rotate_signing_key {
+            change_signing_keys(&self.dir, || replace_signing_key(&self.dir, until))?
+        } else if let Some(key) = &self.drop_key {
+            change_signing_keys(&self.dir, || drop_earlier_key(&self.dir, key))?
+        } else if self.drill_key {
             add_drill_key(&self.dir)?
         } else if self.post_quantum {
             generate_key_files(&self.dir, keys::generate_post_quantum())?
@@ -68,16 +90,56 @@ impl Args {
         })?;
 
         if !global.quiet {
-            output::print_stderr(if self.drill_key {
-                "To make the agents trust drill.pub, put it next to signing.key on each etcd host, \
-                 and repeat `etcdr agent install` with --update."
-            } else {
-                "Store identity.txt and signing.key securely. You cannot restore a snapshot \
-                 without identity.txt."
-            });
+            self.describe_next_steps(until).lines().for_each(output::print_stderr);
         }
         Ok(ExitCode::Done)
     }
+
+    fn describe_next_steps(&self, until: DateTime<Utc>) -> String {
+        if self.rotate_signing_key {
+            format!(
+                "Copy signing.pub to every host, and run the command for that host:\n  \
+                 etcdr agent install --update --public-key keys/signing.pub --yes\n  \
+                 etcdr upkeep install --update --public-key keys/signing.pub --yes\n\
+                 When all hosts are done, and before {}, copy the keys and run:\n  \
+                 etcdr agent install --update --signing-key keys/signing.key --yes\n  \
+                 etcdr upkeep install --update --keys keys --yes",
+                until.format("%F %R UTC")
+            )
+        } else if self.drop_key.is_some() {
+            "No host has changed yet. To list the backups that become untrusted, run:\n  \
+             etcdr agent install --update --public-key keys/signing.pub\n\
+             Then add --yes, and do the same on every agent and upkeep host."
+                .to_owned()
+        } else if self.drill_key {
+            "To make the agents trust drill.pub, put it next to signing.key on each etcd host, and \
+             repeat `etcdr agent install` with --update."
+                .to_owned()
+        } else {
+            "Store identity.txt and signing.key securely. You cannot restore a snapshot without \
+             identity.txt."
+                .to_owned()
+        }
+    }
+}
+
+fn change_signing_keys(
+    dir: &Path,
+    change: impl FnOnce() -> Result<Vec<PathBuf>, etcdr_operations::Error>,
+) -> Result<KeygenReport> {
+    let recipient = read_public_key(dir, "recipient.txt")?;
+    let files = change()?.iter().map(|path| path.display().to_string()).collect();
+    Ok(KeygenReport { recipient, signing_public_key: read_public_key(dir, "signing.pub")?, files })
+}
+
+fn read_public_key(dir: &Path, name: &str) -> Result<String, CliError> {
+    let path = dir.join(name);
+    fs::read_to_string(&path).map(|text| current_key(&text)).map_err(|error| {
+        CliError::usage(
+            format!("cannot read {}: {error}", path.display()),
+            "Pass the directory of your keys with --dir. For new keys, pass only --dir.",
+        )
+    })
 }
 
 /// The name of the marker file that holds the PID of a running `keygen`. Key files next to the
@@ -105,23 +167,14 @@ fn generate_key_files(dir: &Path, identity: AgePair) -> Result<KeygenReport> {
     Ok(KeygenReport {
         files: write_all_or_none(dir, KEYGEN_IN_PROGRESS_MARKER, &files)?,
         recipient: identity.recipient,
-        signing_public_key: last_line(&signing.public_file),
+        signing_public_key: current_key(&signing.public_file),
     })
 }
 
 /// Adds a key pair for drill reports to the keys in `dir`.
 fn add_drill_key(dir: &Path) -> Result<KeygenReport> {
-    let read_public_key = |name: &str| {
-        let path = dir.join(name);
-        fs::read_to_string(&path).map(|text| last_line(&text)).map_err(|error| {
-            CliError::usage(
-                format!("cannot read {}: {error}", path.display()),
-                "Pass the directory of your keys with --dir. For new keys, remove --drill-key.",
-            )
-        })
-    };
-    let recipient = read_public_key("recipient.txt")?;
-    let signing_public_key = read_public_key("signing.pub")?;
+    let recipient = read_public_key(dir, "recipient.txt")?;
+    let signing_public_key = read_public_key(dir, "signing.pub")?;
 
     let drill = sign::generate()?;
     let files: [KeyFile<'_>; 2] = [
@@ -132,8 +185,8 @@ fn add_drill_key(dir: &Path) -> Result<KeygenReport> {
     Ok(KeygenReport { recipient, signing_public_key, files })
 }
 
-fn last_line(text: &str) -> String {
-    text.lines().last().unwrap_or_default().to_owned()
+fn current_key(text: &str) -> String {
+    text.lines().rfind(|line| !line.starts_with("earlier ")).unwrap_or_default().to_owned()
 }
 
 /// Writes `files` to `dir`, and returns their paths.

@@ -205,7 +205,7 @@ async fn prune_backups(
     global: &Global,
     policy: &Retention,
     grace: Span,
-    Args { dry_run, delete_first, .. }: &Args,
+    Args { dry_run, delete_first, rules: flags, .. }: &Args,
 ) -> Result<ExitCode> {
     let repository =
         global.open_unaliased_repository().await?.with_signer(global.settings.signing_key()?);
@@ -223,6 +223,12 @@ async fn prune_backups(
         prune::run(&repository, cluster, rules, &memory, now, mode).await
     };
     let report = report.map_err(Failure::during_prune(*delete_first))?;
+    // A policy in flags is usually for one run.
+    let mut typed = ConfigOverrides::default();
+    flags.add_overrides(&mut typed);
+    if typed.values.is_empty() {
+        prune::record_policy(&repository, &report).await;
+    }
 
     for unusable in &report.unusable {
         output::print_notice(

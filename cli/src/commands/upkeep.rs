@@ -13,12 +13,12 @@ use etcdr_schemas::report::{UpkeepInstallReport, UpkeepTask};
 use etcdr_schemas::units::Span;
 
 use super::agent::install::new_context;
-use super::progress_text::{format_list_item, print_recovery_event};
+use super::progress_text::{format_list_item, print_recovery_event, render_instructions};
 use crate::agent_flags::FLAGS_REJECTED_BY_UPKEEP;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::{context, environment, output};
+use crate::{context, details, environment, output};
 
 /// The subcommands of `etcdr upkeep`.
 #[derive(Debug, clap::Subcommand)]
@@ -32,6 +32,9 @@ pub(super) enum Command {
     /// which the other tasks cannot read. It then runs the audit, the drill and a dry run of the
     /// prune under systemd. If they pass, it enables the timers. Otherwise, it puts the previous
     /// files back. It deletes no backup, and keeps the settings that its flags do not set.
+    ///
+    /// If the default retention policy would delete snapshots that an earlier prune has kept, it
+    /// lists them, leaves the prune's timer off, and exits with code 3.
     ///
     /// Exit codes: 3 if a check or a task has a warning; 21 if the host runs a member or lacks a
     /// suitable etcd binary; 64 if a file differs without --update, or if the tasks are installed
@@ -93,6 +96,9 @@ pub(super) struct InstallArgs {
     /// Warnings count as success. If a task finds a damaged backup, the calls stop at once.
     #[arg(long, value_name = "URL")]
     heartbeat_url: Option<String>,
+    /// Withhold the heartbeat if the newest recovery point is older than this [default: 26h]
+    #[arg(long, value_name = "TIME")]
+    max_age: Option<Span>,
 
     /// Directory of the etcd binary for the drill [default: found in PATH]
     #[arg(long, value_name = "DIR")]
@@ -139,8 +145,7 @@ impl Command {
         match self {
             Self::Install(args) => {
                 let report = upkeep::install(&args.into_request(global)?, &context).await?;
-                let words = ["Files to write", "Wrote", "Tested and scheduled"];
-                output::print(global.output, report, |report| render_text(report, words))?;
+                output::print(global.output, report, render_installation)?;
             }
             Self::Uninstall { tasks, yes } => {
                 let report = upkeep::uninstall(&tasks, yes, &context).await?;
@@ -177,6 +182,8 @@ impl InstallArgs {
         request.store_cacert = absolute(store_cacert)?;
         request.credentials = absolute(self.credentials)?;
         request.keys = absolute(self.keys)?;
+        request.public_key = absolute(global.typed_public_key())?;
+        request.max_age = self.max_age;
         request.is_unsigned = self.unsigned;
         request.heartbeat_url = self.heartbeat_url;
         request.etcd_bin_dir = absolute(self.etcd_bin_dir)?;
@@ -186,6 +193,27 @@ impl InstallArgs {
         request.is_confirmed = self.yes;
         Ok(request)
     }
+}
+
+fn render_installation(report: &UpkeepInstallReport) -> String {
+    let mut lines = Vec::new();
+    if report.applied && !details::are_enabled() {
+        lines.push(format!(
+            "Tested and installed on {}: {}.",
+            report.host,
+            report.tasks.join(", ")
+        ));
+        lines.extend(report.schedule.iter().map(|line| format_list_item(line)));
+    } else {
+        lines.push(render_text(report, ["Files to write", "Wrote", "Tested and installed"]));
+    }
+    if report.applied && report.instructions.is_empty() {
+        lines.push(
+            "Next, delete the keys and credentials that you have copied to this host.".into(),
+        );
+    }
+    lines.extend(render_instructions(&report.instructions));
+    lines.join("\n")
 }
 
 fn render_text(report: &UpkeepInstallReport, [planned, done, result]: [&str; 3]) -> String {

@@ -7,6 +7,7 @@
 mod change;
 mod changes;
 mod rotate;
+mod signing;
 mod survey;
 mod warnings;
 
@@ -19,6 +20,7 @@ use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 
 pub use crate::Error;
+pub use signing::{drop_earlier_key, replace_signing_key};
 
 pub use change::KeyChange;
 pub use rotate::{RotateRequest, Rotated};

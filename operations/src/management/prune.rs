@@ -10,6 +10,7 @@
 //! write-only credentials can therefore save snapshots while another principal prunes them.
 
 mod changes;
+mod earlier;
 mod hosts;
 mod manual;
 mod old_versions;
@@ -46,8 +47,10 @@ use crate::setup::trust::memory::Memory;
 use hosts::HostHistory;
 
 pub use changes::delete_expired_changes;
+pub(crate) use earlier::find_kept_on_purpose;
 pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
+pub use record::record_policy;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

@@ -80,6 +80,8 @@ pub async fn read_backups(
 pub struct LatestBackups {
     /// The time of the latest recovery point.
     pub until: Option<DateTime<Utc>>,
+    /// The times of the newest restorable snapshot and of the end of each archived period.
+    pub(crate) times: Vec<DateTime<Utc>>,
     /// The newest snapshot.
     pub snapshot: Option<SnapshotId>,
     /// The loss before that snapshot, if its alarm is active.
@@ -115,8 +117,8 @@ pub async fn read_latest(
     let restorable = replicas::newest_restorable_snapshot(repository, &recent, None).await?;
     let times = archive::archived_times(repository, cluster, &usable.ids).await?;
     let archived = times.periods.iter().map(|period| period.to);
-    let until = archived.chain(restorable.map(|newest| newest.id.time())).max();
-    Ok(LatestBackups { until, snapshot, active_loss })
+    let times: Vec<_> = archived.chain(restorable.map(|newest| newest.id.time())).collect();
+    Ok(LatestBackups { until: times.iter().max().copied(), times, snapshot, active_loss })
 }
 
 /// Returns the result of the last audit of each snapshot that a recent audit has verified.

@@ -55,7 +55,11 @@ impl UpkeepReader {
         if self.scope != scope {
             *self = Self { scope, ..Self::default() };
         }
-        Ok(self.read_from(&repository, cluster, &drill_keys, now).await?)
+        let mut upkeep = self.read_from(&repository, cluster, &drill_keys, now).await?;
+        if upkeep.prune.is_none() {
+            upkeep.prune_scheduled_at = repository.prune_policy(cluster).await?.map(|(_, at)| at);
+        }
+        Ok(upkeep)
     }
 
     /// Reads the upkeep of `cluster`. Every call must pass the same repository, cluster and keys.
@@ -229,7 +233,10 @@ async fn read_first_valid<N: RunName>(
 pub fn notes(upkeep: &Upkeep, config: &Config, now: DateTime<Utc>) -> Vec<Notice> {
     let note = |task: UpkeepTask| {
         let lapse = find_lapse(task, upkeep.last(task), config, now)?;
+        let is_scheduled =
+            upkeep.prune_scheduled_at.is_some_and(|at| (now - at).num_days().abs() < 2);
         let advice = match agent_schedule_key(task, config) {
+            _ if task == UpkeepTask::Prune && is_scheduled => "The first one is scheduled".into(),
             Some(key) => message!["Agents run it on the schedule ", Message::code(key)],
             None => advise_scheduling(task),
         };

@@ -15,6 +15,7 @@ use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ClusterName, Notice};
 use futures_util::future::LocalBoxFuture;
 
+use crate::backup::host_files::agent_config::CONFIG_PATH;
 use crate::recovery::recover::Event;
 use crate::{Clock, Error};
 
@@ -32,8 +33,10 @@ mod probe;
 mod rehearsal;
 mod removal;
 mod report;
+mod retention;
 mod storage;
 mod store;
+mod trusted_keys;
 mod uninstall;
 mod units;
 pub mod upkeep;
@@ -60,6 +63,8 @@ pub struct Request {
     pub recipients: Vec<String>,
     /// The key that signs the backups, which is copied, or `None` for unsigned backups.
     pub signing_key: Option<PathBuf>,
+    /// The public keys to trust, which are copied, or `None` to keep the installed ones.
+    pub public_key: Option<PathBuf>,
     /// The URL of a dead man's switch.
     pub heartbeat_url: Option<String>,
     /// `true` to leave the host files out of the backups.
@@ -158,8 +163,22 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
 
     let mut report = report::describe_plan(request, context, host, &config, &views, has_repository);
     report.files = changes.paths();
+    removal::mention_kept_settings(CONFIG_PATH.as_ref(), context);
+    if request.prunes && has_repository {
+        let text = configuration::prune_configuration(&text, host.prune_config.as_deref())?;
+        let mut prune = settings.clone();
+        prune.config.retention = configuration::parse(&text)?.retention;
+        let file = paths::PRUNE_CONFIG_PATH.as_ref();
+        report.instructions = Box::pin(retention::check_first_prune(&prune, file, context)).await?;
+    }
+    let enables_prune = request.prunes && report.instructions.is_empty();
+    report.schedule = report::describe_schedule(&config, enables_prune);
     if !request.is_confirmed {
         return Ok(report);
+    }
+
+    if changes.has(paths::HEARTBEAT_PATH.as_ref()) {
+        store::test_heartbeat(settings).await?;
     }
 
     if !has_repository {
@@ -168,10 +187,19 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     if let Some(current) = host.current() {
         store::keep_local_state(&current.config, settings)?;
     }
-    let installation = execute::Installation { request, context, host, settings, planned, changes };
+    let has_new_key = host.current().is_some() && changes.has(paths::SIGNING_KEY_PATH.as_ref());
+    let installation =
+        execute::Installation { request, context, host, settings, planned, changes, enables_prune };
     report.snapshot = Some(Box::pin(installation.run()).await?);
+    if has_new_key
+        && let Err(error) = Box::pin(trusted_keys::sign_again(settings, (context.clock)())).await
+    {
+        (context.on_event)(Event::Info(&format!(
+            "etcdr.json keeps its earlier signature: {error}"
+        )));
+    }
     if !request.is_update || host.current().is_none() {
-        report.instructions = report::next_steps(request, host, &config);
+        report.instructions.splice(..0, report::next_steps(request, host, &config));
     }
     Ok(report)
 }

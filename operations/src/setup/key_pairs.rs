@@ -110,7 +110,7 @@ pub fn check_signing_keys(settings: &Settings) -> Option<KeyFault> {
                  the public key will reject snapshots saved by this host: {error}"
             ),
             "Make sure that both files belong to the same key pair. When you rotate the signing \
-             key, add the new public key to repository.trust first."
+             key, first update every host with --public-key, or add it to repository.trust."
                 .into(),
         ),
     }

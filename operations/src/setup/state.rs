@@ -237,6 +237,11 @@ impl StateFolder {
         Ok(read_json(&self.seen_snapshots_file())?.unwrap_or_default())
     }
 
+    /// Returns `true` if this host has recorded any snapshot or change of the repository.
+    pub(crate) fn has_seen_backups(&self) -> bool {
+        self.seen_snapshots_file().exists() || self.seen_changes_file().exists()
+    }
+
     fn seen_changes_file(&self) -> PathBuf {
         self.0.join("changes.json")
     }

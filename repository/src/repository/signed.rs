@@ -95,7 +95,7 @@ impl Repository {
         if signer.is_none() && self.head_object(&info_signature_key()).await?.is_some() {
             return Err(Error::BadKey {
                 origin: "the signing key".to_owned(),
-                reason: "no key is configured, but etcdr.json is signed and must be signed again"
+                reason: "etcdr.json is signed and must be signed again, so pass --signing-key"
                     .to_owned(),
             });
         }

@@ -182,6 +182,8 @@ notice_kinds! {
     InitIdsDiffer = "init.ids_differ", Warning;
     /// The repository is inside another repository.
     InitNested = "init.nested", Warning;
+    /// This host has used another repository at the same location.
+    InitReplaced = "init.replaced", Note;
     /// The operator key has not signed the recipients.
     InitUnsigned = "init.unsigned", Warning;
     /// The new recipients were not saved locally because this host has no state directory.
@@ -420,6 +422,8 @@ notice_kinds! {
     StatusIdentityNeeded = "status.identity_needed", Note;
     /// The latest recovery point in the repository.
     StatusLatestRecoveryPoint = "status.latest_recovery_point", Note;
+    /// The command that lists the backups, on a host without an agent.
+    StatusListBackups = "status.list_backups", Note;
     /// The repository has no recovery point for the cluster.
     StatusNoRecoveryPoint = "status.no_recovery_point", Note;
     /// The repository cannot be read.

@@ -14,6 +14,9 @@ pub struct InstallReport {
     pub host: String,
     /// What was found and decided, one sentence each.
     pub plan: Vec<String>,
+    /// What runs after the installation, and when.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedule: Vec<String>,
     /// The paths of the files that were written, or that `--yes` would write.
     pub files: Vec<String>,
     /// A snapshot that shows that the agent works; absent without `--yes`.
@@ -37,8 +40,14 @@ pub struct UpkeepInstallReport {
     pub tasks: Vec<String>,
     /// What was found and decided, one sentence each.
     pub plan: Vec<String>,
+    /// What runs after the installation, and when.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedule: Vec<String>,
     /// The paths of the files that were written or removed, or that would be with `--yes`.
     pub files: Vec<String>,
     /// Whether the plan was applied.
     pub applied: bool,
+    /// The steps that enable the prune, if its timer is left off.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub instructions: Vec<RecoverInstruction>,
 }

@@ -79,6 +79,9 @@ pub struct Upkeep {
     pub audit: Option<UpkeepRun>,
     /// The last drill; null if none is recorded.
     pub drill: Option<UpkeepRun>,
+    /// When `upkeep install` scheduled the prune, if none has run since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prune_scheduled_at: Option<DateTime<Utc>>,
 }
 
 impl Upkeep {
@@ -89,7 +92,7 @@ impl Upkeep {
         audit: Option<UpkeepRun>,
         drill: Option<UpkeepRun>,
     ) -> Self {
-        Self { prune, audit, drill }
+        Self { prune, audit, drill, prune_scheduled_at: None }
     }
 
     /// Returns the last run of `task`.

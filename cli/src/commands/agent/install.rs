@@ -19,7 +19,7 @@ use crate::commands::progress_text::{format_list_item, print_recovery_event, ren
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{Global, parse_unit_name};
-use crate::{context, environment, output};
+use crate::{context, details, environment, output};
 
 const ETCD_HEADING: &str = "etcd (detected by default)";
 
@@ -36,7 +36,8 @@ pub(super) struct Args {
     /// Key that signs the backups, from `etcdr keygen`. It is copied to this host
     ///
     /// If `drill.pub` is in the same directory, the agent counts the drills that are signed with
-    /// that key.
+    /// that key. A new agent also trusts the earlier keys in a `signing.pub` there. To change the
+    /// keys that an installed agent trusts, pass `--public-key` with `--update`.
     #[arg(long, value_name = "FILE", required_unless_present_any = ["unsigned", "update"])]
     signing_key: Option<PathBuf>,
 
@@ -143,6 +144,7 @@ impl Args {
         request.store_cacert = absolute(store_cacert)?;
         request.credentials = absolute(self.credentials)?;
         request.signing_key = absolute(self.signing_key)?;
+        request.public_key = absolute(global.typed_public_key())?;
         request.recipients = self.recipient;
         request.heartbeat_url = self.heartbeat_url;
         request.omits_host_files = self.no_host_files;
@@ -229,16 +231,20 @@ fn render_removal(report: &InstallReport, is_confirmed: bool) -> String {
 
 fn render_text(report: &InstallReport) -> String {
     let heading = if report.snapshot.is_some() { "Wrote" } else { "Files to write" };
-    let mut lines = render_plan(report, heading);
-    lines.push(String::new());
+    let mut lines = Vec::new();
+    if report.snapshot.is_none() || details::are_enabled() {
+        lines = render_plan(report, heading);
+        lines.push(String::new());
+    }
     lines.push(match report.snapshot {
         None => {
             "Nothing was changed. To install the agent, run this command with --yes.".to_owned()
         }
         Some(id) => format!(
-            "{} is protected, after {} s.\nVerified snapshot {id}\n",
+            "{} is protected, after {} s.\nVerified snapshot {id}\n{}.\n",
             report.host,
-            report.milliseconds.unwrap_or_default() / 1000
+            report.milliseconds.unwrap_or_default() / 1000,
+            report.schedule.join(". ")
         ),
     });
     lines.extend(render_instructions(&report.instructions));

@@ -3,6 +3,7 @@
 
 use etcdr_agent::admin;
 use etcdr_agent::pages::format::{moment, span};
+use etcdr_operations::install::upkeep;
 use etcdr_operations::maintenance::{Members, Probe, quorum_of};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::timeline;
@@ -36,7 +37,16 @@ pub(super) async fn print_status_without_agent(global: &Global, failure: &Failur
             ),
         }
     }
-    etcd_notices.iter().for_each(output::print_notice);
+
+    let (upkeep_config, lapses) = upkeep::local_status(context::now());
+    let list = match upkeep_config {
+        _ if global.has_repository() => None,
+        Some(file) => Some(Subcommand::Timeline.args(["--config"]).value(file.display())),
+        None => Some(Subcommand::Timeline.args(["--repository", "URL"])),
+    };
+    let list = list
+        .map(|it| NoticeKind::StatusListBackups.with(message!["to list the backups, run ", it]));
+    list.iter().chain(&lapses).chain(&etcd_notices).for_each(output::print_notice);
 }
 
 /// Returns notes on the latest recovery point and, if a restore may be necessary, what it requires.

@@ -37,6 +37,9 @@ pub(super) async fn record_result(
         (_, Ok(_)) => UpkeepOutcome::Ok,
     };
 
+    if let (Mode::Execute { by: Some(_) }, Ok(report)) = (mode, &result) {
+        record_policy(repository, report).await;
+    }
     let has_snapshots = result.as_ref().is_ok_and(|report| !report.snapshots.is_empty());
     let write = async {
         // Under a mistyped name, the record would make a new cluster appear.
@@ -59,4 +62,16 @@ pub(super) async fn record_result(
         Err(_) => tracing::debug!(reason, "cannot record the failed prune"),
     }
     result
+}
+
+/// Records the policy of a scheduled prune, so that a host that takes over can show it. A failure
+/// is only logged: without the record, that host asks before it deletes what this prune has kept.
+pub async fn record_policy(repository: &Repository, report: &PruneReport) {
+    if report.dry_run || report.snapshots.is_empty() {
+        return;
+    }
+    let write = repository.record_prune_policy(&report.cluster, &report.policy, report.decided_at);
+    if !matches!(timeout(RECORD_TIMEOUT, write).await, Ok(Ok(()))) {
+        tracing::debug!("cannot record the retention policy");
+    }
 }

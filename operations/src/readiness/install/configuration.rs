@@ -72,6 +72,13 @@ pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> Result
     let mut text =
         merge_settings(Some(&installed.text), planned, &owned_keys(request, host, installed))?;
 
+    if !host.missing_keys.is_empty() {
+        // Trust never comes from a backup, so only the keys that the operator has put here count.
+        let mut trust = installed.config.repository.trust.clone();
+        trust.retain(|it| !host.missing_keys.contains(&it.public_key));
+        text = set_setting(&text, "repository.trust", &serde_json::json!(trust))?;
+    }
+
     // These two lists keep the user's entries.
     let Config { drills, files, .. } = &installed.config;
     let saves_files = request.is_update && !request.omits_host_files && !files.is_empty();

@@ -8,7 +8,7 @@ use etcdr_schemas::SnapshotId;
 
 use super::changes::{Changes, FileKind, Owner, PlannedFile, remove_if_present};
 use super::error::{RETRY_ADVICE, failure, failure_with};
-use super::paths::REPOSITORY_DROP_IN;
+use super::paths::{PUBLIC_KEY_PATH, REPOSITORY_DROP_IN};
 use super::probe::HostFacts;
 use super::storage::ENVIRONMENT_PATH;
 use super::units::AGENT_UNIT;
@@ -28,6 +28,7 @@ pub(super) struct Installation<'a> {
     pub(super) settings: &'a Settings,
     pub(super) planned: Vec<PlannedFile>,
     pub(super) changes: Changes,
+    pub(super) enables_prune: bool,
 }
 
 impl Installation<'_> {
@@ -85,7 +86,9 @@ impl Installation<'_> {
             file.is_some_and(|(file, status)| file.ctime() > status.started_at.timestamp())
         };
         let paths = self.planned.iter().map(|file| file.path.as_path()).filter(is_read_once);
+        // Another agent may use a new key before this one would reload the public keys.
         self.changes.has(CONFIG_PATH.as_ref())
+            || self.changes.has(PUBLIC_KEY_PATH.as_ref())
             || paths
                 .chain([Path::new(self.host.program.path)])
                 .any(|it| self.changes.has(it) || is_newer(it))
@@ -99,7 +102,7 @@ impl Installation<'_> {
             systemctl(&["try-restart", AGENT_UNIT]).await?;
         }
         let mut enable = vec!["enable", "--now", AGENT_UNIT, "etcdr-audit.timer"];
-        enable.extend(self.request.prunes.then_some("etcdr-prune.timer"));
+        enable.extend(self.enables_prune.then_some("etcdr-prune.timer"));
         systemctl(&enable).await?;
 
         let is_unchanged = !restarts && self.changes.files.is_empty();

@@ -67,6 +67,11 @@ impl Installed {
         }
     }
 
+    pub(super) fn missing_keys(&self) -> impl Iterator<Item = String> {
+        let files = self.config.repository.trust.iter().map(|it| it.public_key.clone());
+        files.filter(|file| !Path::new(file).exists())
+    }
+
     /// Returns `true` if the host verifies signatures. A new signing key must then be one that it
     /// trusts, because replacing the public key would make it reject every existing backup.
     pub(super) fn has_public_key(&self) -> bool {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::{Location, PublicKey, Recipients, SigningKey};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Config;
+use etcdr_schemas::{ExitCode, key_text};
 
 use super::changes::{FileKind, PlannedFile, read_existing_text};
 use super::error::refusal;
@@ -56,6 +56,8 @@ pub(super) struct HostFacts {
     pub(super) program: Program,
     pub(super) sandbox: Sandbox,
     pub(super) installed: Option<Installed>,
+    /// The files of `repository.trust` in a restored configuration that this host lacks.
+    pub(super) missing_keys: Vec<String>,
     /// The existing configuration of the prune, if this command manages it.
     pub(super) prune_config: Option<String>,
 }
@@ -64,6 +66,20 @@ impl HostFacts {
     /// Returns the configuration that this host's agent runs with.
     pub(super) fn current(&self) -> Option<&Installed> {
         self.installed.as_ref().filter(|it| !it.is_restored)
+    }
+
+    /// Returns the keys that the agent will trust, if its public key file is replaced.
+    pub(super) fn planned_public_keys(&self, config: &Config) -> Result<Option<PublicKey>, Error> {
+        let Some(copy) = self.copies.iter().find(|file| file.path == Path::new(PUBLIC_KEY_PATH))
+        else {
+            return Ok(None);
+        };
+        let mut keys = PublicKey::parse(&key_text::key(&copy.content), "the public key")?;
+        for trusted in config.repository.trust.iter().filter(|it| it.public_key != PUBLIC_KEY_PATH)
+        {
+            keys = keys.or(PublicKey::read(trusted.public_key.as_ref())?, trusted.until);
+        }
+        Ok(Some(keys))
     }
 
     pub(super) fn has_copy(&self, path: &str) -> bool {
@@ -114,6 +130,11 @@ pub(super) async fn read_host(
         sandbox: request.sandbox.unwrap_or(if is_weak { Sandbox::Weak } else { Sandbox::Strict }),
         prune_config: read_existing_text(PRUNE_CONFIG_PATH)?.filter(is_managed),
         storage_files: storage.in_place,
+        missing_keys: installed
+            .iter()
+            .filter(|it| it.is_restored)
+            .flat_map(Installed::missing_keys)
+            .collect(),
         runner,
         member,
         host_files,
@@ -159,10 +180,14 @@ fn read_storage_files(request: &Request, current: &Config) -> Result<Credentials
 /// Reads the signing key and the public drill key beside it, and adds the heartbeat's URL.
 fn read_keys(request: &Request, installed: Option<&Installed>) -> Result<Vec<PlannedFile>, Error> {
     let mut files = Vec::new();
+    if let Some(path) = request.public_key.as_ref().filter(|_| !request.is_unsigned) {
+        PublicKey::read(path)?;
+        files.push(PlannedFile::new(PUBLIC_KEY_PATH, FileKind::Text, read_secret(path)?));
+    }
     if let Some(path) = &request.signing_key {
         files.push(PlannedFile::new(SIGNING_KEY_PATH, FileKind::Secret, read_secret(path)?));
-        let public_key = SigningKey::read(path)?.public_key_file()?;
-        if !installed.is_some_and(Installed::has_public_key) {
+        let public_key = read_public_keys_of(path)?;
+        if request.public_key.is_none() && !installed.is_some_and(Installed::has_public_key) {
             files.push(PlannedFile::new(PUBLIC_KEY_PATH, FileKind::Text, public_key));
         }
         // No flag names this key, so it must not make a repeated run fail.
@@ -177,6 +202,17 @@ fn read_keys(request: &Request, installed: Option<&Installed>) -> Result<Vec<Pla
         files.push(PlannedFile::new(HEARTBEAT_PATH, FileKind::Secret, format!("{url}\n")));
     }
     Ok(files)
+}
+
+/// Returns the `signing.pub` beside a signing key if it matches, because only that file has the
+/// earlier keys. Otherwise, derives the public key.
+fn read_public_keys_of(signing_key: &Path) -> Result<Vec<u8>, Error> {
+    let key = SigningKey::read(signing_key)?;
+    let beside = signing_key.with_file_name("signing.pub");
+    if beside.exists() && key.check_matches(&PublicKey::read(&beside)?).is_ok() {
+        return read_secret(&beside);
+    }
+    Ok(key.public_key_file()?.into())
 }
 
 pub(super) async fn check_host(context: &Context<'_>) -> Result<(), Error> {

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::changes::{previous_path, remove_if_present};
+use super::Context;
+use super::changes::{previous_path, read_existing, remove_if_present};
 use super::units::{PACKAGED_UNITS_DIR, unit_path};
+use crate::recovery::recover::Event;
 use crate::systemd::run_program;
 
 /// Returns those of `paths` that exist, with the previous versions that an update kept.
@@ -34,4 +36,15 @@ pub(super) async fn remove(units: &[&str], files: &[PathBuf]) -> Result<(), Stri
         }
     }
     run_program("systemctl", &["daemon-reload"]).await.map(drop)
+}
+
+/// Points out the settings that [`remove`] has kept, unless there is a new configuration already.
+pub(super) fn mention_kept_settings(config: &Path, context: &Context<'_>) {
+    let kept = previous_path(config);
+    if kept.exists() && matches!(read_existing(config), Ok(None)) {
+        (context.on_event)(Event::Info(&format!(
+            "Your earlier settings in {} are not applied. Copy those that you need",
+            kept.display()
+        )));
+    }
 }

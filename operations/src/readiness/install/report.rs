@@ -65,6 +65,19 @@ pub(super) fn describe_plan(
     report
 }
 
+/// Describes when the installed services run.
+pub(super) fn describe_schedule(config: &Config, prunes: bool) -> Vec<String> {
+    let crons: Vec<_> = config.schedules.iter().map(|it| it.cron.as_str()).collect();
+    let snapshots = if config.schedules == Config::default().schedules {
+        "hourly".to_owned()
+    } else {
+        format!("at [{}]", crons.join(", "))
+    };
+    let changes = if config.stream.enabled { ", changes continuously" } else { "" };
+    let prunes = if prunes { " and prunes" } else { "" };
+    vec![format!("Snapshots {snapshots}{changes}, and audits{prunes} nightly")]
+}
+
 /// Describes what the installation takes from other places than its flags.
 fn describe_inputs(request: &Request, host: &HostFacts, config: &Config) -> Vec<String> {
     let names: Vec<_> = host.variables.keys().map(String::as_str).collect();

@@ -16,11 +16,14 @@ use super::Context;
 use super::error::refusal;
 use super::installed::Installed;
 use super::member::ProvedMember;
+use super::paths::{HEADER, STATE_DIR};
 use super::probe::HostFacts;
+use super::trusted_keys::report_distrusted;
 use crate::Error;
 use crate::readiness::doctor;
 use crate::recovery::recover::{Event, Overlap, PeerAddresses, was_restored_after_revision};
 use crate::setup::settings::Settings;
+use crate::support::webhook;
 
 /// A cluster whose newest snapshot is older than this is no longer being backed up.
 const MAX_ACTIVE_SNAPSHOT_AGE: TimeDelta = TimeDelta::hours(25);
@@ -39,11 +42,56 @@ pub(super) async fn check(
         check_same_repository(current, settings, repository.as_ref()).await?;
     }
     let exists = repository.is_some();
+    if !exists && has_used_location(settings, host)? {
+        let reason =
+            format!("{} has no repository, but this host has used one there", host.location);
+        let next = "Mount its disk, or check the bucket. If the repository is lost for good, create \
+                    a new one with `etcdr init`, and run this command again.";
+        return Err(refusal(ExitCode::NoRepository, reason, next));
+    }
+    for file in &host.missing_keys {
+        let text = format!(
+            "{file} was in repository.trust, and is not on this machine. To verify the backups \
+             that its key signed, add that key again"
+        );
+        (context.on_event)(Event::Notice(&NoticeKind::AgentInstallCheck.with(text)));
+    }
+    if let Some(keys) = host.planned_public_keys(&settings.config)? {
+        let next = "Pass a public key file that has the key with which this host signs.";
+        let signer = settings
+            .signing_key()?
+            .ok_or_else(|| refusal(ExitCode::Key, "the agent has no signing key", next))?;
+        signer.check_matches(&keys).map_err(|error| refusal(ExitCode::Key, error, next))?;
+        if let Some((repository, current)) = repository.as_ref().zip(host.current()) {
+            report_distrusted(repository, &current.config, &keys, context).await?;
+        }
+    }
     if let Some(repository) = repository {
         check_contents(repository, settings, host, (context.clock)()).await?;
     }
     run_config_checks(settings, context, |check| exists || check.name != "store.open").await?;
     Ok(exists)
+}
+
+/// Returns `true` if an installation or the local state shows that the location had a repository.
+fn has_used_location(planned: &Settings, host: &HostFacts) -> Result<bool, Error> {
+    let installed = host.installed.as_ref();
+    let is_installed = installed.is_some_and(|it| {
+        it.text.contains(HEADER) && it.config.repository.url == planned.config.repository.url
+    });
+    let mut settings = planned.clone();
+    settings.config.agent.state_dir =
+        installed.and_then(|it| it.config.agent.state_dir.clone()).or(Some(STATE_DIR.to_owned()));
+    Ok(is_installed || settings.state()?.is_some_and(|state| state.has_seen_backups()))
+}
+
+/// Calls the planned heartbeat URL, because a task or the agent may not do so for a while.
+pub(super) async fn test_heartbeat(planned: &Settings) -> Result<(), Error> {
+    let Some(url) = planned.heartbeat()? else { return Ok(()) };
+    webhook::call(&url).await.map_err(|error| {
+        let next = "Check that this host can reach the URL, or correct --heartbeat-url.";
+        refusal(ExitCode::Failed, format!("cannot call the heartbeat URL: {error}"), next)
+    })
 }
 
 /// Checks that a new address leads to the repository that the agent has been using.
@@ -188,7 +236,8 @@ async fn check_contents(
     // With a public key, the configuration checks compare the two keys.
     let is_unchecked = settings.config.repository.public_key.is_none();
     let Some(key) = settings.signing_key()?.filter(|_| is_unchecked) else { return Ok(()) };
-    let signed = repository.with_public_key(key.public_key()?).manifest(cluster, &newest.id).await;
+    let keys = host.planned_public_keys(&settings.config)?.unwrap_or(key.public_key()?);
+    let signed = repository.with_public_key(keys).manifest(cluster, &newest.id).await;
     signed.map(drop).map_err(|error| {
         let next = "Pass the signing key that the other hosts use, or --unsigned if they use none.";
         refusal(ExitCode::Key, format!("the agent would not trust the backups: {error}"), next)

@@ -41,6 +41,7 @@ fn host() -> HostFacts {
         sandbox: Sandbox::Strict,
         installed: None,
         prune_config: None,
+        missing_keys: Vec::new(),
     }
 }
 

@@ -12,10 +12,12 @@ use etcdr_schemas::{ClusterName, ExitCode};
 
 use super::changes::Changes;
 use super::error::{during, failure, refusal};
+use super::retention::check_first_prune;
 use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{Program, unit_path};
 use super::{Context, probe, removal};
 use crate::Error;
+use etcdr_schemas::units::Span;
 use task::Task;
 
 mod check;
@@ -24,7 +26,7 @@ mod heartbeat;
 mod plan;
 mod task;
 
-pub use heartbeat::conclude_run;
+pub use heartbeat::{conclude_run, local_status};
 
 /// The options of `etcdr upkeep install`. An absent option keeps its installed value, and all paths
 /// are absolute.
@@ -43,6 +45,10 @@ pub struct Request {
     pub store_cacert: Option<PathBuf>,
     /// The directory that `keygen` wrote. Each task gets copies of the keys that it needs.
     pub keys: Option<PathBuf>,
+    /// The public keys to trust, instead of `signing.pub` in that directory.
+    pub public_key: Option<PathBuf>,
+    /// The age of the newest recovery point from which the heartbeat is withheld.
+    pub max_age: Option<Span>,
     /// `true` if the backups are not signed.
     pub is_unsigned: bool,
     /// The URL of a dead man's switch.
@@ -112,16 +118,33 @@ async fn install_tasks(
     for task in tasks {
         let plan = plan::plan_task(task, request, &program).await?;
         let (id_file, lines) = Box::pin(check::check_task(&plan, context)).await?;
+        let config = task.file(task::CONFIG);
+        removal::mention_kept_settings(&config, context);
+        if task.0 == UpkeepTask::Prune {
+            report.instructions =
+                Box::pin(check_first_prune(&plan.settings, &config, context)).await?;
+        }
+        let is_scheduled = task.0 != UpkeepTask::Prune || report.instructions.is_empty();
+        report.schedule.extend(lines.iter().filter(|_| is_scheduled).cloned());
         report.plan.extend(lines);
         files.extend(plan.files.iter().cloned().chain([id_file]));
         plans.push(plan);
     }
     let changes = Changes::find(&files, request.is_update)?;
+    let heartbeat = Box::pin(check::check_heartbeat(&plans, context)).await?;
+    report.plan.push(heartbeat.clone());
+    report.schedule.push(heartbeat);
     report.plan.extend(plan::describe_host(request, &plans));
     report.files = changes.paths();
 
     if request.is_confirmed {
-        Box::pin(execute::install(&plans, &changes, request.is_update, context)).await?;
+        if let Some(plan) = plans.iter().find(|it| changes.has(&it.task.file(task::HEARTBEAT_URL)))
+        {
+            super::store::test_heartbeat(&plan.settings).await?;
+        }
+        let enables_prune = report.instructions.is_empty();
+        Box::pin(execute::install(&plans, &changes, request.is_update, enables_prune, context))
+            .await?;
     }
     Ok(report)
 }

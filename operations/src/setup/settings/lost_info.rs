@@ -8,6 +8,7 @@ use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
 
 use super::Settings;
 use crate::Error;
+use crate::setup::state::StateFolder;
 
 /// Opens a repository, or only its backups if the file is unusable and the user has given its ID.
 pub(super) async fn open(
@@ -73,7 +74,14 @@ impl Settings {
             Some(id) => Some(NoticeKind::InitIdReused.with(format!(
                 "the existing backups belong to repository {id}, so etcdr.json keeps that ID"
             ))),
-            None if ids.is_empty() => None,
+            None if ids.is_empty() => {
+                self.state()?.filter(StateFolder::has_seen_backups).map(|_| {
+                    NoticeKind::InitReplaced.with(
+                    "this host has used another repository at this location. If its disk is only \
+                     unmounted, delete the new repository before you mount it",
+                )
+                })
+            }
             None => Some(NoticeKind::InitIdsDiffer.with(format!(
                 "the existing backups belong to different repositories ({}), so the new one \
                  rejects them. To keep one of them, delete etcdr.json and repeat this command with \

@@ -8,8 +8,9 @@ use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::UpkeepTask::{Audit, Drill, Prune};
-use etcdr_schemas::{EtcdVersion, ExitCode};
+use etcdr_schemas::{EtcdVersion, ExitCode, NoticeKind};
 
+use super::heartbeat::find_stale_backups;
 use super::plan::{ETCD_ADVICE, TaskPlan};
 use super::task::{CONFIG, REPOSITORY_ID, Task};
 use crate::Error;
@@ -19,8 +20,11 @@ use crate::readiness::host_role::{find_member, is_in_use};
 use crate::readiness::install::Context;
 use crate::readiness::install::changes::{FileKind, PlannedFile, read_existing};
 use crate::readiness::install::error::refusal;
+use crate::readiness::install::retention::{dry_run, list_rules};
 use crate::readiness::install::store::report_checks;
+use crate::readiness::install::trusted_keys::report_distrusted;
 use crate::readiness::install::units::AGENT_UNIT;
+use crate::recovery::recover::Event;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 
@@ -85,6 +89,10 @@ pub(super) async fn check_task(
         return Err(refusal(ExitCode::Config, reason, next));
     }
 
+    if let Some((installed, keys)) = installed.as_ref().zip(settings.public_key()?) {
+        report_distrusted(&repository, installed, &keys, context).await?;
+    }
+
     // This rejects a mistyped cluster name, and a public key that did not sign the backups.
     let now = (context.clock)();
     let newest = repository.resolve(&config.cluster, &SnapshotName::latest(), now).await?;
@@ -127,11 +135,8 @@ async fn find_etcd(settings: &Settings, newest: &Manifest) -> Result<EtcdVersion
 }
 
 fn describe_retention(task: Task, settings: &Settings) -> String {
-    let rules = serde_json::to_value(&settings.config.retention).unwrap_or_default();
-    let rules =
-        rules.as_object().into_iter().flatten().filter(|(_, it)| !it.is_null() && **it != 0);
-    let rules: Vec<_> = rules.map(|(name, it)| format!("{name} {it}").replace('"', "")).collect();
-    format!("the retention policy in {}: {}", task.file(CONFIG).display(), rules.join(", "))
+    let rules = list_rules(&settings.config.retention).join(", ").replace(':', "");
+    format!("the retention policy in {}: {rules}", task.file(CONFIG).display())
 }
 
 async fn preview_prune(
@@ -139,12 +144,7 @@ async fn preview_prune(
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<String, Error> {
-    let config = &settings.config;
-    let changes = prune::archive_retention(settings, repository, &config.cluster, now).await?;
-    let rules = Rules { retention: &config.retention, grace: config.prune.grace, changes };
-    let memory = Memory::from_settings(settings);
-    let report = prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun).await?;
-
+    let (report, changes) = dry_run(settings, repository, now).await?;
     let archived = report.stream.map_or(0, |archive| archive.deleted_bytes);
     Ok(format!(
         "A prune now would delete {} of {}, and {} MiB of changes older than {changes}. This \
@@ -152,5 +152,28 @@ async fn preview_prune(
         report.totals.deleted,
         counted(report.snapshots.len(), "snapshot"),
         archived.div_ceil(1 << 20)
+    ))
+}
+
+/// Describes the heartbeat, and warns if the backups are already too old for it.
+pub(super) async fn check_heartbeat(
+    plans: &[TaskPlan],
+    context: &Context<'_>,
+) -> Result<String, Error> {
+    let Some(TaskPlan { settings, max_age, .. }) =
+        plans.iter().find(|plan| matches!(plan.settings.heartbeat(), Ok(Some(_))))
+    else {
+        return Ok(
+            "Without --heartbeat-url, only `etcdr status` and the metrics show a failed task"
+                .into(),
+        );
+    };
+    if let Some(problem) = find_stale_backups(settings, *max_age, (context.clock)()).await? {
+        let text = format!("no heartbeat, because {problem}. Check the agents, or raise --max-age");
+        (context.on_event)(Event::Notice(&NoticeKind::AgentInstallCheck.with(text)));
+    }
+    Ok(format!(
+        "The heartbeat is called after each run, while every task has succeeded within two days \
+         and the newest recovery point is at most {max_age} old"
     ))
 }

@@ -17,6 +17,7 @@ use crate::readiness::install::error::failure_with;
 use crate::readiness::install::execute::create_user;
 use crate::readiness::install::store::keep_local_state;
 use crate::recovery::recover::Event;
+use crate::setup::settings::Settings;
 use crate::systemd::{RUNTIME_UNITS_DIR, run_program};
 
 const RETRY_ADVICE: &str = "Fix the cause, and run the same command again.";
@@ -26,6 +27,7 @@ pub(super) async fn install(
     plans: &[TaskPlan],
     changes: &Changes,
     is_update: bool,
+    enables_prune: bool,
     context: &Context<'_>,
 ) -> Result<(), Error> {
     let unfinished = |reason| {
@@ -44,14 +46,32 @@ pub(super) async fn install(
         return Err(failure_with(reason, safe, RETRY_ADVICE));
     }
 
-    for TaskPlan { task, .. } in plans {
+    for TaskPlan { task, settings, .. } in plans {
         let timer = task.timer();
         if !is_scheduled(*task).await {
             // With the stamp of an earlier installation, the timer would fire at once.
             remove_if_present(format!("/var/lib/systemd/timers/stamp-{timer}").as_ref())?;
         }
-        systemctl(&["enable", "--now", &timer]).await.map_err(unfinished)?;
+        let is_prune = task.0 == UpkeepTask::Prune;
+        if enables_prune || !is_prune {
+            systemctl(&["enable", "--now", &timer]).await.map_err(unfinished)?;
+        }
+        if enables_prune
+            && is_prune
+            && let Err(error) = announce_prune(settings, (context.clock)()).await
+        {
+            tracing::debug!(%error, "cannot record that the prune is scheduled");
+        }
         remove_if_present(&task.file(UNCONFIRMED))?;
+    }
+    Ok(())
+}
+
+/// Records the policy before the cluster's first prune, so that `status` knows that one will come.
+async fn announce_prune(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
+    let (repository, config) = (settings.open().await?, &settings.config);
+    if repository.last_prune(&config.cluster).await?.is_none() {
+        repository.record_prune_policy(&config.cluster, &config.retention, now).await?;
     }
     Ok(())
 }

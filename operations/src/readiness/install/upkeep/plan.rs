@@ -7,10 +7,12 @@ use etcdr_repository::{Location, read_secret_file};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::UpkeepTask::{Audit, Drill, Prune};
+use etcdr_schemas::units::Span;
 use serde_json::{Value, json};
 
 use super::Request;
-use super::task::{CONFIG, CREDENTIALS, HEARTBEAT_URL, STORE_CACERT, Task};
+use super::heartbeat::read_max_age;
+use super::task::{CONFIG, CREDENTIALS, HEARTBEAT_URL, MAX_AGE, STORE_CACERT, Task};
 use crate::Error;
 use crate::readiness::install::changes::{FileKind, PlannedFile, read_existing_text, set_setting};
 use crate::readiness::install::configuration::{RETENTION, parse, path_text};
@@ -33,6 +35,8 @@ pub(super) struct TaskPlan {
     /// The settings as they can be used before the copies exist.
     pub(super) settings: Settings,
     pub(super) installed: Option<Config>,
+    /// The age of the newest recovery point from which the heartbeat is withheld.
+    pub(super) max_age: Span,
 }
 
 /// A file that is copied into a task's directory.
@@ -103,7 +107,13 @@ pub(super) async fn plan_task(
     let drop_in = drop_in_text(task, program.path, &command, &settings.location()?)?;
     // The drop-in goes first, so that `uninstall` finds the keys of an interrupted run.
     files.insert(0, PlannedFile::new(task.drop_in(), FileKind::Derived, drop_in));
-    Ok(TaskPlan { task, files, command, settings, installed })
+    files.extend(
+        request
+            .max_age
+            .map(|it| PlannedFile::new(task.file(MAX_AGE), FileKind::Text, format!("{it}\n"))),
+    );
+    let max_age = request.max_age.map_or_else(|| read_max_age(task), Ok)?;
+    Ok(TaskPlan { task, files, command, settings, installed, max_age })
 }
 
 /// Describes what the planned tasks and the installed ones have in common.
@@ -118,14 +128,6 @@ pub(super) fn describe_host(request: &Request, plans: &[TaskPlan]) -> Vec<String
         let names: Vec<_> = request.variables.keys().map(String::as_str).collect();
         lines.push(format!("The services get this shell's {}", names.join(", ")));
     }
-    let has_heartbeat = plans.iter().any(|plan| matches!(plan.settings.heartbeat(), Ok(Some(_))));
-    lines.push(if has_heartbeat {
-        "The heartbeat is called after each run, while every task has succeeded within two days"
-            .into()
-    } else {
-        "Without --heartbeat-url, only `etcdr status` and the metrics show a failed task".into()
-    });
-
     let powers = [
         has(Drill).then_some("read every backup, with the cluster's secrets and CA keys"),
         (has(Audit) || has(Prune)).then_some("forge backups"),
@@ -194,7 +196,9 @@ fn select_sources(task: Task, request: &Request) -> Vec<Source> {
         ("drill.pub", "drills.public_keys", is_drill || has_drill_key),
     ];
     let keys = keys.map(|(name, setting, is_needed)| {
-        (name, setting, request.keys.as_ref().filter(|_| is_needed).map(|keys| keys.join(name)))
+        let named = request.public_key.clone().filter(|_| name == "signing.pub");
+        let in_directory = request.keys.as_ref().map(|keys| keys.join(name));
+        (name, setting, named.or(in_directory).filter(|_| is_needed))
     });
     let storage = [
         (CREDENTIALS, "repository.credentials_file", request.credentials.clone()),

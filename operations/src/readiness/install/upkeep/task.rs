@@ -12,11 +12,12 @@ pub(super) const CONFIG: &str = "etcdr.yaml";
 pub(super) const CREDENTIALS: &str = "store.env";
 pub(super) const STORE_CACERT: &str = "store-ca.pem";
 pub(super) const HEARTBEAT_URL: &str = "heartbeat-url";
+pub(super) const MAX_AGE: &str = "max-age";
 pub(super) const REPOSITORY_ID: &str = "repository-id";
 /// A marker that exists from the first change until the task has passed with its new files.
 pub(super) const UNCONFIRMED: &str = "unconfirmed";
 /// The files that an installation can write into a task's directory.
-pub(super) const FILES: [&str; 11] = [
+pub(super) const FILES: [&str; 12] = [
     "identity.txt",
     "signing.key",
     "signing.pub",
@@ -25,6 +26,7 @@ pub(super) const FILES: [&str; 11] = [
     CREDENTIALS,
     STORE_CACERT,
     HEARTBEAT_URL,
+    MAX_AGE,
     REPOSITORY_ID,
     UNCONFIRMED,
     CONFIG,

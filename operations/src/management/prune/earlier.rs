@@ -1,0 +1,57 @@
+//! Finds the snapshots that a policy would delete although an earlier prune has kept them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::retention::{self, Policy};
+use etcdr_repository::{Candidate, Repository};
+use etcdr_schemas::SnapshotId;
+use etcdr_schemas::config::Retention;
+use etcdr_schemas::report::{PruneAction, PruneReport};
+
+use super::read_prune_input;
+use crate::Error;
+
+/// Returns those deletions of the dry run `plan` that an earlier prune must have avoided on
+/// purpose, and the recorded policy if it differs.
+pub(crate) async fn find_kept_on_purpose(
+    repository: &Repository,
+    plan: &PruneReport,
+) -> Result<(Vec<SnapshotId>, Option<Retention>), Error> {
+    let PruneReport { cluster, policy, decided_at, .. } = plan;
+    let mut pruned_at = repository.last_prune(cluster).await?.map(|run| run.at);
+    if pruned_at.is_none() {
+        // Earlier versions leave only the deletion log.
+        pruned_at =
+            repository.ledger(cluster).await?.deleted(&|_| false).iter().map(|it| it.at).max();
+    }
+    let recorded = match repository.prune_policy(cluster).await? {
+        Some((recorded, at)) if recorded == *policy && Some(at) >= pruned_at => {
+            return Ok((Vec::new(), None));
+        }
+        recorded => recorded.map(|(recorded, _)| recorded).filter(|it| it != policy),
+    };
+
+    let candidates = read_prune_input(repository, cluster, *decided_at).await?.candidates;
+    let earlier = recorded.as_ref().and_then(|it| Policy::new(it).ok());
+    let wanted = wanted_snapshots(&candidates, &Policy::new(policy)?, earlier.as_ref(), pruned_at);
+    let deleted = plan.snapshots.iter().filter(|it| it.action == PruneAction::Delete);
+    Ok((deleted.map(|it| it.id).filter(|id| wanted.contains(id)).collect(), recorded))
+}
+
+/// Returns the snapshots that the `earlier` policy keeps, and those that `planned` would already
+/// have deleted at the time of the last prune.
+fn wanted_snapshots(
+    candidates: &[Candidate],
+    planned: &Policy,
+    earlier: Option<&Policy>,
+    pruned_at: Option<DateTime<Utc>>,
+) -> BTreeSet<SnapshotId> {
+    let decide = |policy, candidates| retention::decide(policy, candidates, &BTreeMap::new());
+    let pruned: Vec<_> =
+        candidates.iter().filter(|it| Some(it.id.time()) <= pruned_at).copied().collect();
+    let survivors = decide(planned, &pruned).into_iter().filter(|it| !it.keeps());
+    let kept =
+        earlier.into_iter().flat_map(|it| decide(it, candidates)).filter(retention::Verdict::keeps);
+    survivors.chain(kept).map(|it| it.candidate.id).collect()
+}
