@@ -57,7 +57,7 @@ const EXIT_CODES_HELP: &str = "Exit codes:
    11  Locked or in use by another process
    12  Wrong or missing key
    20  Damaged data
-   21  The repository does not contain the requested data
+   21  The requested data does not exist, or the host is unsuitable
    64  Invalid configuration
   130  Interrupted";
 

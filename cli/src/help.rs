@@ -92,8 +92,8 @@ const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
         "Recover from an outage or data loss",
         &["recover", "undelete", "restore", "open", "timeline", "stream history"],
     ),
-    ("Back up", &["agent", "snapshot", "status"]),
-    ("Test backups", &["verify", "drill", "audit"]),
+    ("Back up", &["agent install", "agent", "snapshot", "status"]),
+    ("Test backups", &["verify", "drill", "audit", "inspect"]),
     (
         "Set up and maintain",
         &["demo", "init", "keygen", "key", "config", "upkeep", "prune", "copy"],
@@ -131,6 +131,8 @@ pub(crate) fn with_top_level_help(program: Command, list_all: bool) -> Command {
     } else {
         text += &format!("Run `etcdr help --all` to list {} more commands.\n", ungrouped.len());
     }
+
+    text += concat!("Manual: docs/README.md in ", env!("CARGO_PKG_REPOSITORY"), "\n");
 
     let options = heading("Options");
     let template = format!(

@@ -35,6 +35,13 @@ fn advice_for_unknown_command(unknown: &str) -> Option<Message> {
             Message::code("etcdr agent"),
             " to take snapshots on a schedule."
         ],
+        "install" => message![
+            "Run ",
+            Subcommand::AgentInstall,
+            " on each etcd host, and ",
+            Subcommand::UpkeepInstall,
+            " on one other host."
+        ],
         "list" => message![
             "Run ",
             Subcommand::SnapshotList,
