@@ -137,6 +137,7 @@ impl StoreFault {
             .rev()
             .find_map(|text| classify_response(&StoreErrorResponse::find_in_text(text)?))
             .or_else(|| classify_imds_token_failure(&texts))
+            .or_else(|| classify_blocked_connection(&causes))
             .or_else(|| {
                 causes
                     .iter()
@@ -184,6 +185,15 @@ pub(super) fn error_chain<'a>(
 fn is_hard_link_failure(texts: &[String]) -> bool {
     let phrases = ["Unable to rename file", "Unable to copy file"];
     texts.iter().any(|text| phrases.iter().any(|phrase| text.contains(phrase)))
+}
+
+/// A firewall or a security policy denies a connection with the error of an unreadable file. That
+/// is an outage, and says nothing about the object.
+fn classify_blocked_connection(causes: &[&(dyn StdError + 'static)]) -> Option<StoreFault> {
+    let is_request = causes.iter().any(|cause| cause.is::<object_store::client::HttpError>());
+    let is_denied =
+        causes.iter().any(|cause| classify_io_error(*cause, false) == Some(NotPermitted));
+    (is_request && is_denied).then_some(Unreachable)
 }
 
 /// Classifies `cause` if it is an `io::Error`, which is how local disks report failures.
@@ -770,6 +780,20 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn denied_connection_is_an_outage_unlike_a_denied_file() {
+        use object_store::client::{HttpError, HttpErrorKind};
+        let classify = |source| {
+            StoreFault::from_error(&object_store::Error::Generic { store: "test", source })
+        };
+        let denied = || io::Error::from(io::ErrorKind::PermissionDenied);
+        assert_eq!(classify(Box::new(denied())), NotPermitted);
+        assert_eq!(
+            classify(Box::new(HttpError::new(HttpErrorKind::Connect, denied()))),
+            Unreachable
+        );
+    }
 
     #[test]
     fn metadata_service_rejection_means_no_credentials() {
