@@ -11,7 +11,7 @@ use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::kills::RandomKiller;
-use etcdr_tests::process::{CommandOutput, command, run_to_exit};
+use etcdr_tests::process::{CommandOutput, command, run_long_job};
 use etcdr_tests::trees::remove_tree;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::{Rng, write_bulk};
@@ -262,7 +262,7 @@ fn rerun_on_small_disk(dir: &Path, count: usize, seed: u64) {
     unshare.env("ETCDR_TEST_ROUNDS", count.to_string());
     unshare.env("ETCDR_TEST_SEED", seed.to_string());
 
-    let output = run_to_exit(&mut unshare, &[]).assert_ok();
+    let output = run_long_job(&mut unshare).assert_ok();
     assert!(output.stdout_text().contains(" 1 passed;"), "the test did not run: {output:?}");
     eprintln!("{}", output.stderr);
 }
