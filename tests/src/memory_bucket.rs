@@ -99,6 +99,8 @@ pub struct Contents {
     pub series: Vec<Series>,
     /// The requests so far.
     pub log: Vec<LoggedRequest>,
+    /// The `Authorization` header of the last request.
+    pub last_authorization: String,
     /// The time that each request takes.
     pub delay: Duration,
     /// The rate at which each connection transfers, or `None` for no limit.
@@ -314,6 +316,7 @@ impl Contents {
     }
 
     fn answer(&mut self, request: &Parts, body: &Bytes) -> Reply {
+        self.last_authorization = format!("{:?}", request.headers.get("authorization"));
         let query = url::form_urlencoded::parse(request.uri.query().unwrap_or("").as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();
         let parameter = |name: &str| query.get(name).map_or("", String::as_str);

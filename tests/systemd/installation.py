@@ -36,7 +36,9 @@ SAVE = "etcdr snapshot save --agent unix:///run/etcdr/agent.sock"
 UPDATE = "cd /shared; etcdr agent install --update --yes"
 PID = "systemctl show -P MainPID etcdr-agent"
 SSL = "/etc/ssl/etcd/ssl"
-[INSTALL] = re.findall(r"^etcdr agent install (?:.*\\\n)*.*", (PROJECT / "README.md").read_text(), re.MULTILINE)
+README = (PROJECT / "README.md").read_text()
+[README_INSTALL] = re.findall(r"^etcdr agent install (?:.*\\\n)*.*", README, re.MULTILINE)
+INSTALL = README_INSTALL.replace(" --heartbeat-url AGENTS_URL", "")
 # Lists everything that an installation could change.
 HOST_STATE = """find /etc /usr/local /var/lib/etcdr /var/cache/etcdr -type f -exec md5sum {} + -o -print || true
     systemctl is-active etcdr-agent || true"""
@@ -71,6 +73,7 @@ def install(host, flags=""):
     output = result.stdout + result.stderr
     print(f"{output}TIME {time.monotonic() - began:.1f} s to install on {host}", flush=True)
     check("agent-secret" not in output, "the credentials are printed")
+    check(len(result.stdout.splitlines()) < 24, "the result does not fit on a screen")
     return result.stdout
 
 
@@ -218,6 +221,12 @@ def install_with_a_local_repository():
     for host in ("e2", "e3"):
         run(host, f"{command.removesuffix(' --prune')} --yes")
 
+    # An empty directory stands for the mount point of a share that is not mounted.
+    run("e1", "cd /shared; mv '100% local' share; mkdir '100% local'")
+    refused = run("e1", f"{command} --yes", [10]).stderr
+    check("Mount its disk" in refused, refused)
+    run("e1", "cd /shared; rmdir '100% local'; mv share '100% local'")
+
 
 def install_refusals():
     start_store()
@@ -345,6 +354,8 @@ def update_and_uninstall():
         ("", f"{UPDATE} --credentials admin.env --repository s3://backups/new", 64, "no repository"),
         ("", f"{UPDATE} --credentials wrong.env", 1, "invalid credentials"),
         ("", f"etcdr keygen --dir new; {UPDATE} --signing-key new/signing.key", 1, "signing"),
+        ("", f"{UPDATE} --public-key new/signing.pub", 12, "this host signs"),
+        ("", f"{UPDATE} --heartbeat-url http://{STORE}/missing", 1, "heartbeat"),
         ("BindPaths=/missing", f"{UPDATE} {heartbeat}", 1, "/missing"),
         ("InaccessiblePaths=/etc/etcdr/keys", f"{UPDATE} {heartbeat}", 1, "/etc/etcdr/keys"),
         ("", "etcdr agent uninstall", 0, ""),
@@ -382,6 +393,7 @@ def update_and_uninstall():
     left = run("e1", "find /etc -path '*etcdr*' ! -type d; ! pgrep -x etcdr").stdout.split()
     check(left == [f"{CONFIG}.previous"], f"these files are left: {left}")
     check(run("e1", "systemctl show -P MainPID etcd").stdout == etcd, "etcd was restarted")
+    run("e1", f"cd /shared; {INSTALL.replace('--yes', '--unit etcd')} 2>&1 | grep {CONFIG}.previous")
     for host in ALL:
         install(host, "--unit etcd")
         run(host, "systemctl disable --now etcd-events; rm /etc/systemd/system/etcd-events.service")

@@ -21,7 +21,7 @@ from harness import (
     retry,
     run,
 )
-from installation import CONFIG, INSTALL, SAVE, STORE, start_store
+from installation import CONFIG, INSTALL, README_INSTALL, SAVE, STORE, start_store
 
 UPKEEP_HOST = "e4"
 TASKS = ("audit", "drill", "prune")
@@ -118,9 +118,10 @@ def check_protection(change):
 
 def set_up():
     """Returns the output of an `agent install`."""
-    printed = [type_command(host, f"{INSTALL} --heartbeat-url {MONITOR}/agent") for host in ALL]
+    printed = [type_command(host, README_INSTALL.replace("AGENTS_URL", f"{MONITOR}/agent")) for host in ALL]
     type_command(UPKEEP_HOST, f"{UPKEEP} --heartbeat-url {MONITOR}/upkeep --yes")
-    check(count_heartbeats("upkeep") == 1, "the installation does not call the heartbeat once")
+    check(count_heartbeats("upkeep") == 2, "the installer and its last task do not call the heartbeat")
+    run("e1", "! etcdr status 2>&1 | grep 'upkeep install'")
     check_protection("the set-up")
 
     for host in ALL:
@@ -194,32 +195,6 @@ def make_ordinary_changes():
     check_protection("a reboot")
 
 
-def await_agent_heartbeat(is_expected):
-    deadline = time.monotonic() + 180
-    while True:
-        before = count_heartbeats("agent")
-        retry("e1", f"etcdctl put /tick value; {SAVE} --warnings-ok")
-        if (count_heartbeats("agent") > before) == is_expected:
-            return
-        check(time.monotonic() < deadline, f"the agent's heartbeat is not {is_expected}")
-        time.sleep(5)
-
-
-def stop_the_archive():
-    # This edit only shortens the agent's ten minutes, and is taken back.
-    shorten = "s/^agent:/maintenance: {every: 2s}\\n&\\n  takeover: 3s/"
-    run("e1", f"cp {CONFIG} /root/saved; sed -i '{shorten}' {CONFIG}; systemctl restart etcdr-agent")
-    await_agent_heartbeat(True)
-
-    rule = {"Effect": "Deny", "Action": ["s3:PutObject"], "Resource": "arn:aws:s3:::backups/etcd/*/deltas/*"}
-    (SHARED / "deny.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [rule]}))
-    mc(f"mc admin policy create store deny {SHARED}/deny.json; mc admin policy attach store deny --user agent2")
-    await_agent_heartbeat(False)
-    mc("mc admin policy detach store deny --user agent2")
-    await_agent_heartbeat(True)
-    run("e1", f"cp /root/saved {CONFIG}; systemctl restart etcdr-agent")
-
-
 def damage_newest_snapshot():
     """Returns the script for `mc` that repairs it."""
     run("e1", f"etcdctl put /tick value; {SAVE} --warnings-ok")
@@ -233,8 +208,10 @@ def damage_a_backup():
     for _ in range(2):
         check(not run_task("audit", 1), "the heartbeat is called for a damaged backup")
     check(not run_task("prune"), "another task calls the heartbeat despite the damage")
+    retry("e1", "! etcdr status")
     mc(repair)
     run_night()
+    retry("e1", "etcdr status")
 
 
 def replace_a_host(printed):
@@ -252,6 +229,38 @@ def replace_a_host(printed):
     restored = run("e3", f"cat {CONFIG} /etc/etcdr/heartbeat-url /etc/etcdr/keys/*").stdout
     check(restored == settings, f"the settings were\n{settings}\nand are\n{restored}")
     check_protection("a replaced host")
+
+
+def rotate_the_signing_key():
+    """Types only what `keygen` prints. Returns a snapshot that has the old signature."""
+    old = json.loads(run("e1", "etcdr snapshot list -o json").stdout)["snapshots"][0]["id"]
+    run("e1", f"etcdr snapshot hold {old} --reason rotation")
+    printed = type_command(UPKEEP_HOST, "etcdr keygen --dir keys --rotate-signing-key")
+    commands = re.findall(r"^ +(etcdr .* --update .*)", printed, re.MULTILINE)
+    check(len(commands) == 4, f"not two rounds: {commands}")
+    for command in commands:
+        for host in ALL if " agent " in command else [UPKEEP_HOST]:
+            type_command(host, command)
+    check_protection("a new signing key")
+
+    drop = "etcdr keygen --dir dropped --drop-key $(awk '/^earlier/ {print $2}' keys/signing.pub)"
+    run("e1", f"cd /shared; cp -r keys dropped; {drop}")
+    check_no_change([("etcdr agent install --update --public-key dropped/signing.pub", 3, old)], "e1")
+    return old
+
+
+def lose_all_hosts(printed, old_snapshot):
+    cluster("wipe", *ALL, UPKEEP_HOST)
+    [(load, recover)] = re.findall(r"(set -a .*) &&\n +(etcdr recover .*)", printed)
+    for host in ALL:
+        run(host, "echo '# template' > /etc/default/etcd")
+        flags = "--give-up e2 --give-up e3" if host == "e1" else f"--join https://{address('e1')}:2379"
+        install = type_command(host, f"{recover} {flags} --warnings-ok --yes", load).splitlines()[-1]
+        type_command(host, install, f"{load}; HEARTBEAT_URL={MONITOR}/agent")
+        run(host, f"etcdr verify {old_snapshot} --level object")
+    type_command(UPKEEP_HOST, f"{UPKEEP} --heartbeat-url {MONITOR}/upkeep --yes")
+    check_cluster(*ALL)
+    report_commands("the loss of all hosts")
 
 
 def uninstall():
@@ -277,9 +286,9 @@ def live_through():
 
     printed = set_up()
     make_ordinary_changes()
-    stop_the_archive()
     damage_a_backup()
     replace_a_host(printed)
+    lose_all_hosts(printed, rotate_the_signing_key())
     uninstall()
     for host in ALL:
         run(host, f"cd /shared; {INSTALL} --recipient second/recipient.txt")
@@ -330,6 +339,29 @@ def check_refused_installations():
     mc(repair)
 
 
+def replace_the_upkeep_host():
+    """The new host's default policy would keep only one snapshot of each hour."""
+    keep_all = "sed -i 's/keep_daily: .*/keep_last: 77/' /etc/etcdr/upkeep/prune/etcdr.yaml"
+    install = f"cd /shared; {UPKEEP} --tasks prune --yes"
+    run(UPKEEP_HOST, f"{install}; {keep_all}")
+    # The archive would keep these snapshots if they were recent.
+    run("e1", "etcdctl snapshot save /shared/old.db")
+    for minute in range(3):
+        run(UPKEEP_HOST, f"{AS_ADMIN}; etcdr snapshot import /shared/old.db --taken-at 2024-01-01T00:0{minute}:00Z", (0, 3))
+    run_task("prune")
+
+    cluster("wipe", UPKEEP_HOST)
+    for _ in range(2):
+        result = run(UPKEEP_HOST, install, [3])
+        output = " ".join((result.stderr + result.stdout).split())
+        for text in ("20240101T000000Z", "keep_last: 77", "systemctl enable --now etcdr-prune.timer"):
+            check(text in output, f"{text} is not in: {output}")
+        run(UPKEEP_HOST, "! systemctl is-enabled etcdr-prune.timer")
+    run(UPKEEP_HOST, f"{keep_all}; {install}")
+    run_task("prune")
+    run("e1", "etcdr snapshot list --wide | grep 20240101T000000Z")
+
+
 def upkeep_changes():
     """Tasks with their own credentials are refused, installed, updated and removed."""
     start_services()
@@ -378,3 +410,4 @@ def upkeep_changes():
     run(UPKEEP_HOST, "etcdr upkeep uninstall --yes; etcdr upkeep uninstall --yes")
     left = run(UPKEEP_HOST, "find /etc -path '*etcdr*' ! -type d ! -name 'etcdr.yaml*'").stdout
     check(not left, f"these files are left: {left}")
+    replace_the_upkeep_host()

@@ -3,6 +3,7 @@
 
 mod mismatches;
 mod plugins;
+mod signing;
 
 use std::path::PathBuf;
 

@@ -22,8 +22,8 @@ pub(crate) async fn find_kept_on_purpose(
     let mut pruned_at = repository.last_prune(cluster).await?.map(|run| run.at);
     if pruned_at.is_none() {
         // Earlier versions leave only the deletion log.
-        pruned_at =
-            repository.ledger(cluster).await?.deleted(&|_| false).iter().map(|it| it.at).max();
+        let deleted = repository.ledger(cluster).await?.deleted(&|_| false);
+        pruned_at = deleted.iter().map(|it| it.id.time()).max();
     }
     let recorded = match repository.prune_policy(cluster).await? {
         Some((recorded, at)) if recorded == *policy && Some(at) >= pruned_at => {
@@ -54,4 +54,47 @@ fn wanted_snapshots(
     let kept =
         earlier.into_iter().flat_map(|it| decide(it, candidates)).filter(retention::Verdict::keeps);
     survivors.chain(kept).map(|it| it.candidate.id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::TimeDelta;
+    use etcdr_repository::{SnapshotTime, VerificationStatus};
+    use etcdr_schemas::Revision;
+
+    use super::*;
+
+    #[test]
+    fn snapshot_is_wanted_if_it_survived_a_prune_or_the_recorded_policy_keeps_it() {
+        let day = |number| DateTime::UNIX_EPOCH + TimeDelta::days(number);
+        let candidates = [6, 5, 4, 3, 2, 1].map(|number| Candidate {
+            id: SnapshotId::new(day(number), Revision(number), 0),
+            taken: SnapshotTime::At(day(number)),
+            cluster_id: None,
+            imported: false,
+            stored_size: 1,
+            proof: VerificationStatus::ReadBack,
+        });
+        let daily = |days| {
+            Policy::new(&Retention { keep_daily: Some(days), ..Retention::default() }).unwrap()
+        };
+        // The recorded `keep_daily`, the day of the last prune, and the wanted days.
+        let cases: [(_, _, &[i64]); 5] = [
+            (None, None, &[]),
+            (None, Some(2), &[]),
+            (None, Some(4), &[1, 2]),
+            (Some(3), Some(2), &[4, 5, 6]),
+            (Some(1), Some(4), &[1, 2, 6]),
+        ];
+        for (recorded, pruned, expected) in cases {
+            let wanted = wanted_snapshots(
+                &candidates,
+                &daily(2),
+                recorded.map(daily).as_ref(),
+                pruned.map(day),
+            );
+            let days: Vec<_> = wanted.iter().map(|id| id.revision().0).collect();
+            assert_eq!(days, expected, "{recorded:?}, {pruned:?}");
+        }
+    }
 }

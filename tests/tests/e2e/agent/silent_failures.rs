@@ -10,7 +10,7 @@ use etcdr_operations::settings::Settings;
 use etcdr_schemas::{ClusterId, Revision};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
-use etcdr_tests::clock::shifted_clock_env;
+use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::memory_bucket::{self, MemoryBucket};
@@ -68,6 +68,14 @@ fn heartbeat_stops_while_no_agent_archives() {
     wait_until("the heartbeat stops", || !is_called(&agents[0]), || agents[0].log());
     agents[0].wait_for_log(wording("log.heartbeat-withheld"));
 
+    // Only the earlier snapshots tell a restarted agent that the revision is overdue.
+    let is_withheld_after_restart = || {
+        agents[0].start(&backup);
+        agents[0].wait_until_listening();
+        !is_called(&agents[0])
+    };
+    wait_until("a restart does not resume the heartbeat", is_withheld_after_restart, String::new);
+
     // The first agent is frozen while the other one catches up.
     agents[0].process().signal("STOP");
     bucket.contents().refusal = None;
@@ -75,6 +83,85 @@ fn heartbeat_stops_while_no_agent_archives() {
     wait_for_archive(&cluster, &agents[1..]);
     agents[0].process().signal("CONT");
     assert!(is_called(&agents[0]), "{}", agents[0].log());
+}
+
+#[test]
+fn rejected_uploads_are_reported_with_their_reason_until_they_succeed() {
+    let bucket = MemoryBucket::start();
+    let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    let has_reason = |status: &Value| status.to_string().contains("EntityTooLarge");
+
+    bucket.contents().refusal = Some(Box::new(|operation, key| {
+        let is_large = key.contains("/deltas/") || key.contains("/images/");
+        (operation == "PUT" && is_large).then_some((413, "EntityTooLarge"))
+    }));
+    cluster.put("/a", "rejected");
+    let config = agents[0].config_file().to_str().unwrap();
+    let check = backup.run(&["config", "check", "--config", config, "-o", "json"]).assert_code(1);
+    assert!(has_reason(&check.json()), "{check:?}");
+    agents[0].wait_for_status("the reason is shown", has_reason);
+    agents[0].wait_for_log("EntityTooLarge");
+
+    bucket.contents().refusal = None;
+    wait_for_archive(&cluster, &agents);
+    agents[0].wait_for_status("the error ends", |status| status["stream"]["error"].is_null());
+}
+
+#[test]
+fn damaged_audit_is_a_warning_until_its_advice_is_followed() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    let damaged = backup.save();
+    let image = backup.object_keys().into_iter().find(|key| key.contains("/images/")).unwrap();
+    cluster.put("/a", "later");
+    backup.save();
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@daily");
+    agent.config["schedules"] = json!([]);
+    agent.write_config();
+    agent.start(&backup);
+    agent.wait_for_status("it is ready", |status| status["ready"] == true);
+    let address = agent.config["agent"]["admin"]["listen"].as_str().unwrap();
+    let status = || backup.run(&["status", "--agent", address, "-o", "json"]);
+
+    fs::remove_file(backup.object_path(&image)).unwrap();
+    backup.run(&["audit"]).assert_code(20);
+    let has_damage = || has_warning(&status().json(), "audit.damaged");
+    wait_until("the warning appears", has_damage, || agent.log());
+    status().assert_code(3);
+
+    backup.run(&["snapshot", "delete", &damaged, "--force", "--yes"]).assert_ok();
+    wait_for_next_second();
+    backup.run(&["audit"]).assert_ok();
+    wait_until("the warning ends", || !has_damage(), || agent.log());
+}
+
+/// Both repositories have a timeline with the same ID, which ends at different revisions.
+#[test]
+fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its_own() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    cluster.put("/a", "on the share");
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+    let rename = |from, to| fs::rename(backup.path(from), backup.path(to)).unwrap();
+    rename("repository", "share");
+
+    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+    agents[0] = archiving_agent(&backup, "second", cluster.endpoint());
+    cluster.put("/a", "under the mount point");
+    agents[0].start(&backup);
+    wait_for_archive(&cluster, &agents);
+
+    agents[0].process().signal("STOP");
+    rename("repository", "hidden");
+    rename("share", "repository");
+    cluster.put("/a", "after the mount");
+    agents[0].process().signal("CONT");
+    wait_for_archive(&cluster, &agents);
+    backup.run(&["audit", "--warnings-ok"]).assert_ok();
+    let value = backup.run(&["snapshot", "get", "now", "/a", "--warnings-ok"]).assert_ok();
+    assert!(value.stdout_text().contains("after the mount"), "{value:?}");
 }
 
 /// An agent whose own archiver has failed depends on this answer for its heartbeat.

@@ -4,8 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use etcdr_tests::file_faults::{FileFault, FileFaults};
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::{run_isolated, run_isolated_within};
-use etcdr_tests::process::{command, run_to_exit, wait_until};
+use etcdr_tests::process::{command, run_to_exit};
 
 use super::host::Host;
 use crate::stream::{archiving_agent, durable_revision};
@@ -145,7 +146,7 @@ fn data_that_cannot_be_moved_or_compared_is_refused_before_the_stop() {
 
         let faults = FileFaults::new(host.backup.dir(), "wal");
         faults.make_unreadable(host.backup.path("etcd/member/wal").as_ref());
-        let url = format!("http://127.0.0.1:{}", etcdr_tests::ports::free_port());
+        let url = format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port());
         faults
             .run_traced(&mut host.recover(&["--join", &url, "--wait", "--yes"]))
             .0

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::memory_bucket::{self, MemoryBucket};
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::source::SourceSnapshot;
@@ -20,6 +21,12 @@ fn import(backup: &BackupFixture) -> etcdr_tests::process::CommandOutput {
 /// A storage error response (HTTP status, error code and XML body), followed by etcdr's expected
 /// exit code, error message and advice.
 type ErrorCase = (u16, &'static str, &'static str, i32, &'static str, &'static str);
+
+/// A denial in the form of Amazon S3, whose names only resemble an object lock.
+const LONG_DENIAL: &str = "<Message>User: arn:aws:sts::111122223333:assumed-role/retention/\
+    i-0123456789abcdef0 is not authorized to perform: s3:GetObjectRetention on resource: \
+    arn:aws:s3:::backups-with-long-retention/worm/production/etcdr.json with an explicit deny in a \
+    service control policy</Message>";
 
 fn error_cases() -> Vec<ErrorCase> {
     vec![
@@ -95,6 +102,14 @@ fn error_cases() -> Vec<ErrorCase> {
             10,
             "bucket",
             wording("storage.no-bucket-advice"),
+        ),
+        (
+            403,
+            "AccessDenied",
+            LONG_DENIAL,
+            1,
+            "service control policy",
+            wording("storage.denied-advice"),
         ),
         (501, "NotImplemented", "", 1, wording("storage.unsupported"), "save-to-s3"),
         (400, "KMS.DisabledException", "", 1, wording("storage.kms-key-unusable"), "KMS"),
@@ -305,4 +320,22 @@ fn fixture_with_env(backup: &BackupFixture, env: &[(&str, String)]) -> BackupFix
     fixture.set_env("ETCDR_REPOSITORY", &format!("s3://{}/etcd", etcdr_tests::s3::BUCKET));
     let _ = backup;
     fixture
+}
+
+#[test]
+fn requests_are_signed_for_the_configured_region() {
+    let bucket = MemoryBucket::start();
+    let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
+    backup.unset_env("AWS_REGION");
+    // Each variable overrides the one before it.
+    for (variable, region) in [
+        ("UNRELATED", "us-east-1"),
+        ("AWS_DEFAULT_REGION", "eu-west-1"),
+        ("AWS_REGION", "eu-north-1"),
+    ] {
+        backup.set_env(variable, region);
+        backup.run(&["snapshot", "list"]).assert_ok();
+        let authorization = bucket.contents().last_authorization.clone();
+        assert!(authorization.contains(&format!("/{region}/s3/")), "{authorization}");
+    }
 }
