@@ -216,8 +216,7 @@ impl Global {
 
     /// Returns `--public-key` if it was typed. A variable must not change what a service trusts.
     pub(crate) fn typed_public_key(&self) -> Option<PathBuf> {
-        let is_flag =
-            |word: std::ffi::OsString| word.as_encoded_bytes().starts_with(b"--public-key");
+        let is_flag = |word: OsString| word.as_encoded_bytes().starts_with(b"--public-key");
         self.public_key.clone().filter(|_| std::env::args_os().any(is_flag))
     }
 

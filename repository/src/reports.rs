@@ -244,10 +244,7 @@ impl Repository {
         Ok(record.map(|PolicyRecord { at, retention }| (retention, at)))
     }
 
-    async fn read_unsigned_record<T: JsonRecord>(
-        &self,
-        key: &object_store::path::Path,
-    ) -> Result<Option<T>> {
+    async fn read_unsigned_record<T: JsonRecord>(&self, key: &Path) -> Result<Option<T>> {
         match self.read_record(key).await {
             Err(Error::Damaged { .. }) => Ok(None),
             // Credentials that may list only some prefixes get "access denied" for a missing key.

@@ -11,7 +11,6 @@
 //! If the index exceeds its memory limit or a page is corrupt, batches of pages that are read in
 //! file order take the place of the first pass. That takes about one more pass for each gigabyte.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, OnceLock, PoisonError};

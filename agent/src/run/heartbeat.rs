@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use etcdr_operations::{archive, webhook};
-use etcdr_schemas::{Manifest, Revision};
+use etcdr_schemas::Revision;
+use etcdr_schemas::manifest::Manifest;
 use tokio::time::{Instant, timeout};
 
 use super::SharedState;

@@ -51,7 +51,8 @@ pub(super) struct Args {
     #[arg(long, conflicts_with_all = ["post_quantum", "drill_key"])]
     rotate_signing_key: bool,
     /// Time for which hosts may still sign with the old key [default: 7d]
-    #[arg(long, value_name = "TIME", requires = "rotate_signing_key", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(requires = "rotate_signing_key")]
     overlap: Option<Duration>,
     /// Only remove this earlier key from signing.pub, because it is compromised
     #[arg(long, value_name = "KEY")]

@@ -131,6 +131,7 @@ subcommands! {
     RepositoryShow = "repository.show", ["repository", "show"];
     RepositorySign = "repository.sign", ["repository", "sign"];
     Restore = "restore", ["restore"];
+    SnapshotDelete = "snapshot.delete", ["snapshot", "delete"];
     SnapshotExport = "snapshot.export", ["snapshot", "export"];
     SnapshotGet = "snapshot.get", ["snapshot", "get"];
     SnapshotHold = "snapshot.hold", ["snapshot", "hold"];

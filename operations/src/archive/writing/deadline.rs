@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{ClusterId, Manifest, Revision, SnapshotId};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use tokio::time::Instant;
 
 use crate::Error;

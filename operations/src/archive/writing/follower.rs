@@ -370,10 +370,9 @@ impl<'a> Archiver<'a> {
         let (mut writer, witness_queue) = reader.read_during_deferring_error(open).await?;
 
         let has_witness = self.settings.config.stream.witness;
+        let flush = self.flush_periodically(&session.client, &mut reader, &mut writer, on_failure);
         let result = tokio::select! {
-            Err(error) = self.flush_periodically(&session.client, &mut reader, &mut writer, on_failure) => {
-                Err(error)
-            }
+            Err(error) = flush => Err(error),
             () = wait_for_stop(stop) => Ok(()),
             never = self.cross_check_segments(session, witness_queue), if has_witness => {
                 match never {}

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Repository, SealedSegment, StoreFault};
+use etcdr_repository::{Repository, SealedSegment};
+use etcdr_schemas::Revision;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{
     HistoryId, MAX_SEGMENT_BYTES, Position, RowSum, SegmentHead, SegmentKind,
 };
-use etcdr_schemas::{Diagnose as _, Revision};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use super::attempts::StorageAttempts;

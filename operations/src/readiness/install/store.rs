@@ -45,9 +45,9 @@ pub(super) async fn check(
     if !exists && has_used_location(settings, host)? {
         let reason =
             format!("{} has no repository, but this host has used one there", host.location);
-        let next = "Mount its disk, or check the bucket. If the repository is lost for good, create \
-                    a new one with `etcdr init`, and run this command again.";
-        return Err(refusal(ExitCode::NoRepository, reason, next));
+        let next = "Mount its disk, or check the bucket. If the repository is lost for good, \
+                    create a new one with `etcdr init`, and run this command again.";
+        return Err(refusal(ExitCode::RepositoryMissing, reason, next));
     }
     for file in &host.missing_keys {
         let text = format!(

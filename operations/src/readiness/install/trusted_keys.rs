@@ -2,8 +2,9 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, InfoSignature, PublicKey, Repository};
+use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::{Config, NoticeKind, SnapshotId};
+use etcdr_schemas::{NoticeKind, SnapshotId};
 
 use super::Context;
 use crate::Error;

@@ -21,7 +21,7 @@ pub const DATABASE: &str = "member/snap/db";
 /// A database file that supports random access: either the original or a temporary unpacked copy.
 pub(super) enum PlainDatabaseFile {
     Original(PathBuf),
-    Unpacked(OutFile),
+    Unpacked(Box<OutFile>),
 }
 
 impl PlainDatabaseFile {
@@ -41,7 +41,7 @@ impl PlainDatabaseFile {
             for chunk in chunks {
                 file.write_all(&chunk.map_err(|source| EngineError::Source { source })?)?;
             }
-            Ok(Self::Unpacked(file))
+            Ok(Self::Unpacked(Box::new(file)))
         };
         spawn_blocking(write).await?
     }

@@ -14,7 +14,6 @@ use super::heartbeat::find_stale_backups;
 use super::plan::{ETCD_ADVICE, TaskPlan};
 use super::task::{CONFIG, REPOSITORY_ID, Task};
 use crate::Error;
-use crate::management::prune::{self, Mode, Rules};
 use crate::readiness::doctor;
 use crate::readiness::host_role::{find_member, is_in_use};
 use crate::readiness::install::Context;
@@ -26,7 +25,6 @@ use crate::readiness::install::trusted_keys::report_distrusted;
 use crate::readiness::install::units::AGENT_UNIT;
 use crate::recovery::recover::Event;
 use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
 
 /// The directories that the sandbox of the units hides.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];

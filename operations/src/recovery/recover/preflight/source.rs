@@ -21,7 +21,6 @@ use crate::recovery::recover::host::local::used_bytes_of;
 use crate::recovery::recover::omissions::means_newest;
 use crate::recovery::recover::plan::{RestoreSource, SourceLocation};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::probe::health::MIN_FREE_BYTES;
 use crate::recovery::recover::probe::replay;
 use crate::recovery::recover::probe::spare_dir::has_ample_room;
 use crate::recovery::recover::request::Action;
