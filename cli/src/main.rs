@@ -77,6 +77,7 @@ fn main() -> process::ExitCode {
         return code;
     }
     restart::reexec_with_tuned_environment();
+    etcdr_repository::sign::set_clock(context::now);
 
     let matches = match commands::parse_arguments(HelpDetail::from_arguments()) {
         Ok(matches) => matches,

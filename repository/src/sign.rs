@@ -12,7 +12,7 @@
 use std::fmt;
 use std::io::Cursor;
 use std::path::Path;
-use std::time::SystemTime;
+use std::sync::OnceLock;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 use etcdr_schemas::stream::HistoryRecord;
@@ -39,6 +39,14 @@ const TRUSTED_COMMENT_PREFIX: &str = "etcdr ";
 const EARLIER_KEY_PREFIX: &str = "earlier ";
 /// The maximum size of a public key file, which is enough for 700 rotations.
 const MAX_PUBLIC_KEY_FILE_BYTES: u64 = 64 << 10;
+
+static CLOCK: OnceLock<fn() -> DateTime<Utc>> = OnceLock::new();
+
+/// Provides the clock by which keys are retired, once for the process. Without it, a key with a
+/// retirement in the future can neither sign nor verify undated objects.
+pub fn set_clock(clock: fn() -> DateTime<Utc>) {
+    CLOCK.get_or_init(|| clock);
+}
 
 /// The identity of a signed object, which binds a signature to that object.
 #[derive(Debug, Clone)]
@@ -401,13 +409,13 @@ impl PublicKey {
 
 /// Rejects an object that is dated at or after the retirement of its key. An undated object counts
 /// as new, so a key stays fully usable until a retirement that lies in the future.
-#[expect(clippy::disallowed_methods, reason = "a key expires in real time, like a certificate")]
 fn check_key_not_retired(
     until: Option<DateTime<Utc>>,
     timestamp: Option<DateTime<Utc>>,
 ) -> Result<(), SignatureError> {
+    let timestamp = timestamp.or_else(|| CLOCK.get().map(|now| now()));
     match until {
-        Some(until) if timestamp.unwrap_or_else(|| SystemTime::now().into()) >= until => {
+        Some(until) if timestamp.is_none_or(|timestamp| timestamp >= until) => {
             Err(SignatureError::KeyRetired { until })
         }
         _ => Ok(()),
