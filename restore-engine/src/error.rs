@@ -404,6 +404,7 @@ fn usage_advice() -> Message {
 impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Claimed, Damaged, Failed, NotCovered, Usage};
+        let lacks_space = |safe, advice| Diagnosis::transient(Failed, safe, advice);
         match self {
             Self::Read { source, .. } => {
                 Diagnosis::transient(Failed, DATABASE_UNCHANGED, CHECK_STORAGE_ADVICE)
@@ -460,12 +461,8 @@ impl Diagnose for Error {
                 Diagnosis::permanent(Failed, NO_FILES_MOVED, obstacle.advice())
             }
             Self::Busy { .. } => Diagnosis::transient(Claimed, NO_FILES_MOVED, STOP_PROCESS_ADVICE),
-            Self::NoSpace { .. } => {
-                Diagnosis::transient(Failed, TARGET_UNCHANGED, FREE_SPACE_ADVICE)
-            }
-            Self::NoTemporarySpace { .. } => {
-                Diagnosis::transient(Failed, SOURCE_UNCHANGED, TEMPORARY_SPACE_ADVICE)
-            }
+            Self::NoSpace { .. } => lacks_space(TARGET_UNCHANGED, FREE_SPACE_ADVICE),
+            Self::NoTemporarySpace { .. } => lacks_space(SOURCE_UNCHANGED, TEMPORARY_SPACE_ADVICE),
             Self::SelfCheck { .. } => {
                 Diagnosis::permanent(Failed, TARGET_UNCHANGED, CHECK_HOST_ADVICE)
             }

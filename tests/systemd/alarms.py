@@ -68,7 +68,7 @@ def list_faults():
     return [
         ("all agents", ALL, stop("etcdr-agent"), HEARTBEATS, "agent is"),
         ("the archive", ["store"], refuse_changes("agent"), {"agent"}, "AccessDenied"),
-        ("the storage", [*ALL, UPKEEP_HOST], block, HEARTBEATS, "cannot connect"),
+        ("the storage", [*ALL, UPKEEP_HOST], block, HEARTBEATS, "backend is unreachable"),
         ("the credentials", ["store"], disable, HEARTBEATS, "credentials"),
         *((f"the {it}", [UPKEEP_HOST], stop(f"etcdr-{it}.timer"), {"upkeep"}, f"its {it} succeeds") for it in TASKS),
         ("the upkeep host", ["power"], ["power-off", "power-on"], {"upkeep"}, "no drill"),
