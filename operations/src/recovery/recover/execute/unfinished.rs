@@ -58,7 +58,8 @@ impl Drop for UnfinishedRecovery<'_> {
             let action = if is_same { &request.action } else { &Action::Recover };
             report(format!("To continue, run: {}", request.render_confirmed_command(action)));
         }
-        if !has_left {
+        // After an interrupted undo, that command continues instead.
+        if !has_left && request.action != Action::Undo {
             report(format!("To go back, run: {}", request.render_command(Action::Undo.command())));
         }
     }

@@ -25,8 +25,8 @@ enum Reaction {
 const TRIALS: [(Interruption, Reaction); 4] = [
     (Interruption::Kill, Reaction::Repeat),
     (Interruption::Failure, Reaction::Repeat),
-    (Interruption::Kill, Reaction::Undo),
     (Interruption::Kill, Reaction::Overtake),
+    (Interruption::Kill, Reaction::Undo),
 ];
 
 /// Returns every `stride`th combination of the number of a change and a trial.
@@ -72,7 +72,9 @@ pub(super) fn sweep_recovery(scene: &mut Scene, arguments: &str, stride: usize) 
     let before = if arguments == UNDO { saved } else { newest };
     let after = if arguments == ROLLBACK { saved } else { newest };
 
-    for (number, fault, reaction) in combinations(&TRIALS, stride) {
+    // To undo an undo is to repeat the command.
+    let trials = if arguments == UNDO { &TRIALS[..3] } else { &TRIALS };
+    for (number, fault, reaction) in combinations(trials, stride) {
         scene.host.power_off();
         scene.reset();
         scene.host.power_on();
@@ -89,6 +91,7 @@ pub(super) fn sweep_recovery(scene: &mut Scene, arguments: &str, stride: usize) 
             return assert_eq!(scene.served_revision(), after);
         }
         assert_explains_itself(&scene.host, fault, &output);
+        assert!(arguments != UNDO || !output.stderr.contains("To go back"), "{output:?}");
 
         let journal = read_journal(&scene.host);
         let has_begun = journal != earlier;
