@@ -6,9 +6,27 @@ The agents and the timers run by themselves. Only their periods are shortened.
 import json
 import time
 
-from harness import ALL, SHARED, acknowledged, await_health, check, cluster, power_cycle, retry, run
+from harness import (
+    ALL,
+    SHARED,
+    acknowledged,
+    await_health,
+    check,
+    cluster,
+    power_cycle,
+    retry,
+    run,
+)
 from installation import CONFIG
-from year import TASKS, UPDATE_UPKEEP, UPKEEP_HOST, count_heartbeats, mc, set_up, start_services
+from year import (
+    TASKS,
+    UPDATE_UPKEEP,
+    UPKEEP_HOST,
+    count_heartbeats,
+    mc,
+    set_up,
+    start_services,
+)
 
 HEARTBEATS = {"agent", "upkeep"}
 # The monitor raises its alarm after this many seconds without a call.

@@ -14,6 +14,7 @@ use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::memory_bucket::{self, MemoryBucket};
+use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
@@ -86,6 +87,7 @@ fn heartbeat_stops_while_no_agent_archives() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
 fn rejected_uploads_are_reported_with_their_reason_until_they_succeed() {
     let bucket = MemoryBucket::start();
     let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
@@ -138,6 +140,7 @@ fn damaged_audit_is_a_warning_until_its_advice_is_followed() {
 
 /// Both repositories have a timeline with the same ID, which ends at different revisions.
 #[test]
+#[ignore = "extended: slow"]
 fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its_own() {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
@@ -147,11 +150,14 @@ fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its
     let rename = |from, to| fs::rename(backup.path(from), backup.path(to)).unwrap();
     rename("repository", "share");
 
-    backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+    let mut init = backup.command(&["init", "--recipient", &backup.recipient()]);
+    run_to_exit(init.env("HOME", backup.path("other-host")), &[]).assert_ok();
     agents[0] = archiving_agent(&backup, "second", cluster.endpoint());
-    cluster.put("/a", "under the mount point");
     agents[0].start(&backup);
-    wait_for_archive(&cluster, &agents);
+    for value in ["in the base snapshot", "in a segment"] {
+        cluster.put("/a", value);
+        wait_for_archive(&cluster, &agents);
+    }
 
     agents[0].process().signal("STOP");
     rename("repository", "hidden");

@@ -115,7 +115,9 @@ fn temporary_files_leave_room_for_a_running_etcd() {
         shell(&host, "gzip file");
 
         let (disk, file) = (host.backup.path("disk"), host.backup.path("file.gz"));
-        host.backup.set_env("TMPDIR", &disk);
+        let run = |host: &Host, args: &[&str]| {
+            run_to_exit(host.backup.command(args).arg("--warnings-ok").env("TMPDIR", &disk), &[])
+        };
         let commands: [&[&str]; 4] = [
             &["verify", "now"],
             &["inspect", "now"],
@@ -123,11 +125,11 @@ fn temporary_files_leave_room_for_a_running_etcd() {
             &["inspect", &file],
         ];
         for args in commands {
-            host.backup.run(args).assert_code(1).assert_stderr(&disk).assert_stderr("TMPDIR");
+            run(&host, args).assert_code(1).assert_stderr(&disk).assert_stderr("TMPDIR");
         }
         host.power_off();
         for args in commands {
-            host.backup.run(&[args, &["--warnings-ok"]].concat()).assert_ok();
+            run(&host, args).assert_ok();
         }
         shell(&host, "umount -l disk");
     });
