@@ -77,7 +77,6 @@ fn main() -> process::ExitCode {
         return code;
     }
     restart::reexec_with_tuned_environment();
-    etcdr_repository::sign::set_clock(context::now);
 
     let matches = match commands::parse_arguments(HelpDetail::from_arguments()) {
         Ok(matches) => matches,
@@ -98,9 +97,7 @@ fn main() -> process::ExitCode {
         details::enable();
     }
 
-    if let Ok(list) = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")) {
-        etcdr_repository::set_no_proxy(list);
-    }
+    configure_repository_crate();
 
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
@@ -157,6 +154,14 @@ fn main() -> process::ExitCode {
         Ok(ExitCode::Warnings) if warnings_ok => process::ExitCode::SUCCESS,
         Ok(code) => process::ExitCode::from(code as u8),
         Err(error) => exit::report_error(&error, format),
+    }
+}
+
+/// Provides what that library must not read by itself.
+fn configure_repository_crate() {
+    etcdr_repository::sign::set_clock(context::now);
+    if let Ok(list) = std::env::var("NO_PROXY").or_else(|_| std::env::var("no_proxy")) {
+        etcdr_repository::set_no_proxy(list);
     }
 }
 
