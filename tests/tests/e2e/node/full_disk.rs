@@ -62,7 +62,10 @@ fn full_disk_does_not_cause_data_to_be_discarded() {
         acknowledged += 1;
         assert!(acknowledged < 900, "the disk has room: {}", node.log());
     }
-    node.wait_for_phase("waiting", &wording_with("node.crash-loop-disk-full", &[&2]));
+    node.wait_for_phase("waiting", &wording_with("node.crash-loop-disk-full", &[&""]));
+    // The status shows the first count only until the next restart, but the log keeps it.
+    let first = wording_with("node.crash-loop-disk-full", &[&2]);
+    wait_until("the second exit is reported", || node.log().contains(&first), || node.log());
     assert!(node.log().contains("no space left on device"), "{}", node.log());
 
     drop(filler);
