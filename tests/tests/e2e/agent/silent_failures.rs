@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use etcdr_operations::archive::is_archived;
 use etcdr_operations::settings::Settings;
+use etcdr_schemas::config::Config;
 use etcdr_schemas::{ClusterId, Revision};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
@@ -159,9 +160,20 @@ fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its
         wait_for_archive(&cluster, &agents);
     }
 
+    let mut settings = Settings::default();
+    settings.config.repository.url.clone_from(&backup.repository);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let opened = runtime.block_on(settings.open()).unwrap();
+    let Config { cluster: name, retention, .. } = &settings.config;
+    let write = || {
+        runtime.block_on(opened.record_prune_policy(name, retention, chrono::DateTime::UNIX_EPOCH))
+    };
+    write().unwrap();
+
     agents[0].process().signal("STOP");
     rename("repository", "hidden");
     rename("share", "repository");
+    write().unwrap_err();
     cluster.put("/a", "after the mount");
     agents[0].process().signal("CONT");
     wait_for_archive(&cluster, &agents);
