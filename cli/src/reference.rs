@@ -1,6 +1,6 @@
 //! Generates the reference of the commands, settings and codes, and checks that it is current.
 //!
-//! Run `ETCDR_BLESS=1 cargo test -p etcdr --bin etcdr reference` to rewrite the pages instead. Only
+//! Run `ETCDR_BLESS=1 cargo test -p etcdr --lib reference` to rewrite the pages instead. Only
 //! the text between the two markers of a page is generated.
 
 mod codes;
