@@ -170,7 +170,11 @@ impl BackupFixture {
     /// Runs `etcdr` to completion.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> CommandOutput {
-        run_to_exit(&mut self.command(args), &[])
+        let output = run_to_exit(&mut self.command(args), &[]);
+        if args.contains(&"save") {
+            crate::clock::record_save();
+        }
+        output
     }
 
     /// Runs `etcdr` with JSON output and returns the report, validated against its schema.

@@ -3,6 +3,7 @@
 //! The clock is shifted by a preloaded library. Go programs such as etcd call the kernel directly,
 //! so they still see the correct time.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -50,4 +51,25 @@ pub fn wait_for_next_second() {
 
     let subsec_nanos = UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
     std::thread::sleep(Duration::from_secs(1) - Duration::from_nanos(subsec_nanos.into()) + MARGIN);
+}
+
+thread_local! {
+    /// The second in which this test last saved a snapshot.
+    static LAST_SAVE: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+fn current_second() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+pub(crate) fn record_save() {
+    LAST_SAVE.set(Some(current_second()));
+}
+
+/// Waits until a new snapshot sorts after this test's last one, even if it has a lower revision. A
+/// fast host can save, reset etcd and save again within one second.
+pub(crate) fn leave_second_of_last_save() {
+    if LAST_SAVE.get() == Some(current_second()) {
+        wait_for_next_second();
+    }
 }

@@ -164,6 +164,8 @@ impl Cluster {
     }
 
     fn spawn_member(&mut self, index: usize) {
+        crate::clock::leave_second_of_last_save();
+
         let member = &self.members[index];
         let scheme = if self.settings.tls { "https" } else { "http" };
         // A restarted member keeps its endpoint.
