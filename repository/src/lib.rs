@@ -89,6 +89,7 @@
 //! ```
 
 mod deprecated;
+mod lanes;
 pub mod layout;
 mod store;
 

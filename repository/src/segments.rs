@@ -15,7 +15,7 @@ use etcdr_schemas::stream::{
     HistoryId, HistoryRecord, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES, STREAM_FORMAT, SegmentBody,
     SegmentHead, SegmentKind,
 };
-use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
+use etcdr_schemas::{ClusterName, Revision};
 use futures_util::future::join3;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
+use crate::lanes::digest_expecting;
 use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
 use crate::scan::KeyPosition;
@@ -477,7 +478,10 @@ impl Repository {
         bytes: Bytes,
     ) -> Result<(SegmentHead, Bytes, usize)> {
         let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
-        if !has_intact_body(&head, &bytes, body_offset) {
+        // Hashing a large segment would hold up the downloads on this thread.
+        let (header, whole) = (head.clone(), bytes.clone());
+        let check = move || Ok(has_intact_body(&header, &whole, body_offset));
+        if !bridge::spawn_blocking(&Handle::current(), check).join().await? {
             return Err(Error::damaged(
                 &segment.key,
                 "its contents do not match the size or checksum in its header",
@@ -566,7 +570,7 @@ impl Repository {
 fn has_intact_body(head: &SegmentHead, bytes: &[u8], body_offset: usize) -> bool {
     let body = bytes.get(body_offset..).unwrap_or_default();
     let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
-    body.len() as u64 == *stored_size && Sha256Digest::of(body) == *stored_sha256
+    body.len() as u64 == *stored_size && digest_expecting(body, *stored_sha256) == *stored_sha256
 }
 
 // Timeline records, which define where each timeline starts (docs/format.md, "Timelines").

@@ -127,7 +127,7 @@ fn run_rounds<W: Word>(
 }
 
 /// Returns the AVX2 token, or `None` if the CPU lacks AVX2 or has the faster SHA instructions.
-fn detect_avx2() -> Option<Avx2> {
+pub(super) fn detect_avx2() -> Option<Avx2> {
     let has_sha_instructions = std::arch::is_x86_feature_detected!("sha");
     // Tests use this implementation on every CPU that supports AVX2.
     if has_sha_instructions && !cfg!(test) { None } else { Level::new().as_avx2() }

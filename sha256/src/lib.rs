@@ -264,6 +264,17 @@ impl Sha256State {
         self
     }
 
+    /// Returns `true` if [`Self::advance_sections`] is several times as fast on this CPU as hashing
+    /// the sections in turn.
+    #[must_use]
+    pub fn has_fast_sections() -> bool {
+        #[cfg(target_arch = "x86_64")]
+        if avx2::detect_avx2().is_some() {
+            return true;
+        }
+        false
+    }
+
     /// Hashes sections of a stream in parallel, each from its state in `before`, and returns the
     /// resulting states. The sections must have the same length. A trailing partial block is
     /// ignored.

@@ -1,6 +1,6 @@
-//! The SHA-256 of stored snapshot data, which a save computes three times.
+//! The SHA-256 of a whole object of stored snapshot data.
 //!
-//! These digests need no intermediate states, so they can use the assembly code of AWS-LC. On a CPU
+//! This digest needs no intermediate states, so it can use the assembly code of AWS-LC. On a CPU
 //! without SHA instructions, that is faster than [`etcdr_schemas::RunningSha256`].
 
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -27,12 +27,6 @@ impl Default for Hasher {
 }
 
 impl Hasher {
-    pub(super) fn digest_of(bytes: &[u8]) -> Sha256Digest {
-        let mut hasher = Self::default();
-        hasher.update(bytes);
-        hasher.finish()
-    }
-
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

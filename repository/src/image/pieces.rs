@@ -13,7 +13,7 @@ use etcdr_schemas::manifest::{Image, PieceList};
 
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
-use crate::image::hashing::Hasher;
+use crate::lanes::{ChunkDigests, digest_expecting};
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 const DATA_CHUNK_BYTES: u32 = 4 << 20;
@@ -234,7 +234,7 @@ impl ChunkChecksumList {
             let (piece_bytes, remaining) = rest.split_at(size.min(rest.len()));
             let expected =
                 *self.digests.get(self.layout.digest_index(&piece)).ok_or_else(missing)?;
-            let found = Hasher::digest_of(piece_bytes);
+            let found = digest_expecting(piece_bytes, expected);
             if expected != found {
                 return Err(Error::DigestMismatch {
                     key: key.to_owned(),
@@ -256,9 +256,8 @@ pub(crate) struct ChunkHasher {
     /// The bytes received while the age header is incomplete, or `None` after the header.
     partial_age_header: Option<Vec<u8>>,
     layout: ChunkLayout,
-    current_hasher: Hasher,
-    current_chunk_bytes: u32,
-    digests: Vec<Sha256Digest>,
+    header_digest: Option<Sha256Digest>,
+    chunks: ChunkDigests,
 }
 
 impl ChunkHasher {
@@ -271,9 +270,8 @@ impl ChunkHasher {
                 chunk_size: DATA_CHUNK_BYTES,
                 stored_size: 0,
             },
-            current_hasher: Hasher::default(),
-            current_chunk_bytes: 0,
-            digests: Vec::new(),
+            header_digest: None,
+            chunks: ChunkDigests::new(DATA_CHUNK_BYTES as usize),
         }
     }
 
@@ -281,7 +279,7 @@ impl ChunkHasher {
     pub(crate) fn update(&mut self, bytes: &[u8]) -> Result<(), AgeHeaderError> {
         self.layout.stored_size = self.layout.stored_size.saturating_add(bytes.len() as u64);
         let Some(header) = &mut self.partial_age_header else {
-            self.hash_payload(bytes);
+            self.chunks.update(bytes);
             return Ok(());
         };
 
@@ -294,39 +292,19 @@ impl ChunkHasher {
             let buffered = self.partial_age_header.take().unwrap_or_default();
             let (header, rest) = buffered.split_at(end);
             self.layout.age_header_size = end as u64;
-            self.digests.push(Sha256Digest::of(header));
-            self.hash_payload(rest);
+            self.header_digest = Some(Sha256Digest::of(header));
+            self.chunks.update(rest);
         }
         Ok(())
     }
 
-    fn hash_payload(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() {
-            let space_left = (self.layout.chunk_size - self.current_chunk_bytes) as usize;
-            let (head, rest) = bytes.split_at(bytes.len().min(space_left));
-            self.current_hasher.update(head);
-            self.current_chunk_bytes += u32::try_from(head.len()).unwrap_or(u32::MAX);
-            bytes = rest;
-            if head.len() == space_left {
-                self.finish_chunk();
-            }
-        }
-    }
-
-    fn finish_chunk(&mut self) {
-        self.current_chunk_bytes = 0;
-        self.digests.push(std::mem::take(&mut self.current_hasher).finish());
-    }
-
     /// Returns the checksums of all chunks. Fails if the header is incomplete.
-    pub(crate) fn finish(mut self) -> Result<ChunkChecksumList, AgeHeaderError> {
+    pub(crate) fn finish(self) -> Result<ChunkChecksumList, AgeHeaderError> {
         if self.partial_age_header.is_some() {
             return Err(AgeHeaderError);
         }
-        if self.current_chunk_bytes > 0 {
-            self.finish_chunk();
-        }
-        Ok(ChunkChecksumList { layout: self.layout, digests: self.digests.into() })
+        let digests = self.header_digest.into_iter().chain(self.chunks.finish()).collect();
+        Ok(ChunkChecksumList { layout: self.layout, digests })
     }
 }
 
