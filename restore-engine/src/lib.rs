@@ -103,6 +103,7 @@ pub mod stream;
 pub use check::status::{Status, status};
 pub use check::{inspect, semantic, status};
 pub use disk::flocks::LockHolder;
+pub use disk::pipe::{BackgroundWriter, write_in_background};
 pub use disk::{durable, local, outfile, temporary};
 pub use error::quote;
 pub use error::{Error, Obstacle, Result};

@@ -12,13 +12,13 @@
 //! file order take the place of the first pass. That takes about one more pass for each gigabyte.
 
 use std::path::Path;
-use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision};
 
 use crate::check::structure::Outline;
 use crate::check::summaries::{LeafSummaries, LeafSummarySink};
+use crate::disk::pipe::read_ahead;
 use crate::disk::space::TemporarySpace;
 use crate::disk::temporary::TemporaryFile;
 use crate::format::bolt::db::ReadWindow;
@@ -245,6 +245,15 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
                     |source| Error::Local { action: "write the database in", path, source };
                 return Err(take_wrapped_error(source).unwrap_or_else(failure));
             }
+            None if is_in_file_order(&leaves) => {
+                let batches = self.limits.batches_in_file_order(&leaves);
+                read_ahead(batches.map(|batch| sort(batch, None)), 1, |batches| {
+                    for batch in batches {
+                        drain(batch?, None)?;
+                    }
+                    Ok::<_, Error>(())
+                })?;
+            }
             None | Some(Err(Error::Write { .. })) => {
                 for batch in self.limits.batches_in_memory(&leaves) {
                     drain(sort(batch, None)?, None)?;
@@ -274,8 +283,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     /// Creates the temporary file for sorting `leaves`. Returns `None` if that is impossible or
     /// useless: if the leaves are in order, their batches add up to a single pass.
     fn create_sort_file(&self, leaves: &[Leaf]) -> Option<TemporaryFile> {
-        let is_needed = !leaves.is_sorted_by_key(|leaf| leaf.page)
-            && self.limits.batches_in_memory(leaves).nth(1).is_some();
+        let is_needed =
+            !is_in_file_order(leaves) && self.limits.batches_in_memory(leaves).nth(1).is_some();
         let dir = self.db.scratch_dir().filter(|_| is_needed)?;
         TemporaryFile::create(dir, self.db.scratch_key()).ok()
     }
@@ -358,6 +367,10 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     }
 }
 
+fn is_in_file_order(leaves: &[Leaf]) -> bool {
+    leaves.is_sorted_by_key(|leaf| leaf.page)
+}
+
 /// Passes all pages of `db` to `sink`. A second thread reads them, because decompressing snapshot
 /// data takes longer than indexing it.
 fn copy_to_sink<R: ReadAt>(
@@ -373,22 +386,14 @@ fn copy_to_sink<R: ReadAt>(
         read_at_offset(db.source(), &mut bytes, offset).map(|()| bytes)
     };
 
-    let (sender, receiver) = sync_channel(MAX_QUEUED_READS);
-    std::thread::scope(|scope| {
-        scope.spawn(move || {
-            for index in 0..db.size().div_ceil(READ_BYTES) {
-                let result = read(index * READ_BYTES);
-                let has_failed = result.is_err();
-                if sender.send(result).is_err() || has_failed {
-                    return;
-                }
-            }
-        });
-        receiver.into_iter().try_for_each(|bytes: Result<Vec<u8>>| {
+    let reads = (0..db.size().div_ceil(READ_BYTES)).map(|index| read(index * READ_BYTES));
+    read_ahead(reads, MAX_QUEUED_READS, |reads| {
+        for bytes in reads {
             let bytes = bytes?;
             progress.advance(bytes.len() as u64);
-            sink.write(&bytes)
-        })
+            sink.write(&bytes)?;
+        }
+        Ok(())
     })
 }
 

@@ -21,8 +21,10 @@ use crate::ordered::{IndexedDb, ScanTotals};
 use crate::scan::hash::{HashKvFilter, LiveRecordSet};
 use crate::scan::keys::LiveRecordLimits;
 
+mod first_pass;
 mod leases;
 
+use first_pass::ChangedKeys;
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
@@ -45,6 +47,11 @@ pub trait RowSource {
     /// Returns the total size of the records' keys and values, if it is known in advance.
     fn record_bytes(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns `true` if there is enough memory to read the records while the snapshot is read.
+    fn can_be_read_with_base(&self) -> bool {
+        false
     }
 
     /// Returns the recorded TTL in seconds for each lease ID. The map is complete only after
@@ -82,6 +89,16 @@ pub struct ReplayTarget {
     pub hashed: Option<(Revision, i64)>,
 }
 
+impl ReplayTarget {
+    /// Returns the limits up to which the hash and the compaction need each key's newest record.
+    fn live_record_limits(self) -> [Option<LiveRecordLimits>; 2] {
+        let for_hash = |(at, compact)| HashKvFilter::required_live_record_limits(at, compact);
+        let for_compaction =
+            |at: Revision| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 };
+        [self.hashed.and_then(for_hash), self.compacted.map(for_compaction)]
+    }
+}
+
 /// The result of a replay.
 #[derive(Debug)]
 pub struct ReplayOutput<W> {
@@ -116,7 +133,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     let names: BTreeSet<_> =
         base_buckets.iter().map(|bucket| bucket.name.as_slice()).chain(replaced).collect();
 
-    let base = &IndexedDb::read(base, moment.at, progress)?;
+    let (base, keys) = &first_pass::read(base, source, moment, progress)?;
     for name in names {
         out.bucket(name)?;
         if let Some(rows) = source.bucket(name) {
@@ -133,7 +150,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
                     }
                     row.with_encoded_bytes(|key| out.row(key, message))
                 };
-                hash = replay_key_bucket(base, source, moment, Some(&mut write), progress)?;
+                hash = replay_key_bucket(base, keys, source, moment, Some(&mut write), progress)?;
             }
             buckets::LEASE => {
                 let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
@@ -173,8 +190,9 @@ pub fn replay_hash<R: ReadAt>(
     moment: ReplayTarget,
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
-    let base = IndexedDb::read(base, moment.at, progress)?;
-    replay_key_bucket(&base, source, ReplayTarget { compacted: None, ..moment }, None, progress)
+    let moment = ReplayTarget { compacted: None, ..moment };
+    let (base, keys) = first_pass::read(base, source, moment, progress)?;
+    replay_key_bucket(&base, &keys, source, moment, None, progress)
 }
 
 /// Decides which records survive the compaction, and which ones HashKV includes.
@@ -189,20 +207,19 @@ impl RecordSelection {
     /// records to find the newest record of each key.
     fn new<R: ReadAt>(
         base: &IndexedDb<'_, R>,
+        keys: &ChangedKeys,
         source: &mut dyn RowSource,
-        ReplayTarget { compacted, hashed, .. }: ReplayTarget,
+        moment: ReplayTarget,
         progress: &dyn Progress,
     ) -> Result<Self> {
-        let hash_marks =
-            hashed.and_then(|(at, compact)| HashKvFilter::required_live_record_limits(at, compact));
-        let compaction_marks = compacted
-            .map(|at| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 });
+        let ReplayTarget { compacted, hashed, .. } = moment;
+        let [hash_marks, compaction_marks] = moment.live_record_limits();
         let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
         let mut newest = LiveRecordSet::scan_for_each_limit(
             base.db().scratch_dir(),
             &|consume| base.visit_summaries(consume),
             &marks,
-            &mut |up_to, visit| read_changes(source, up_to, visit, "changes", progress),
+            &mut |up_to, visit| keys.visit(source, up_to, visit, progress),
         )?
         .into_iter();
 
@@ -229,12 +246,13 @@ impl RecordSelection {
 /// the later ones from `source`. Returns the HashKV, if `moment` requests it.
 fn replay_key_bucket<R: ReadAt>(
     base: &IndexedDb<'_, R>,
+    keys: &ChangedKeys,
     source: &mut dyn RowSource,
     moment: ReplayTarget,
     mut write: Option<&mut TakeRow<'_>>,
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
-    let selection = RecordSelection::new(base, source, moment, progress)?;
+    let selection = RecordSelection::new(base, keys, source, moment, progress)?;
     let is_written = write.is_some();
     let is_wanted = |index, row| is_written && selection.survives(index, row);
     let mut write = |row, message: &[u8]| write.as_mut().map_or(Ok(()), |it| it(row, message));

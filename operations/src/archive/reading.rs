@@ -17,6 +17,7 @@ pub(super) mod key_history;
 pub(super) mod lineages;
 pub(super) mod metadata;
 pub(super) mod overview;
+mod read_plan;
 pub(super) mod records;
 pub(super) mod restorable_periods;
 mod skipped;

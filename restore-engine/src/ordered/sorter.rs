@@ -39,6 +39,12 @@ impl SortLimits {
     pub(super) fn batches_in_memory(self, leaves: &[Leaf]) -> impl Iterator<Item = &[Leaf]> {
         split_leaves(leaves, self.buffers)
     }
+
+    /// Splits `leaves` into small batches, of which several fit in memory. That costs no further
+    /// pass if the leaves are in file order.
+    pub(super) fn batches_in_file_order(self, leaves: &[Leaf]) -> impl Iterator<Item = &[Leaf]> {
+        split_leaves(leaves, self.buffers / 16)
+    }
 }
 
 /// Returns the space that all records of a leaf take in a sorter.

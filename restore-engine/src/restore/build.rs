@@ -21,7 +21,7 @@ use super::rebuild::{self, RebuildOutcome, RebuildPrescan};
 use super::verify::{self, DatabaseVerification};
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
-use crate::disk::pipe::BackgroundWriter;
+use crate::disk::pipe::write_in_background;
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::bolt::patch::{self, Patch};
@@ -222,19 +222,8 @@ fn rewrite_source(
     let mut file = disk.create_file(db_path)?;
     file.start_background_sync()?;
 
-    let (file, rewritten) = std::thread::scope(|scope| {
-        let (out, write) = BackgroundWriter::new(file);
-        let writer = scope.spawn(write);
-        let rewritten = check_and_rewrite(plan, rebuild, &source, out, progress);
-        (writer.join(), rewritten)
-    });
-    let thread_error = |_| Error::SelfCheck {
-        path: scratch_path.to_owned(),
-        reason: "a worker thread stopped unexpectedly".to_owned(),
-    };
-    // Report a write error first, because a disk failure also breaks the pipe.
-    let file = file.map_err(thread_error)?.map_err(|source| Error::Write { page: 0, source })?;
-    let (outcome, changes, corrupt_freelist) = rewritten?;
+    let (file, (outcome, changes, corrupt_freelist)) =
+        write_in_background(file, |out| check_and_rewrite(plan, rebuild, &source, out, progress))?;
 
     // Remove the staged source now, because the other members' copies need its disk space.
     disk.remove_file(scratch_path)?;

@@ -12,6 +12,7 @@ use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
 use crate::check::structure::{check, is_damage_beyond_freelist};
 use crate::disk::durable::NewFile;
 use crate::disk::local::LocalFile;
+use crate::disk::pipe::read_ahead;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Db, ScanBudget};
 use crate::format::wal::RESTORE_TERM;
@@ -100,18 +101,13 @@ fn examine_in_file_order(
     // The file has no checksum, so it need not be hashed.
     let checked = HashVerifier::ByWriter(History::All);
     let unhashed = ExpectedChecksum { size: file.size(), sha256: Sha256Digest::of(&[]), checked };
-    let chunks = &mut chunks_of(file).map(|chunk| progress.go_on().and(chunk));
+    let chunks = chunks_of(file).map(|chunk| progress.go_on().and(chunk));
 
     let budget = VERIFY_SCAN_BUDGET;
-    match semantic::examine_stream(
-        chunks,
-        Some(unhashed),
-        file,
-        None,
-        budget,
-        scratch_dir,
-        progress,
-    )? {
+    let examined = read_ahead(chunks, 1, |chunks| {
+        semantic::examine_stream(chunks, Some(unhashed), file, None, budget, scratch_dir, progress)
+    });
+    match examined? {
         (_, Some(verdict)) => Ok(verdict),
         (_, None) => semantic::examine_with(file, None, budget, scratch_dir, progress),
     }

@@ -16,7 +16,7 @@ use super::outcome::{ApplyEntryError, ApplyEntryResult};
 use super::readable::RecordSample;
 use super::small_buckets::InMemoryBuckets;
 use super::spool::ReplayedRecordSpool;
-use crate::disk::pipe::BackgroundWriter;
+use crate::disk::pipe::write_in_background;
 use crate::format::bolt::Db;
 use crate::format::buckets::{CLUSTER, MEMBERS, MEMBERS_REMOVED};
 use crate::format::facts::read_facts_and_key_bucket;
@@ -332,16 +332,9 @@ impl Replay {
         let moment = ReplayTarget { at, compacted, snapshot: at, hashed: None };
         let mut changes = ReplayedChanges { state: &self.state, empty_lease_ttls: BTreeMap::new() };
 
-        let (pipe, write) = BackgroundWriter::new(out);
-        let (replayed, written) = std::thread::scope(|scope| {
-            let writer = scope.spawn(write);
-            let replayed = replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop);
-            (replayed, writer.join())
-        });
-        // Report a write error first, because it also breaks the pipe.
-        let written = written.map_err(|_| Error::Stopped)?;
-        let out = written.map_err(|source| Error::Write { page: 0, source })?;
-        replayed?;
+        let (out, ()) = write_in_background(out, |pipe| {
+            replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop)
+        })?;
         Ok((out, self.digest()))
     }
 

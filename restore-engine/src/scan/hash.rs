@@ -22,7 +22,7 @@ use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::{LeafVisitor, walk_leaves};
 use crate::format::bolt::{Bucket, Db, ScanBudget};
 use crate::format::facts::read_facts_and_key_bucket;
-use crate::format::mvcc::{RowKey, RunningCrc, TakeRow, key_of};
+use crate::format::mvcc::{RowKey, RunningCrc, key_of};
 use crate::{Error, Result};
 
 /// The number of threads used by functions that have no `workers` parameter.
@@ -107,6 +107,9 @@ pub(crate) struct KeyBucketTotals {
 pub(crate) type SummarizedLeaves<'a> =
     dyn FnMut(&[(u64, LeafRecordSummary<()>)]) -> Result<()> + 'a;
 
+/// A callback that receives the key of each archived record, or `None` if the record is invalid.
+pub(crate) type TakeChangedKey<'a> = dyn FnMut(RowKey, Option<KeyFingerprint>) -> Result<()> + 'a;
+
 /// The set of records in the `key` bucket that are the newest record of a live key.
 pub(crate) struct LiveRecordSet(MultiPassHashKv<NoopAnalyzer>);
 
@@ -119,7 +122,7 @@ impl LiveRecordSet {
         scratch_dir: Option<&Path>,
         read_leaves: &dyn Fn(&mut SummarizedLeaves<'_>) -> Result<()>,
         marks: &[LiveRecordLimits],
-        read_changes: &mut dyn FnMut(Revision, &mut TakeRow<'_>) -> Result<()>,
+        read_changes: &mut dyn FnMut(Revision, &mut TakeChangedKey<'_>) -> Result<()>,
     ) -> Result<Vec<Self>> {
         let Some(revision) = marks.iter().map(|marks| Revision(marks.as_of_revision)).max() else {
             return Ok(Vec::new());
@@ -144,17 +147,17 @@ impl LiveRecordSet {
             let last_stored_row = sets.first().and_then(|set| set.0.last_record_in_pass());
             let last_stored_revision = last_stored_row.map_or(Revision(0), |row| row.main);
             let mut batch = LeafRecordSummary::default();
-            read_changes(revision, &mut |row, message| {
+            read_changes(revision, &mut |row, key| {
                 if row.main <= last_stored_revision || row.main > revision {
                     return Ok(());
                 }
-                let key = key_of(message).ok_or_else(|| {
+                let key = key.ok_or_else(|| {
                     invalid_key_record_error(
                         &row.encode(),
                         "the value is not a valid KeyValue message",
                     )
                 })?;
-                batch.push(row, KeyFingerprint::from_key(key), ());
+                batch.push(row, key, ());
                 if batch.records.len() >= ARCHIVED_RECORDS_PER_BATCH {
                     Self::add_leaves(&mut sets, &[(0, std::mem::take(&mut batch))])?;
                 }

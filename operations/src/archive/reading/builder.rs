@@ -1,13 +1,12 @@
 //! Rebuilds the database at a recovery point by replaying segments on a base snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, BufWriter, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::iter::Peekable;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use etcdr_repository::{Identities, ListedSegment, OpenSegment, RandomImage, Repository};
-use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::local::LocalFile;
@@ -17,6 +16,7 @@ use etcdr_restore_engine::replay::{
     GuessReason, GuessedTtl, ReplayTarget, RowSource, replay, replay_hash,
 };
 use etcdr_restore_engine::segment::Decoder;
+use etcdr_restore_engine::{Error as EngineError, write_in_background};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::{Position, SegmentHead, StreamHash};
@@ -30,6 +30,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::finder::Finder;
 use super::joins::JoinCheck;
 use super::metadata::SegmentMetadata;
+use super::read_plan::{MAX_PREFETCHED_SEGMENTS, ReadPlan};
 use crate::Error;
 use crate::archive::graph::recovery_point::FoundMoment;
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
@@ -108,12 +109,13 @@ impl Finder<'_> {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
             let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
             let (target, proven) = changes.choose_target(&db, history)?;
-            let out = BufWriter::with_capacity(1 << 20, file);
-            let replayed = replay(&db, &mut changes.segments, target, out, progress.as_ref())?;
-            require_reported_hash(replayed.hash, proven.as_ref())?;
+            let (mut file, (hash, guessed_ttls)) = write_in_background(file, |out| {
+                let replayed = replay(&db, &mut changes.segments, target, out, progress.as_ref())?;
+                Ok((replayed.hash, replayed.guessed_ttls))
+            })?;
+            require_reported_hash(hash, proven.as_ref())?;
 
             let content = format!("{source_identity} {} {:?}", target.at, target.compacted);
-            let mut file = replayed.out.into_inner().map_err(io::IntoInnerError::into_error)?;
             file.end_write_behind()?;
             let size = file.current_path().metadata()?.len();
 
@@ -126,7 +128,7 @@ impl Finder<'_> {
                     _ => History::All,
                 },
                 proven,
-                guessed_ttls: replayed.guessed_ttls,
+                guessed_ttls,
             })
         };
         spawn_blocking(work).await?
@@ -392,7 +394,7 @@ pub(crate) struct SegmentRecordSource {
     reader: SegmentReader,
     segments: Vec<SegmentWithHeader>,
     base_position: Option<Position>,
-    /// The snapshot that a replay reads in turn with the segments, and whose memory they reuse.
+    /// The snapshot that a replay reads. If they take turns, the segments reuse its memory.
     base_snapshot: Option<Arc<RandomImage>>,
     metadata: SegmentMetadata,
     /// Receives the object key of the first segment that cannot be read.
@@ -430,15 +432,10 @@ impl SegmentReader {
     }
 }
 
-/// The maximum number of segments that are read ahead while one is decompressed. Reading ahead
-/// hides latency, because a short segment takes as long to fetch as a one-megabyte segment.
-const MAX_PREFETCHED_SEGMENTS: usize = 16;
-/// The total size of the segments that may be read ahead even on a slow link.
-const MIN_PREFETCHED_BYTES: u64 = 8 << 20;
-
 /// Yields segments in order, and reads the following segments in the background.
 struct SegmentPrefetcher<'a, I: Iterator<Item = &'a SegmentWithHeader>> {
     reader: &'a SegmentReader,
+    plan: ReadPlan,
     remaining: Peekable<I>,
     in_flight: VecDeque<(&'a SegmentWithHeader, JoinHandle<OpenSegmentResult>)>,
 }
@@ -447,8 +444,7 @@ impl<'a, I: Iterator<Item = &'a SegmentWithHeader>> SegmentPrefetcher<'a, I> {
     /// Starts background reads until a prefetch limit is reached. A single segment may exceed the
     /// limit on bytes.
     fn start_background_reads(&mut self) {
-        // A segment is in memory twice while it is decrypted.
-        let max_bytes = (self.reader.repository.read_ahead_bytes() / 2).max(MIN_PREFETCHED_BYTES);
+        let max_bytes = self.plan.prefetched_bytes(self.reader.repository.read_ahead_bytes());
         let mut bytes: u64 = self.in_flight.iter().map(|((segment, _), _)| segment.size).sum();
         while self.in_flight.len() < MAX_PREFETCHED_SEGMENTS
             && let Some(next) = self.remaining.next_if(|(segment, _)| {
@@ -475,6 +471,11 @@ fn into_engine_error(error: etcdr_repository::Error) -> EngineError {
 }
 
 impl SegmentRecordSource {
+    fn read_plan(&self) -> ReadPlan {
+        let base_bytes = self.base_snapshot.as_deref().map(RandomImage::size);
+        ReadPlan::choose(base_bytes, self.segments.iter().map(|(it, head)| (it.size, head.rows)))
+    }
+
     /// Records that `segment` cannot be read.
     fn mark_segment_unreadable(&self, segment: &ListedSegment) {
         let _ = self.unreadable_segment_key.set(segment.key().to_owned());
@@ -492,8 +493,12 @@ impl SegmentRecordSource {
         let mut block = Vec::new();
         let needed = self.segments.iter().take_while(|(_, head)| head.first <= up_to).count();
         let remaining = self.segments.iter().take(needed.max(1)).peekable();
-        let mut prefetcher =
-            SegmentPrefetcher { reader: &self.reader, remaining, in_flight: VecDeque::new() };
+        let mut prefetcher = SegmentPrefetcher {
+            reader: &self.reader,
+            plan: self.read_plan(),
+            remaining,
+            in_flight: VecDeque::new(),
+        };
 
         while let Some(((listed, head), opened)) = prefetcher.next() {
             let mut join = joins.begin(head, following.next());
@@ -546,6 +551,10 @@ impl SegmentRecordSource {
 }
 
 impl RowSource for SegmentRecordSource {
+    fn can_be_read_with_base(&self) -> bool {
+        self.read_plan() == ReadPlan::WithBase
+    }
+
     fn record_bytes(&self) -> Option<u64> {
         Some(self.segments.iter().fold(0, |sum, (_, head)| sum.saturating_add(head.sum.bytes)))
     }
@@ -559,7 +568,9 @@ impl RowSource for SegmentRecordSource {
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
-        self.base_snapshot.as_deref().inspect(|snapshot| snapshot.free_caches());
+        if !self.can_be_read_with_base() {
+            self.base_snapshot.as_deref().inspect(|snapshot| snapshot.free_caches());
+        }
         self.visit_records(up_to, visit)
     }
 }

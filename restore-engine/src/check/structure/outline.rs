@@ -132,13 +132,18 @@ impl Outline {
         (self.page_size > 0).then(|| self.full_page_bytes + size_of_val(self.leaves.as_slice()))
     }
 
-    /// Writes the contents of page `id` into `page`, which must be zeroed.
-    fn fill_page(&self, id: u64, page: &mut [u8]) {
-        if let Some(packed) = self.full_pages.get(&id) {
-            packed.decompress_into(page);
-        } else if let Ok(index) = self.leaves.binary_search_by_key(&id, |leaf| leaf.page.into()) {
-            let bytes = self.leaves.get(index).map(LeafOutline::encode).unwrap_or_default();
-            page.iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
+    /// Writes the pages from `first` onward into `buf`, which must be zeroed.
+    fn fill_pages(&self, first: u64, buf: &mut [u8]) {
+        let earlier = self.leaves.partition_point(|leaf| u64::from(leaf.page) < first);
+        let mut leaves = self.leaves.iter().skip(earlier).peekable();
+        let mut full_pages = self.full_pages.range(first..).peekable();
+        for (id, page) in (first..).zip(buf.chunks_exact_mut(self.page_size)) {
+            let leaf = leaves.next_if(|leaf| u64::from(leaf.page) == id);
+            if let Some((_, packed)) = full_pages.next_if(|(page, _)| **page == id) {
+                packed.decompress_into(page);
+            } else if let Some(leaf) = leaf {
+                page.iter_mut().zip(leaf.encode()).for_each(|(to, from)| *to = from);
+            }
         }
     }
 }
@@ -277,9 +282,7 @@ impl ReadAt for Outline {
         }
 
         buf.fill(0);
-        for (id, page) in (first..).zip(buf.chunks_exact_mut(self.page_size)) {
-            self.fill_page(id, page);
-        }
+        self.fill_pages(first, buf);
         Ok(())
     }
 }
