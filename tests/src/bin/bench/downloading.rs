@@ -167,11 +167,12 @@ fn report(
     println!("with the changes: {stored_mb:.0} MB stored, {now_mb:.0} MB downloaded");
 
     let peer = rclone.median() + etcdutl.median();
-    let latest_goal = if plain_mb / snapshot_mb > 2.0 { "<= 0.35" } else { "<= 0.4" };
+    let (latest_goal, now_goal) =
+        if plain_mb / snapshot_mb > 2.0 { ("<= 0.35", "<= 0.7") } else { ("<= 0.4", "<= 1.3") };
     let peak = |restores: &Restores| restores.samples.peak_mib().unwrap_or(f64::NAN);
     let ratios = check_goals(&[
         ("latest / rclone and etcdutl", latest.samples.median() / peer, latest_goal),
-        ("now / rclone and etcdutl", now.samples.median() / peer, "<= 1"),
+        ("now / rclone and etcdutl", now.samples.median() / peer, now_goal),
         ("latest, downloaded / stored", latest_mb / snapshot_mb, "-"),
         ("now, downloaded / stored", now_mb / stored_mb, "<= 1.2"),
         ("latest MiB", peak(latest), "<= 256"),

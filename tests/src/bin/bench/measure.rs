@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use serde_json::json;
 
 /// The measurements of one run. CPU time and memory are `None` for work done in this process.
@@ -15,6 +15,13 @@ pub(crate) struct Sample {
     cpu_seconds: Option<f64>,
     /// The peak resident memory.
     peak_kib: Option<u64>,
+}
+
+impl Sample {
+    /// Drops the CPU time and the memory, which do not include child processes.
+    pub(crate) const fn without_usage(self) -> Self {
+        Self { cpu_seconds: None, peak_kib: None, ..self }
+    }
 }
 
 /// Measures the wall-clock time of `work`, which runs in this process.
@@ -33,6 +40,10 @@ pub(crate) fn measure(command: &mut Command) -> anyhow::Result<Sample> {
     let start = Instant::now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn()?;
     let proc_dir = PathBuf::from(format!("/proc/{}", child.id()));
+    if let Some(cgroup) = std::env::var_os("ETCDR_BENCH_CGROUP") {
+        let moved = std::fs::write(Path::new(&cgroup).join("cgroup.procs"), child.id().to_string());
+        moved.inspect_err(|_| drop(child.kill())).context("cannot use ETCDR_BENCH_CGROUP")?;
+    }
 
     // Both values only grow, so the last sample is the total, except for the last milliseconds.
     let mut peak_kib = None;

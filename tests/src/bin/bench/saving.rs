@@ -1,9 +1,10 @@
-//! Measures saves of both kinds of data, and a whole drill (`ETCDR_BENCH_ONLY=saving`).
+//! Measures saves, local restores and drills of both kinds of data (`ETCDR_BENCH_ONLY=saving`).
 //!
-//! The peer of a save is `etcdctl snapshot save`. For a bucket, rclone then uploads the file with
-//! its defaults.
+//! The peer of a save is `etcdctl snapshot save`: alone, followed by zstd and age for the same
+//! result, or followed by rclone with its defaults for a bucket.
 
 use std::path::Path;
+use std::process::Command;
 
 use etcdr_tests::memory_bucket::{self, MemoryBucket};
 use etcdr_tests::used::Compression;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::downloading::{BUCKET_DELAY, CONNECTION_BYTES_PER_SECOND, PLAIN_OBJECT, rclone_copy};
 use crate::measure::{Samples, check_goals, measure};
-use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, measure_saves};
+use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, measure_restores, measure_saves};
 
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     let megabytes = std::env::var("ETCDR_BENCH_SAVE_MB").unwrap_or("400".to_owned()).parse()?;
@@ -25,20 +26,27 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
         let plain_file = dir.join("plain.db");
 
         let [drain, etcdctl, save] = measure_saves(settings, &etcd.endpoint, &repo, &plain_file)?;
-        let mut ratios = vec![("local save / etcdctl", save.median() / etcdctl.median(), goal)];
-        let [peer, own] = if matches!(compression, Compression::None) {
-            let [rclone, upload] = measure_uploads(settings, &etcd.endpoint, &repo, &plain_file)?;
-            let ratio = upload.median() / (etcdctl.median() + rclone.median());
-            ratios.push(("bucket save / etcdctl and rclone", ratio, "<= 0.8"));
-            [rclone, upload]
-        } else {
-            let [restore, drill] = measure_drills(settings, &repo)?;
-            ratios.push(("drill / restore", drill.median() / restore.median(), "<= 5"));
-            [restore, drill]
-        };
+        let seal = measure_zstd_and_age(settings, dir)?;
+        let [rclone, upload] = measure_uploads(settings, &etcd.endpoint, &repo, &plain_file)?;
+        etcd.cluster.stop().await?;
+        let [etcdutl, restore, verify, _] = measure_restores(settings, &repo, &plain_file)?;
+        let drill = measure_drills(settings, &repo)?;
+
+        let after_etcdctl = |step: &Samples| etcdctl.median() + step.median();
+        let ratios = [
+            ("local save / etcdctl", save.median() / etcdctl.median(), goal),
+            ("local save / with zstd and age", save.median() / after_etcdctl(&seal), "<= 1"),
+            (
+                "bucket save / etcdctl and rclone",
+                upload.median() / after_etcdctl(&rclone),
+                "<= 0.8",
+            ),
+            ("restore / etcdutl", restore.median() / etcdutl.median(), "-"),
+            ("drill / restore", drill.median() / restore.median(), "<= 5"),
+        ];
 
         let size = std::fs::metadata(&plain_file)?.len();
-        let samples = [drain, etcdctl, save, peer, own];
+        let samples = [drain, etcdctl, seal, save, rclone, upload, etcdutl, restore, verify, drill];
         samples.iter().for_each(|samples| samples.print(size));
         results.push(json!({
             "compression": format!("{compression:?}"),
@@ -48,6 +56,19 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
         }));
     }
     Ok(results.into())
+}
+
+/// Measures compressing, encrypting and syncing `plain.db` in `dir`.
+fn measure_zstd_and_age(settings: &Settings, dir: &Path) -> anyhow::Result<Samples> {
+    let script = "zstd -q -T0 -c plain.db | age -R keys/recipient.txt -o sealed && sync sealed";
+    let mut samples = Samples::new("zstd and age");
+    for _ in 0..settings.rounds {
+        let mut shell = Command::new("bash");
+        shell.args(["-o", "pipefail", "-c", script]).current_dir(dir);
+        samples.push(measure(&mut shell)?.without_usage());
+        std::fs::remove_file(dir.join("sealed"))?;
+    }
+    Ok(samples)
 }
 
 /// Measures in turn an upload of `plain_file` with rclone, and a save to the same bucket.
@@ -78,20 +99,13 @@ fn measure_uploads(
     Ok([rclone, save])
 }
 
-/// Measures in turn a restore, and a drill with all its checks.
-fn measure_drills(settings: &Settings, repo: &BenchRepository) -> anyhow::Result<[Samples; 2]> {
-    let target = repo.dir.join("restored");
-    let mut restore = Samples::new("etcdr restore");
+/// Measures a drill with all its checks.
+fn measure_drills(settings: &Settings, repo: &BenchRepository) -> anyhow::Result<Samples> {
     let mut drill = Samples::new("etcdr drill");
     for _ in 0..settings.rounds {
-        let mut command = repo.etcdr(settings);
-        command.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(&target);
-        restore.push(measure(&mut command)?);
-        std::fs::remove_dir_all(&target)?;
-
         let mut command = repo.etcdr(settings);
         command.args(["drill", "latest", "--nice", "0", "--sandbox"]).arg(&repo.dir);
         drill.push(measure(command.env("ETCD_BIN_DIR", &settings.etcd))?);
     }
-    Ok([restore, drill])
+    Ok(drill)
 }
