@@ -5,6 +5,7 @@ It runs outside the hosts, so that it survives their power failures, but in thei
 
 import collections
 import contextlib
+import functools
 import http.client
 import json
 import os
@@ -225,6 +226,8 @@ class Host:
         return {item["metadata"]["name"] for item in items}
 
 
+# Loading the key takes more CPU time than the request itself.
+@functools.cache
 def _tls(ca, client):
     pki = OPERATOR / "pki"
     context = ssl.create_default_context(cafile=pki / ca)
