@@ -445,7 +445,7 @@ class Command:
                 os.kill(self._etcdr_pid() or self._process.pid, signal.SIGKILL)
         return self._process.wait() == -signal.SIGKILL
 
-    def finish(self):
+    def finish(self, may_be_recovered=False):
         """Waits for the command to succeed, and returns its report."""
         exit_code = self._process.wait(COMMAND_TIMEOUT)
         self._reader.join()
@@ -455,6 +455,8 @@ class Command:
         if self.verbatim:
             return None
         report = json.loads(output)
+        if may_be_recovered and report["situation"] == "healthy" and not report["steps"]:
+            return report
         check(report["running"] is True, f"{self.host} is not reported as running:\n{output}")
         return report
 
@@ -492,7 +494,8 @@ def kill_after_each_step(host, command):
             steps = (re.sub(r"\S*\d\S*", "N", step) for step in running.steps())
             step = next((step for step in steps if step not in killed_after), None)
             if step is None or not running.kill():
-                running.finish()
+                # A kill after the last step can arrive when the journal is already complete.
+                running.finish(may_be_recovered=wording("recover.step-saved") in killed_after)
                 check(len(killed_after) >= 3, f"too few steps were printed: {killed_after}")
                 return
         killed_after.append(step)
