@@ -51,7 +51,8 @@ pub(crate) fn is_corrupt_or_unsigned(error: &RepositoryError) -> bool {
 pub(crate) fn is_unavailable(error: &RepositoryError) -> bool {
     error.store_fault().is_some_and(|fault| {
         fault.is_denied()
-            || matches!(fault, StoreFault::Archived | StoreFault::Encryption | StoreFault::Disk)
+            || fault.is_file_failure()
+            || matches!(fault, StoreFault::Archived | StoreFault::Encryption)
     })
 }
 

@@ -471,7 +471,7 @@ impl<'a> RecentSnapshots<'a> {
 /// Returns `true` if an error says nothing about the manifest that was requested. A disk error that
 /// outlasts the retries affects one file, and must not prevent the use of other snapshots.
 fn is_outage(error: &Error) -> bool {
-    error.store_fault().is_some_and(|fault| fault.is_transient() && fault != StoreFault::Disk)
+    error.store_fault().is_some_and(|fault| fault.is_transient() && !fault.is_file_failure())
 }
 
 /// Builds a candidate from the listing alone, for a snapshot without a loaded manifest.

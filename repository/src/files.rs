@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::key_text;
+
+use chrono::{DateTime, Utc};
 
 use crate::error::{Error, Result};
 
@@ -64,4 +67,11 @@ pub(crate) fn read_bounded_text_file(path: &Path, limit: u64) -> Result<String> 
         origin: path.display().to_string(),
         reason: "the file is not UTF-8 text".to_owned(),
     })
+}
+
+/// Returns a file's modification time. chrono's own conversion is avoided, because it panics on
+/// out-of-range times.
+pub(crate) fn modification_time(metadata: &std::fs::Metadata) -> DateTime<Utc> {
+    let nanoseconds = metadata.mtime_nsec().try_into().unwrap_or(0);
+    DateTime::from_timestamp(metadata.mtime(), nanoseconds).unwrap_or_default()
 }

@@ -34,7 +34,7 @@ mod sparse;
 mod tar_listing;
 
 pub use entry::placeholder_beside;
-pub use folder::{Folder, FolderListing, ListedFile};
+pub use folder::{FailedPath, Folder, FolderListing, ListedFile};
 pub use peek::{Content, Head};
 
 #[doc(hidden)]

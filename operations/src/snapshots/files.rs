@@ -18,7 +18,7 @@ use std::path::Path;
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::unpack::{
-    Content, Folder, FolderListing, Head, ListedFile, placeholder_beside,
+    Content, FailedPath, Folder, FolderListing, Head, ListedFile, placeholder_beside,
 };
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
@@ -35,6 +35,7 @@ use skipped::UnrecognizedFile;
 
 mod choice;
 mod dating;
+mod failed_paths;
 mod fetch;
 mod freshness;
 mod identify;
@@ -68,6 +69,7 @@ pub struct FileRepository {
     files_by_cluster: BTreeMap<ClusterName, Vec<DatedFile>>,
     /// The number of Gardener's delta snapshots, by cluster.
     delta_snapshot_counts: BTreeMap<ClusterName, u64>,
+    failed_paths: Vec<FailedPath>,
     now: DateTime<Utc>,
     /// The total number of listed objects.
     pub objects: u64,
@@ -94,6 +96,8 @@ pub struct ClusterFiles {
     unrecognized: Vec<UnrecognizedFile>,
     /// The number of Gardener's delta snapshots.
     delta_snapshot_count: u64,
+    /// The paths that could not be examined, and may belong to this cluster.
+    failed_paths: Vec<FailedPath>,
 }
 
 /// An external file that is a snapshot or is named like one.
@@ -112,7 +116,9 @@ impl FileRepository {
     pub async fn open(settings: &Settings, now: DateTime<Utc>) -> Result<Self, Error> {
         let folder = Folder::open(&settings.storage_location()?, &settings.store_options()?).await;
         let folder = folder.map_err(Error::Folder)?;
-        let listing = folder.list(names::is_snapshot_or_delta_name).await.map_err(Error::Folder)?;
+        let mut listing =
+            folder.list(names::is_snapshot_or_delta_name).await.map_err(Error::Folder)?;
+        let failed_paths = std::mem::take(&mut listing.failed_paths);
 
         let objects = listing.objects;
         let truncated_count = if listing.is_cut_short() { objects } else { 0 };
@@ -155,6 +161,7 @@ impl FileRepository {
             folder,
             files_by_cluster: listed,
             delta_snapshot_counts: deltas,
+            failed_paths,
             now,
             objects,
             notes: Vec::new(),
@@ -305,6 +312,7 @@ impl FileRepository {
             unexamined,
             unrecognized,
             delta_snapshot_count: self.delta_snapshot_counts.get(cluster).copied().unwrap_or(0),
+            failed_paths: self.failed_paths_of(cluster),
         })
     }
 
@@ -390,6 +398,10 @@ impl ClusterFiles {
             _ => {
                 let incomplete_newest = self.files.first().filter(|_| name.is_latest());
                 incomplete_newest.map_or(Ok(()), FoundFile::check)?;
+                if let Some(path) = self.failed_paths.first().filter(|_| self.files.is_empty()) {
+                    let FailedPath { name, error: reason, .. } = path.clone();
+                    return Err(Error::UnusableFile { name, state: FileState::Unreadable, reason });
+                }
                 Err(Error::UnknownFile {
                     name: name.to_string(),
                     fitting: matches.len(),

@@ -113,6 +113,13 @@ impl StoreFault {
         matches!(self, Self::Denied | Self::NotPermitted)
     }
 
+    /// Returns `true` if the fault may affect a single file of a disk or share that otherwise
+    /// works.
+    #[must_use]
+    pub const fn is_file_failure(self) -> bool {
+        matches!(self, Self::Disk | Self::Stale)
+    }
+
     /// Returns `true` if the fault indicates that conditional writes are unavailable, because the
     /// backend does not support them or the file system has no hard links.
     #[must_use]

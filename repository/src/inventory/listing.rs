@@ -285,6 +285,13 @@ fn check_object_counts(objects: &ClusterObjects, cluster: &ClusterName) -> Resul
     Ok(())
 }
 
+pub(super) fn remove_image(objects: &mut ClusterObjects, key: &str) {
+    if let Some(image) = objects.images.remove(key) {
+        objects.count = objects.count.saturating_sub(1);
+        objects.bytes = objects.bytes.saturating_sub(image.size);
+    }
+}
+
 pub(super) fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, entry: &ObjectMeta) {
     let object = to_stored_object(entry);
     objects.count = objects.count.saturating_add(1);

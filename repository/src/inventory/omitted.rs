@@ -65,10 +65,15 @@ impl Inventory {
         added.retain(|id| !listed.contains(id));
         self.read_manifests(repository, cluster, &added, on_manifest).await;
 
-        // A snapshot without data counts as corrupt, and loses the protection of a healthy one.
-        let data_keys: BTreeSet<_> = self.entries.values().map(|entry| &entry.image).collect();
-        let unlisted = data_keys.into_iter().filter(|key| !self.objects.images.contains_key(*key));
-        let keys = unlisted.filter_map(|key| layout::parse_image(cluster, key)).collect();
+        // A snapshot without data of the right size counts as corrupt, and loses the protection of
+        // a healthy one. The listed size of a file that could not be examined is an estimate.
+        let images = &self.objects.images;
+        let doubtful = self.entries.values().filter(|entry| {
+            images.get(&entry.image).is_none_or(|image| image.size != entry.stored_size)
+        });
+        let data_keys: BTreeSet<_> = doubtful.map(|entry| &entry.image).collect();
+        data_keys.iter().for_each(|key| listing::remove_image(&mut self.objects, key));
+        let keys = data_keys.iter().filter_map(|key| layout::parse_image(cluster, key)).collect();
         self.add_existing(repository, cluster, keys).await
     }
 

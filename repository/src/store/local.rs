@@ -14,6 +14,8 @@
 //!
 //! A small reserve file makes it possible to log deletions when the disk is full.
 
+mod listing;
+
 use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
@@ -244,16 +246,24 @@ impl LocalStore {
         }
     }
 
-    /// Reads a listing within the thread limit, and omits the reserve file.
-    fn visible_objects(
+    /// Returns the directory that reads go to. Its links were resolved when it was opened.
+    fn resolved_root(&self) -> Result<PathBuf> {
+        let mut path = self.inner.path_to_filesystem(&layout::REPOSITORY.into())?;
+        path.pop();
+        Ok(path)
+    }
+
+    /// Reads a listing within the thread limit.
+    fn list_after(
         &self,
-        entries: BoxStream<'static, Result<ObjectMeta>>,
+        prefix: Option<&Path>,
+        offset: Option<Path>,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let is_visible = |entry: &Result<ObjectMeta>| {
-            let visible = entry.as_ref().map_or(true, |entry| is_object_key(&entry.location));
-            std::future::ready(visible)
-        };
-        self.limit.stream(entries).filter(is_visible).boxed()
+        let prefix = prefix.cloned().unwrap_or_default();
+        match self.resolved_root() {
+            Ok(root) => self.limit.stream(listing::list_recursively(root, prefix, offset)),
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        }
     }
 
     fn space_reserve_path(&self) -> PathBuf {
@@ -360,11 +370,6 @@ fn is_deletion_record_key(key: &Path) -> bool {
     key.parts().nth(1).is_some_and(|part| matches!(part.as_ref(), "pruned" | "deleted"))
 }
 
-/// Returns `true` for every path except the reserve file.
-fn is_object_key(key: &Path) -> bool {
-    key.as_ref() != SPACE_RESERVE_FILE_NAME
-}
-
 #[async_trait]
 impl ObjectStore for LocalStore {
     async fn put_opts(
@@ -423,7 +428,7 @@ impl ObjectStore for LocalStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.visible_objects(self.inner.list(prefix))
+        self.list_after(prefix, None)
     }
 
     fn list_with_offset(
@@ -431,15 +436,13 @@ impl ObjectStore for LocalStore {
         prefix: Option<&Path>,
         offset: &Path,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.visible_objects(self.inner.list_with_offset(prefix, offset))
+        self.list_after(prefix, Some(offset.clone()))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let (inner, prefix) = (Arc::clone(&self.inner), prefix.cloned());
-        let list = async move { inner.list_with_delimiter(prefix.as_ref()).await };
-        let mut listing = self.limit.run(list).await?;
-        listing.objects.retain(|object| is_object_key(&object.location));
-        Ok(listing)
+        let root = self.resolved_root()?;
+        let prefix = prefix.cloned().unwrap_or_default();
+        self.limit.run_blocking(move || listing::list_directory(&root, prefix)).await?
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {

@@ -92,7 +92,8 @@ impl RetryPolicy {
         let unreachable = error.store_fault() == Some(StoreFault::Unreachable);
         let is_disk_read = matches!(
             error,
-            Error::Store { operation: "read" | "stat" | "list", fault: StoreFault::Disk, .. }
+            Error::Store { operation: "read" | "stat" | "list", fault, .. }
+                if fault.is_file_failure()
         );
         match (error.is_permanent(), self.store_has_responded.load(Ordering::Relaxed)) {
             (true, _) => Duration::ZERO,

@@ -14,10 +14,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path as Key;
+use rustix::io::Errno;
 use tokio::runtime::Handle;
 
 use super::peek::{Content, Head, MAX_PEEK_BYTES};
 use crate::error::{Error, Result, StoreFault};
+use crate::files::modification_time;
 use crate::store::fetch::RangeReader;
 use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
@@ -33,6 +35,8 @@ const MAX_OTHER_NAMED_FILES: usize = 1_000;
 /// The maximum number of files in a listing that are too small to be snapshots, but may be failed
 /// backups. The newest are kept.
 const MAX_UNDERSIZED_FILES: usize = 10_000;
+/// The maximum number of paths that cannot be examined. With more, the listing fails.
+const MAX_FAILED_PATHS: usize = 1_000;
 /// The smallest possible size of a snapshot in any compression format.
 const MIN_SNAPSHOT_BYTES: u64 = 200;
 /// The maximum depth to which local directories are searched.
@@ -62,6 +66,16 @@ pub struct ListedFile {
     pub path: Option<PathBuf>,
 }
 
+/// A local file or directory that exists, but that the file system failed to examine.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct FailedPath {
+    /// The path relative to the listed directory.
+    pub name: String,
+    /// The system's error.
+    pub error: String,
+}
+
 /// The files found in a directory or under a bucket prefix.
 #[derive(Debug, Default)]
 pub struct FolderListing {
@@ -71,6 +85,8 @@ pub struct FolderListing {
     pub inaccessible: u64,
     /// The number of objects that were omitted because a limit was exceeded.
     pub left_out: u64,
+    /// The paths that may be snapshots, or contain some.
+    pub failed_paths: Vec<FailedPath>,
     snapshot_named_files: BinaryHeap<Reverse<ListedFile>>,
     other_named_files: BinaryHeap<Reverse<ListedFile>>,
     undersized_files: BinaryHeap<Reverse<ListedFile>>,
@@ -138,25 +154,58 @@ impl FolderListing {
             }
             let entry = entry?;
             let name = relative_path.join(entry.file_name());
-            let path = entry.path();
-
-            // Symbolic links to directories are not followed, because they may form a cycle.
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let is_too_deep = name.components().count() > MAX_DIRECTORY_DEPTH;
-                self.inaccessible += u64::from(
-                    is_too_deep || self.add_directory(root, &name, is_snapshot_name).is_err(),
-                );
-            } else if let Some(metadata) = fs::metadata(&path).ok().filter(fs::Metadata::is_file) {
-                let name = name.to_string_lossy().into_owned();
-                let modified = modification_time(&metadata);
-                let file = ListedFile { modified, name, size: metadata.len(), path: Some(path) };
-                self.add_file(file, is_snapshot_name);
-            } else {
-                self.inaccessible += u64::from(link_may_hide_files(root, &path));
+            match self.add_entry(root, &name, &entry, is_snapshot_name) {
+                Ok(()) => {}
+                Err(error) if self.failed_paths.len() >= MAX_FAILED_PATHS => return Err(error),
+                Err(error) => {
+                    let name = name.to_string_lossy().into_owned();
+                    self.failed_paths.push(FailedPath { name, error: error.to_string() });
+                }
             }
         }
         Ok(())
     }
+
+    /// Adds the file or directory at the relative path `name`.
+    fn add_entry(
+        &mut self,
+        root: &Path,
+        name: &Path,
+        entry: &fs::DirEntry,
+        is_snapshot_name: fn(&str) -> bool,
+    ) -> io::Result<()> {
+        // Symbolic links to directories are not followed, because they may form a cycle.
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            if name.components().count() > MAX_DIRECTORY_DEPTH {
+                self.inaccessible += 1;
+            } else if let Err(error) = self.add_directory(root, name, is_snapshot_name) {
+                // A healthy disk has private directories, such as `lost+found`.
+                if !is_absence(&error) && error.kind() != io::ErrorKind::PermissionDenied {
+                    return Err(error);
+                }
+                self.inaccessible += 1;
+            }
+            return Ok(());
+        }
+
+        let path = entry.path();
+        match fs::metadata(&path) {
+            Ok(metadata) if metadata.is_file() => {
+                let name = name.to_string_lossy().into_owned();
+                let modified = modification_time(&metadata);
+                let file = ListedFile { modified, name, size: metadata.len(), path: Some(path) };
+                self.add_file(file, is_snapshot_name);
+            }
+            Err(error) if !is_absence(&error) => return Err(error),
+            _ => self.inaccessible += u64::from(link_may_hide_files(root, &path)),
+        }
+        Ok(())
+    }
+}
+
+/// Returns `true` if `error` shows that a path was deleted, or is a link that leads nowhere.
+fn is_absence(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
 /// Returns `true` if `path` is a broken link, or a link to a directory outside `root` that the
@@ -334,14 +383,6 @@ impl Folder {
 fn object_key(file: &ListedFile) -> Result<Key> {
     Key::parse(&file.name)
         .map_err(|error| Error::from_store_error("read", &file.name, error.into()))
-}
-
-/// Returns a file's modification time. chrono's own conversion is avoided, because it panics on
-/// out-of-range times.
-fn modification_time(metadata: &fs::Metadata) -> DateTime<Utc> {
-    use std::os::unix::fs::MetadataExt as _;
-    let nanoseconds = metadata.mtime_nsec().try_into().unwrap_or(0);
-    DateTime::from_timestamp(metadata.mtime(), nanoseconds).unwrap_or_default()
 }
 
 #[cfg(test)]

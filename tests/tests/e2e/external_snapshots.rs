@@ -359,6 +359,32 @@ fn commands_read_external_snapshots_without_modifying_the_directory() {
 }
 
 #[test]
+fn file_that_cannot_be_examined_is_a_warning_if_it_may_be_newer() {
+    let (backup, dir) = external_fixture();
+    let name_at = |time| format!("etcd-{time}.db");
+    write_file_at(&dir, &name_at(SNAPSHOT_TIME), &snapshot_bytes(), SNAPSHOT_TIME);
+
+    let cases = [
+        (name_at(SNAPSHOT_TIME + 60), 3),
+        ("undated.db".to_owned(), 3),
+        ("2024-04-19".to_owned(), 3),
+        (name_at(SNAPSHOT_TIME - 60), 0),
+        ("2024-03-19".to_owned(), 0),
+        ("etcd.db.sha256".to_owned(), 0),
+    ];
+    for (name, code) in cases {
+        // stat(2) fails on this link, even for root.
+        std::os::unix::fs::symlink("x".repeat(300), dir.join(&name)).unwrap();
+        let target = backup.path(&format!("exported-{name}"));
+        backup
+            .run(&["snapshot", "export", "latest", &target])
+            .assert_code(code)
+            .assert_stderr(&name);
+        fs::remove_file(dir.join(name)).unwrap();
+    }
+}
+
+#[test]
 fn every_kind_of_corruption_is_detected_and_reported() {
     if !skip::has_tools(&["zstd"]) {
         return;

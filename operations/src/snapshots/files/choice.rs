@@ -21,6 +21,7 @@ impl ClusterFiles {
             return Vec::new();
         }
         let mut notices = Vec::from_iter(self.time_conflict_warning(name, chosen));
+        notices.extend(self.failed_path_notices(Some(chosen)));
         if name.before_latest() == 0 {
             notices.extend(self.newer_unusable_file_notices(chosen, name.time()));
             notices.extend(self.unrecognized_file_notices(Some(chosen), name.time()));

@@ -54,7 +54,9 @@ impl ClusterFiles {
                     NoticeKind::ExternalSkipped.with(format!("{name} was never completed"))
                 }
             });
-        unfinished.chain(self.unrecognized_file_notices(self.complete().next(), None)).collect()
+        let newest = self.complete().next();
+        let unrecognized = self.unrecognized_file_notices(newest, None);
+        unfinished.chain(unrecognized).chain(self.failed_path_notices(newest)).collect()
     }
 
     /// Returns warnings for the unusable files that are newer than `chosen`, up to `until`.
