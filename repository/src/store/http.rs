@@ -26,6 +26,7 @@ use object_store::{
     MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload,
     PutResult, Result,
 };
+use quick_xml::events::Event;
 
 use super::activity;
 use super::proxy::bypasses_proxy;
@@ -149,12 +150,13 @@ struct TimeoutHttpClient {
 #[async_trait]
 impl HttpService for TimeoutHttpClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if let Some(skipped) =
-            self.invalid_key_count.as_ref().filter(|_| is_list_request(request.uri()))
-        {
-            return remove_invalid_keys(self.send_once(request).await?, skipped).await;
-        }
-        if is_upload_completion(request.method(), request.uri()) {
+        if let Some(root) = listing_root_element(request.uri()) {
+            let page = require_listing(self.send_once(request).await?, root).await?;
+            match &self.invalid_key_count {
+                Some(skipped) => remove_invalid_keys(page, skipped).await,
+                None => Ok(page),
+            }
+        } else if is_upload_completion(request.method(), request.uri()) {
             self.complete_upload(request).await
         } else if is_copy(request.headers()) {
             detect_error_in_success_body(self.send_once(request).await?).await
@@ -283,6 +285,45 @@ async fn detect_error_in_success_body(response: HttpResponse) -> Result<HttpResp
     Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(bytes)))
 }
 
+/// Returns the start of the name of the response's root element, if `uri` requests a listing.
+fn listing_root_element(uri: &Uri) -> Option<&'static str> {
+    uri.query()?.split('&').find_map(|parameter| match parameter {
+        // S3-compatible services differ: `ListBucketResult`, `ListObjectsV2Output` and others.
+        "list-type=2" => Some("List"),
+        "comp=list" => Some("EnumerationResults"),
+        _ => None,
+    })
+}
+
+/// Returns a 503 if a successful response is not a listing. object_store ignores the name of the
+/// root element, so it takes a proxy's HTML page for a listing without objects.
+async fn require_listing(response: HttpResponse, root: &str) -> Result<HttpResponse, HttpError> {
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+
+    let (parts, body) = response.into_parts();
+    let bytes = body.bytes().await?;
+    if root_element_starts_with(&bytes, root) {
+        return Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(bytes)));
+    }
+    let message = "the response is not an object listing, and may come from a proxy".to_owned();
+    Ok(error_response(http::StatusCode::SERVICE_UNAVAILABLE, "NotAListing", message))
+}
+
+fn root_element_starts_with(xml: &[u8], prefix: &str) -> bool {
+    let mut reader = quick_xml::Reader::from_reader(xml);
+    loop {
+        match reader.read_event() {
+            Ok(Event::Start(root) | Event::Empty(root)) => {
+                return root.local_name().as_ref().starts_with(prefix.as_bytes());
+            }
+            Ok(Event::Eof) | Err(_) => return false,
+            Ok(_) => {}
+        }
+    }
+}
+
 /// Returns `true` if `uri` belongs to a metadata service that provides credentials to a host or
 /// container. Such a service is queried implicitly, so its failure only means "no credentials".
 fn is_metadata_service(uri: &Uri) -> bool {
@@ -303,9 +344,13 @@ const fn is_error_status(status: u16) -> bool {
 /// Builds a 401 response with the error code `NoCredentials`.
 fn no_credentials_response(reason: &str) -> HttpResponse {
     let message = format!("none are configured, and {reason}");
-    let error = StoreErrorResponse { code: "NoCredentials".to_owned(), message, region: None };
+    error_response(http::StatusCode::UNAUTHORIZED, "NoCredentials", message)
+}
+
+fn error_response(status: http::StatusCode, code: &str, message: String) -> HttpResponse {
+    let error = StoreErrorResponse { code: code.to_owned(), message, region: None };
     let mut response = HttpResponse::new(HttpResponseBody::from(error.to_xml_body()));
-    *response.status_mut() = http::StatusCode::UNAUTHORIZED;
+    *response.status_mut() = status;
     response
 }
 
@@ -611,11 +656,6 @@ impl<S: ObjectStore> ObjectStore for ChecksumFallbackStore<S> {
 // rejects a whole page if one key has a control character or an empty segment. Such keys are
 // therefore removed and counted before the page is parsed. Azure's format is not covered.
 
-/// Returns `true` if `uri` requests a page of an S3 or Google Cloud Storage listing.
-fn is_list_request(uri: &Uri) -> bool {
-    uri.query().is_some_and(|query| query.contains("list-type=2"))
-}
-
 /// Removes the invalid keys from a listing response, and adds their number to `skipped`.
 async fn remove_invalid_keys(
     response: HttpResponse,
@@ -668,6 +708,28 @@ mod tests {
         };
         let keys = ["a//b", "a &lt;b.db", "a/../b", "a&#x1b;", "snapshots/", "ü", "/a", "a\nb"];
         assert_eq!(filter_listing_page(&page(&keys)), (page(&["a &lt;b.db", "ü"]), 5));
+    }
+
+    #[tokio::test]
+    async fn only_a_listing_is_accepted_in_response_to_a_list_request() {
+        let s3 = "http://h/b?list-type=2&prefix=a";
+        let azure = "http://h/c?restype=container&comp=list";
+        let page = "<!DOCTYPE html><html><body>Please log in</body></html>";
+        let cases = [
+            (s3, "<?xml version='1.0'?>\n<ListBucketResult xmlns='x'></ListBucketResult>", 200),
+            (s3, "<s3:ListObjectsV2Output/>", 200),
+            (azure, "\u{feff}<?xml version='1.0'?><EnumerationResults/>", 200),
+            (s3, page, 503),
+            (azure, page, 503),
+            (s3, "<Error><Code>InternalError</Code></Error>", 503),
+            (s3, "", 503),
+        ];
+        for (uri, body, expected) in cases {
+            let root = listing_root_element(&uri.parse().unwrap()).unwrap();
+            let response = HttpResponse::new(HttpResponseBody::from(body.to_owned()));
+            let checked = require_listing(response, root).await.unwrap();
+            assert_eq!(checked.status().as_u16(), expected, "{body}");
+        }
     }
 
     #[test]
