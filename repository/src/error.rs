@@ -139,6 +139,12 @@ pub enum Error {
         /// The names of up to 20 clusters in the repository.
         known: Vec<ClusterName>,
     },
+    /// A cluster has no snapshot, and no deletion was logged.
+    #[error("the repository has no snapshot of cluster {cluster}")]
+    NoSnapshots {
+        /// The requested cluster name.
+        cluster: ClusterName,
+    },
     /// A cluster has more snapshots than a listing can hold.
     #[error("cluster {cluster} exceeds etcdr's limit of {limit} snapshots per cluster")]
     TooManySnapshots {
@@ -524,6 +530,8 @@ fn damaged_object_advice(error: &Error) -> Message {
 }
 
 const UNKNOWN_CLUSTER_ADVICE: &str = "Select one of the available clusters with --cluster.";
+const NO_SNAPSHOTS_ADVICE: &str = "Save a snapshot. If the cluster had backups, check the \
+    repository's URL, and whether a lifecycle rule or another program has deleted them.";
 const UPGRADE_ADVICE: &str = "Upgrade etcdr.";
 
 fn snapshot_id_advice() -> Message {
@@ -635,6 +643,7 @@ impl Diagnose for Error {
             }
             Self::TwoClusters { .. } => permanent(NotCovered, ambiguous_cluster_advice()),
             Self::UnknownCluster { .. } => permanent(NotCovered, UNKNOWN_CLUSTER_ADVICE),
+            Self::NoSnapshots { .. } => permanent(NotCovered, NO_SNAPSHOTS_ADVICE),
             Self::BadPolicy { .. } => {
                 permanent(Usage, "Correct the retention rules; see docs/cli.md.")
             }

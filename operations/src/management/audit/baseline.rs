@@ -6,8 +6,8 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::ListingScope::Everything;
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
-    Candidate, ClusterObjects, Clusters, Grace, Inventory, Repository, VerificationStatus,
-    WriteCondition, layout, newest,
+    Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Repository,
+    VerificationStatus, WriteCondition, layout, newest,
 };
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -72,6 +72,9 @@ pub(super) async fn prepare_audit(
     let (headers, archive_findings) =
         segments::check_headers(repository, request, &objects.ids, now).await;
     findings.extend(archive_findings);
+    if would_pass_without_backups(request, &facts, &findings) {
+        return Err(RepositoryError::NoSnapshots { cluster: cluster.clone() }.into());
+    }
     let needs = segments::find_needs(repository, cluster, &facts, now).await;
 
     let ids = facts.ids();
@@ -100,19 +103,7 @@ pub(super) async fn prepare_audit(
     };
 
     let template = AuditReport {
-        inventory: AuditInventory {
-            snapshots: ids.len() as u64,
-            objects: objects.count,
-            bytes: objects.bytes,
-            pruned: facts.pruned_count,
-            readers: recipients::count_snapshots_by_recipient(
-                &facts.manifests,
-                &request.recipients,
-                &repository.info().recipients,
-            ),
-            unlisted_images: objects.image_bytes().unlisted_count,
-            ..AuditInventory::default()
-        },
+        inventory: summarize_inventory(repository, request, &objects, &facts),
         tool_version: request.tool_version.clone(),
         ..template
     };
@@ -134,6 +125,44 @@ pub(super) async fn prepare_audit(
         last_report_number,
     };
     Ok(PreparedAudit { baseline, queue, segments })
+}
+
+/// Returns `true` if there is no snapshot, and nothing explains or reports that. A host without
+/// local state has no other sign of a repository that was emptied.
+fn would_pass_without_backups(
+    request: &AuditRequest,
+    facts: &AuditedSnapshots,
+    findings: &Findings,
+) -> bool {
+    let is_explained = is_in_secondary(request) || facts.has_logged_deletions;
+    let is_reported =
+        request.limits.max_age.is_some() || findings.worst_severity() >= Some(Severity::Warning);
+    facts.manifests.is_empty() && !is_explained && !is_reported
+}
+
+fn is_in_secondary(request: &AuditRequest) -> bool {
+    request.secondaries.iter().any(|secondary| !secondary.ids.is_empty())
+}
+
+fn summarize_inventory(
+    repository: &Repository,
+    request: &AuditRequest,
+    objects: &ClusterObjects,
+    facts: &AuditedSnapshots,
+) -> AuditInventory {
+    AuditInventory {
+        snapshots: facts.ids().len() as u64,
+        objects: objects.count,
+        bytes: objects.bytes,
+        pruned: facts.pruned_count,
+        readers: recipients::count_snapshots_by_recipient(
+            &facts.manifests,
+            &request.recipients,
+            &repository.info().recipients,
+        ),
+        unlisted_images: objects.image_bytes().unlisted_count,
+        ..AuditInventory::default()
+    }
 }
 
 /// Selects the snapshots of a new audit. A shared audit repeats the results that are still current,
@@ -207,8 +236,7 @@ async fn check_metadata(
     });
     let inventory = inventory.await?;
 
-    let is_in_secondary = request.secondaries.iter().any(|secondary| !secondary.ids.is_empty());
-    if inventory.objects.count == 0 && !is_in_secondary {
+    if inventory.objects.count == 0 && !is_in_secondary(request) {
         repository.require_cluster(cluster).await?;
     }
     for fact in &mut facts.manifests {
@@ -265,6 +293,7 @@ async fn check_metadata(
     findings.extend(secondary_only.findings);
     facts.only_in_secondaries = secondary_only.newest;
     if let Some(ledger) = ledger {
+        facts.has_logged_deletions = !ledger.deleted_ids().is_empty();
         facts.pruned_count = sequence::deleted_chain_links(&facts.manifests, &ledger).count();
         findings.extend(ledger.unusable_pages.into_iter().map(verify::deletion_log_page_finding));
     }

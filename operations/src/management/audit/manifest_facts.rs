@@ -271,6 +271,8 @@ pub(super) struct AuditedSnapshots {
     pub(super) with_damaged_data: BTreeSet<SnapshotId>,
     /// The number of snapshots that were deliberately deleted.
     pub(super) pruned_count: u64,
+    /// Whether the deletion log names any snapshot.
+    pub(super) has_logged_deletions: bool,
     /// The newest snapshots that exist only in a secondary repository.
     pub(super) only_in_secondaries: Vec<Candidate>,
     /// The start and the end of each timeline, oldest first.

@@ -227,10 +227,12 @@ fn assert_minisign_compatible(backup: &BackupFixture, report_key: &str) {
 }
 
 #[test]
-fn audit_prints_a_table_and_accepts_an_empty_repository() {
+fn audit_prints_a_table_and_rejects_an_empty_repository() {
     let backup = BackupFixture::new();
-    backup.run(&["audit"]).assert_ok();
+    backup.run(&["audit"]).assert_code(21);
     backup.run(&["audit", "--max-age", "1h"]).assert_code(3).assert_stderr("snapshot.stale");
+    // The report of that audit is not a backup.
+    backup.run(&["audit"]).assert_code(21);
 
     let ids = import_snapshots(&backup, 2);
     let output = backup.run(&["audit", "--level", "structure"]).assert_ok();
