@@ -1,8 +1,7 @@
 //! `etcdr keygen`: generates encryption and signing keys, and writes them to a directory.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::keys::{drop_earlier_key, replace_signing_key};
 use etcdr_repository::keys::{self, AgePair};
 use etcdr_repository::sign;
-use etcdr_restore_engine::outfile;
+use etcdr_restore_engine::{durable, outfile};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeygenReport;
 
@@ -144,10 +143,14 @@ fn read_public_key(dir: &Path, name: &str) -> Result<String, CliError> {
 }
 
 /// The name of the marker file that holds the PID of a running `keygen`. Key files next to the
-/// marker are an incomplete set that was never reported to the user, so they can be removed.
+/// marker may be an incomplete set. They may also be in use, because earlier versions did not sync
+/// its removal.
 const KEYGEN_IN_PROGRESS_MARKER: &str = ".etcdr-keygen";
 /// The marker of `--drill-key`. It differs, because the other keys in the directory are in use.
 const DRILL_KEY_IN_PROGRESS_MARKER: &str = ".etcdr-keygen-drill";
+
+/// The maximum number of files from interrupted runs that are kept for one key.
+const MAX_SET_ASIDE_FILES: u32 = 1000;
 
 /// The name, content and mode of a key file.
 type KeyFile<'a> = (&'a str, &'a str, u32);
@@ -192,7 +195,7 @@ fn current_key(text: &str) -> String {
 
 /// Writes `files` to `dir`, and returns their paths.
 ///
-/// First removes the leftovers of a killed run. Fails without writing if any of the files exists.
+/// First renames the leftovers of a killed run. Fails without writing if any of the files exists.
 fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Result<Vec<String>> {
     let marker = dir.join(marker_name);
     if marker.symlink_metadata().is_ok() {
@@ -200,9 +203,10 @@ fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Re
         if !writer_pid.trim().is_empty() && Path::new("/proc").join(writer_pid.trim()).exists() {
             return Err(already_exists_error(&marker).into());
         }
-        let leftovers = files.iter().map(|(name, _, _)| dir.join(name)).chain([marker.clone()]);
-        remove_if_present(leftovers)
-            .context("cannot remove the files left by an interrupted keygen")?;
+        let paths: Vec<_> = files.iter().map(|(name, _, _)| dir.join(name)).collect();
+        set_incomplete_set_aside(&paths)
+            .and_then(|()| durable::remove_file(&marker))
+            .context("cannot move the files left by an interrupted keygen")?;
     }
 
     for (name, _, _) in files {
@@ -212,10 +216,7 @@ fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Re
         }
     }
 
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
+    durable::create_dirs(dir, 0o700)
         .with_context(|| format!("cannot create directory {}", dir.display()))?;
 
     let mut written: Vec<PathBuf> = Vec::new();
@@ -230,27 +231,51 @@ fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Re
                 })
             });
     if let Err(error) = write_result {
-        // Remove the marker last: as long as it exists, the next run removes the leftovers.
-        let _ = remove_if_present(written.into_iter().chain([marker]));
+        // Remove the marker last: as long as it exists, the next run renames the leftovers.
+        let _ = remove_if_present(written.into_iter().rev().chain([marker]));
         return Err(error.into());
     }
 
     remove_if_present([marker.clone()].into_iter()).map_err(|error| CliError {
         what: format!("cannot remove {}: {error}", marker.display()),
         safe: "Existing keys are never overwritten.".into(),
-        next: "Do not use the new keys, because the next keygen in this directory will delete \
-               them. Check the disk, then run the command again."
-            .into(),
+        next: "Check the disk before you use the new keys.".into(),
         code: ExitCode::Failed,
     })?;
 
     Ok(written.iter().map(|path| path.display().to_string()).collect())
 }
 
-/// Removes the files at `paths`, ignoring those that do not exist.
+/// Renames the files of a run that was killed while it wrote `paths` in order. If the last one
+/// exists, the set was finished, even if a key has been taken off this host since.
+fn set_incomplete_set_aside(paths: &[PathBuf]) -> io::Result<()> {
+    let exists = paths.iter().map(|path| path.try_exists()).collect::<io::Result<Vec<_>>>()?;
+    let written_count = exists.iter().take_while(|exists| **exists).count();
+    let has_gap = exists.iter().skip(written_count).any(|exists| *exists);
+    if written_count == paths.len() || has_gap {
+        return Ok(());
+    }
+
+    // In reverse order, so that another interruption leaves no gap.
+    paths.iter().take(written_count).rev().try_for_each(|path| set_aside(path))
+}
+
+/// Renames `path` to the first unused `NAME.unfinished-N`.
+fn set_aside(path: &Path) -> io::Result<()> {
+    for number in 1..=MAX_SET_ASIDE_FILES {
+        let mut target = path.to_owned();
+        target.as_mut_os_string().push(format!(".unfinished-{number}"));
+        if !target.try_exists()? {
+            return durable::rename(path, &target);
+        }
+    }
+    Err(io::ErrorKind::AlreadyExists.into())
+}
+
+/// Durably removes the files at `paths`, ignoring those that do not exist.
 fn remove_if_present(paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
     for path in paths {
-        match fs::remove_file(path) {
+        match durable::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -272,18 +297,18 @@ mod tests {
     use super::*;
 
     const NAMES: [&str; 6] =
-        ["drill.key", "drill.pub", "identity.txt", "recipient.txt", "signing.key", "signing.pub"];
+        ["identity.txt", "recipient.txt", "signing.key", "signing.pub", "drill.key", "drill.pub"];
 
     fn file_names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
         let mut names: Vec<String> = entries.map(|name| name.into_string().unwrap()).collect();
-        names.sort();
+        names.sort_by_key(|name| NAMES.iter().position(|known| known == name));
         names
     }
 
     #[test]
-    fn keygen_replaces_the_files_of_a_killed_run() {
-        for written_count in 0..=NAMES.len() {
+    fn keygen_sets_the_files_of_a_killed_run_aside() {
+        for written_count in 0..NAMES.len() {
             let temp_dir = tempfile::tempdir().unwrap();
             let dir = temp_dir.path();
             for name in NAMES.iter().take(written_count) {
@@ -292,6 +317,11 @@ mod tests {
             fs::write(dir.join(KEYGEN_IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
 
             generate_key_files(dir, keys::generate()).unwrap();
+            for name in NAMES.iter().take(written_count) {
+                let kept = dir.join(format!("{name}.unfinished-1"));
+                assert_eq!(fs::read_to_string(&kept).unwrap(), "of a run that was killed");
+                fs::remove_file(kept).unwrap();
+            }
             assert_eq!(file_names(dir), NAMES);
             let recipient = fs::read_to_string(dir.join("recipient.txt")).unwrap();
             assert!(recipient.starts_with("age1"));
@@ -299,6 +329,23 @@ mod tests {
             // A complete set is never overwritten.
             generate_key_files(dir, keys::generate()).unwrap_err();
             assert_eq!(fs::read_to_string(dir.join("recipient.txt")).unwrap(), recipient);
+        }
+    }
+
+    #[test]
+    fn finished_keys_stay_if_the_marker_survives_a_power_loss() {
+        // The decryption key is often taken off the host.
+        for names in [&NAMES[..], &NAMES[1..]] {
+            let temp_dir = tempfile::tempdir().unwrap();
+            let dir = temp_dir.path();
+            for name in names {
+                fs::write(dir.join(name), "in use").unwrap();
+            }
+            fs::write(dir.join(KEYGEN_IN_PROGRESS_MARKER), u32::MAX.to_string()).unwrap();
+
+            generate_key_files(dir, keys::generate()).unwrap_err();
+            assert_eq!(file_names(dir), names);
+            assert!(names.iter().all(|name| fs::read(dir.join(name)).unwrap() == b"in use"));
         }
     }
 
@@ -317,6 +364,7 @@ mod tests {
         let added = add_drill_key(dir).unwrap();
         assert_eq!(added.recipient, generated.recipient);
         assert_eq!(added.signing_public_key, generated.signing_public_key);
+        fs::remove_file(dir.join("drill.key.unfinished-1")).unwrap();
         assert_eq!(file_names(dir), NAMES);
     }
 

@@ -171,7 +171,7 @@ impl KillFixture {
             self.backup.run(&["verify", "--file", &file, "--level", "content"]).assert_ok();
         }
 
-        // An incomplete set of keys has a marker file, which lets the next run remove it.
+        // An incomplete set of keys has a marker file, which lets the next run set it aside.
         let keys = files_under(&self.output_dir.join("keys"));
         let has_marker = keys.iter().any(|name| name == ".etcdr-keygen");
         assert!(has_marker || matches!(keys.len(), 0 | 6), "{context}: {keys:?}");
