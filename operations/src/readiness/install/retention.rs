@@ -27,11 +27,7 @@ pub(super) async fn check_first_prune(
     file: &Path,
     context: &Context<'_>,
 ) -> Result<Vec<RecoverInstruction>, Error> {
-    let mut default = RETENTION.map(|(period, count)| format!("keep_{period}: {count}"));
-    let mut rules = list_rules(&settings.config.retention);
-    default.sort();
-    rules.sort();
-    if rules != default || is_in_use(TIMER).await {
+    if !is_default(&settings.config.retention) || is_in_use(TIMER).await {
         return Ok(Vec::new());
     }
 
@@ -65,6 +61,22 @@ pub(super) async fn check_first_prune(
     ])
 }
 
+/// Returns `true` if `policy` is the one that the installers write. A count of zero is no rule.
+fn is_default(policy: &Retention) -> bool {
+    let [keep_hourly, keep_daily, keep_weekly, keep_monthly] =
+        RETENTION.map(|(_, count)| Some(count));
+    let default = Retention {
+        keep_last: policy.keep_last.map(|_| 0),
+        keep_hourly,
+        keep_daily,
+        keep_weekly,
+        keep_monthly,
+        keep_yearly: policy.keep_yearly.map(|_| 0),
+        ..Retention::default()
+    };
+    *policy == default
+}
+
 /// Returns the settings of a policy as `NAME: VALUE`.
 pub(super) fn list_rules(policy: &Retention) -> Vec<String> {
     let rules = serde_json::to_value(policy).unwrap_or_default();
@@ -86,4 +98,20 @@ pub(super) async fn dry_run(
     let report = prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun).await?;
 
     Ok((report, changes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_installed_rules_are_the_default_policy() {
+        let rules = RETENTION.map(|(period, count)| (format!("keep_{period}"), count));
+        let installed: Retention = serde_json::from_value(rules.into_iter().collect()).unwrap();
+
+        assert!(is_default(&installed));
+        assert!(is_default(&Retention { keep_last: Some(0), ..installed.clone() }));
+        assert!(!is_default(&Retention { keep_yearly: Some(1), ..installed.clone() }));
+        assert!(!is_default(&Retention { keep_daily: Some(1), ..installed }));
+    }
 }
