@@ -366,6 +366,7 @@ impl RecoveryRun<'_> {
         let key = self.request.action.journal_key();
         Journal {
             peers: self.facts.peers.iter().map(|peer| peer.member.clone()).collect(),
+            directory_birth: self.facts.database.as_ref().and_then(|data| data.directory_birth),
             own_revision: self.facts.own_highest_revision().max(Some(Revision::FIRST)),
             ..Journal::for_data_dir(&host.data_dir, key, origin, token, (context.clock)())
         }

@@ -72,6 +72,10 @@ pub struct Journal {
     /// `None` in the journals of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_revision: Option<Revision>,
+    /// The creation time of the directory with the database being replaced, in microseconds since
+    /// 1970. `None` if it is unknown, as in the journals of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory_birth: Option<u64>,
     /// The time at which the recovery was abandoned, because the cluster had advanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_at: Option<DateTime<Utc>>,
@@ -138,6 +142,7 @@ impl Journal {
             is_plain_etcd: false,
             drops_leased_keys: false,
             own_revision: None,
+            directory_birth: None,
             abandoned_at: None,
             began_at,
             request,

@@ -5,6 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::structure::{is_damage_beyond_freelist, structure};
@@ -38,6 +39,8 @@ const MAX_DATABASE_COPIES: usize = 8;
 pub(crate) struct LocalDatabase {
     /// The path of the database file.
     pub(crate) path: PathBuf,
+    /// The result of [`directory_birth`] for this database.
+    pub(crate) directory_birth: Option<u64>,
     /// The revision of the database, or `None` if the file cannot be opened.
     pub(crate) revision: Option<Revision>,
     /// The reason why the database is unusable: its first corruption, or a read error.
@@ -106,7 +109,8 @@ impl LocalDatabase {
     pub(crate) fn open(path: PathBuf) -> Self {
         let default_wal_dir = path.ancestors().nth(2).map(|member| member.join("wal"));
         let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && may_exist(wal));
-        let mut database = Self { wal_dir, path, ..Self::default() };
+        let directory_birth = directory_birth(&path);
+        let mut database = Self { wal_dir, path, directory_birth, ..Self::default() };
 
         match inspect_database(&database.path) {
             Ok(source) => {
@@ -265,6 +269,13 @@ pub(crate) fn members_of(source: &RestoreSource) -> Vec<Member> {
         learner: false,
     });
     members.collect()
+}
+
+/// Returns the creation time of the directory that contains `database`, in microseconds, if the
+/// file system records it. Every restore changes it, whereas an inode number may be reused.
+fn directory_birth(database: &Path) -> Option<u64> {
+    let created_at = database.parent()?.metadata().ok()?.created().ok()?;
+    created_at.duration_since(UNIX_EPOCH).ok()?.as_micros().try_into().ok()
 }
 
 fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {

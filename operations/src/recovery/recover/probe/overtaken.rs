@@ -1,7 +1,7 @@
 //! Decides whether the cluster has overtaken an interrupted recovery, without side effects.
 //!
 //! The operator agreed to discard the writes that existed when the recovery started. If someone has
-//! started etcd since, resuming would discard others.
+//! started etcd since, on the same data or on other data, resuming would discard others.
 
 use etcdr_schemas::{Revision, Term};
 
@@ -18,8 +18,15 @@ pub(crate) fn find_overtaking(
     facts: &RecoveryFacts,
     journal: &Journal,
 ) -> Option<String> {
-    if let Some(revision) = own_progress(facts, journal) {
-        return Some(format!("this host's member has advanced to revision {revision}"));
+    if let Some(revision) = revision_if_ever_started(facts) {
+        if has_advanced(facts, journal, revision) {
+            return Some(format!("this host's member has advanced to revision {revision}"));
+        }
+        if has_other_data(facts, journal, revision) {
+            return Some(format!(
+                "this host's member has run on other data, up to revision {revision}"
+            ));
+        }
     }
     // The cluster that a host joins is expected to advance.
     if matches!(journal.origin, Origin::Cluster(_)) {
@@ -44,22 +51,38 @@ pub(crate) fn find_overtaking(
     Some(format!("{} cannot be checked for later writes", unreadable.entry.name))
 }
 
-/// Returns the revision of this host's member if it has accepted writes since the stop.
-fn own_progress(facts: &RecoveryFacts, journal: &Journal) -> Option<Revision> {
+/// Returns the revision of this host's member, unless etcd has never run on its data.
+fn revision_if_ever_started(facts: &RecoveryFacts) -> Option<Revision> {
     // The recovery may have been killed between the restore and its receipt.
     let term = facts.database.as_ref().and_then(|data| data.raft_position).map(|(term, _)| term);
     if term == Some(RESTORE_TERM) && !facts.own_member_state.is_running() {
         return None;
     }
+    facts.own_highest_revision()
+}
 
-    facts.own_highest_revision().filter(|revision| {
-        match journal.own_revision.or(journal.highest_revision) {
-            Some(at_stop) => *revision > at_stop,
-            // With its manifest parked, etcd has not been started again, but has yet to stop.
-            None => {
-                facts.own_member_state.status_if_serving().is_some()
-                    && !facts.is_etcd_manifest_parked
-            }
+/// Returns `true` if this host's member, which is at `revision`, has gone on since the stop.
+fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+    match journal.own_revision.or(journal.highest_revision) {
+        Some(at_stop) => revision > at_stop,
+        // With its manifest parked, etcd has not been started again, but has yet to stop.
+        None => {
+            facts.own_member_state.status_if_serving().is_some() && !facts.is_etcd_manifest_parked
         }
-    })
+    }
+}
+
+/// Returns `true` if this host's data has been replaced, as by `etcdctl snapshot restore`. Its
+/// `revision` then says nothing about new writes, unless the database is empty.
+fn has_other_data(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+    let Some(data) = facts.database.as_ref().filter(|_| revision > Revision::FIRST) else {
+        return false;
+    };
+    let births = journal.directory_birth.zip(data.directory_birth);
+    let is_new_directory = births.is_some_and(|(recorded, current)| recorded != current);
+
+    // A database file can lag behind its WAL, so it does not prove that the revision went back.
+    let is_revision_exact = facts.own_member_state.status_if_serving().is_some()
+        || data.wal_replay_summary().is_some() && data.skipped.is_empty();
+    is_new_directory || is_revision_exact && Some(revision) < journal.own_revision
 }

@@ -24,6 +24,10 @@ const UNREADABLE: FactsChange = |f| f.backups.skipped.push(SkippedData::untruste
 const RESTORED: FactsChange = |f| f.database = Some(database("/d", RESTORED_REVISION));
 const NEVER_STARTED: FactsChange =
     |f| f.database.as_mut().unwrap().raft_position = Some((Term(1), RaftIndex(1)));
+const LOWER: FactsChange = |f| f.database = Some(database("/d", 11));
+const LOWER_WAL: FactsChange = |f| set_wal_replayed(f, SalvageBase::Database, 11);
+const SAME_DIRECTORY: FactsChange = |f| f.database.as_mut().unwrap().directory_birth = Some(1);
+const NEW_DIRECTORY: FactsChange = |f| f.database.as_mut().unwrap().directory_birth = Some(2);
 
 /// Returns a journal with these revisions for this member and for the whole cluster.
 fn journal(origin: fn(String) -> Origin, own: Option<i64>, highest: Option<i64>) -> Journal {
@@ -42,7 +46,17 @@ fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
     let old_restore = &journal(Origin::Moment, None, Some(100));
     let join = &journal(Origin::Cluster, Some(100), None);
     let old_join = &journal(Origin::Cluster, None, None);
-    let cases: [(_, &[FactsChange], _); 18] = [
+    let with_birth = &Journal { directory_birth: Some(1), ..restore.clone() };
+    let cases: [(_, &[FactsChange], _); 27] = [
+        (with_birth, &[SAME_DIRECTORY], false),
+        (with_birth, &[NEW_DIRECTORY], true),
+        (with_birth, &[NEW_DIRECTORY, NEVER_STARTED], false),
+        (with_birth, &[|f| f.database = Some(database("/d", 1)), NEW_DIRECTORY], false),
+        (restore, &[SAME_DIRECTORY], false),
+        (restore, &[LOWER], false),
+        (restore, &[LOWER, LOWER_WAL], true),
+        (restore, &[LOWER, |f| f.own_member_state = Serving(status(11))], true),
+        (old_restore, &[LOWER, LOWER_WAL], false),
         (restore, &[], false),
         (restore, &[NO_DATA], false),
         (restore, &[BACKUPS_CAUGHT_UP], false),
