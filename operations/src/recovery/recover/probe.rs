@@ -17,7 +17,7 @@ pub(super) mod platform;
 pub(super) mod replay;
 pub(super) mod spare_dir;
 pub(super) mod split;
-mod startup;
+pub(super) mod startup;
 pub(super) mod unit_probe;
 mod writable;
 
@@ -176,6 +176,10 @@ async fn read_cluster(
     let mut listed = timer().run_attempt("the members to respond", members).await;
     if request.action == Action::Recover {
         if Box::pin(startup::wait_for_own_member(context, connect, facts)).await {
+            listed = Box::pin(read_members(request, context, connect, facts)).await;
+        }
+        mark_former_members(facts, listed.clone());
+        if Box::pin(startup::wait_for_election(context, connect, facts)).await {
             listed = Box::pin(read_members(request, context, connect, facts)).await;
         }
         facts.api_server_problems =

@@ -18,8 +18,11 @@ const MAX_STARTING_AGE: Duration = Duration::from_secs(120);
 /// The maximum time that a diagnosis waits for a process that is starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The time for an election after another member has started: three default election timeouts.
-const ELECTION_TIME: Duration = Duration::from_secs(3);
+/// The maximum wait for a leader: two rounds with an election timeout of 5 s, which Raft may
+/// double at random.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum wait for this host's member to follow a leader that has been elected.
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The ID and the age of a process.
 type Process = (i32, Duration);
@@ -82,13 +85,58 @@ pub(crate) async fn wait_for_own_member(
     let is_serving = async || query_member_state(connect).await.status_if_serving().is_some();
     let outcome = wait_while_starting(context, "etcd", &process, is_serving).await;
     facts.is_own_member_starting = outcome == Some(true);
-    let may_be_electing = outcome.is_none()
-        && facts.has_running_majority()
-        && matches!(facts.own_member_state, MemberState::NoQuorum(_) | MemberState::NotReady);
-    if may_be_electing {
-        tokio::time::sleep(ELECTION_TIME).await;
+    outcome.is_some()
+}
+
+/// Waits for an election if a majority of the members is running. Returns `true` if the members
+/// must be queried again.
+pub(crate) async fn wait_for_election(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+) -> bool {
+    let Some(limit) = election_wait(facts) else { return false };
+    // The diagnosis depends on this host's member if that takes part.
+    let watched = if may_be_electing(&facts.own_member_state) {
+        vec![connect.clone()]
+    } else {
+        let peers = facts.current_peers().filter(|peer| may_be_electing(&peer.state));
+        peers.map(|peer| connect.with_endpoint(peer.client_url())).collect()
+    };
+
+    let poll = async {
+        let mut wait = PollTimer::start(context.on_event);
+        while wait.sleep_before_retry(limit, "the election of a leader").await {
+            let states = join_all(watched.iter().map(query_member_state)).await;
+            if states.iter().any(|state| state.status_if_serving().is_some()) {
+                break;
+            }
+        }
+    };
+    // A member without a leader may not respond at all.
+    let _ = tokio::time::timeout(limit, poll).await;
+    true
+}
+
+/// Returns the longest wait for an election, or `None` if none can change the diagnosis.
+pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
+    let own = &facts.own_member_state;
+    let states = || facts.current_peers().map(|peer| &peer.state).chain([own]);
+    let running_count = states().filter(|state| state.is_running()).count();
+    // A member that is still starting has been waited for already.
+    if 2 * running_count <= states().count() || facts.is_own_member_starting {
+        return None;
     }
-    outcome.is_some() || may_be_electing
+
+    if states().any(|state| state.status_if_serving().is_some()) {
+        may_be_electing(own).then_some(LEADER_CONTACT_TIMEOUT)
+    } else {
+        states().any(may_be_electing).then_some(ELECTION_TIMEOUT)
+    }
+}
+
+const fn may_be_electing(state: &MemberState) -> bool {
+    matches!(state, MemberState::NoQuorum(_) | MemberState::NotReady)
 }
 
 /// Describes the API servers if this host's is not ready although its member serves. Returns

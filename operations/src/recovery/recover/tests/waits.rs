@@ -1,4 +1,4 @@
-//! The waits for hosts that the operator has given up.
+//! The waits for an election, and for hosts that the operator has given up.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use etcdr_node::ConnectOptions;
 
 use super::super::probe::archive_watch::watch_duration;
 use super::super::probe::members::own_probe_options;
+use super::super::probe::startup::election_wait;
 use super::*;
 use crate::archive::LastChange;
 
@@ -49,5 +50,26 @@ fn own_member_gets_less_time_only_if_it_cannot_have_a_quorum() {
             is_short,
             "{size} {given_up}"
         );
+    }
+}
+
+#[test]
+fn election_is_awaited_whenever_a_majority_is_running() {
+    let electing = || NoQuorum(status(100));
+    let serving = || Serving(status(100));
+    // The states of this host's member and of its peers, and the longest wait.
+    let cases = [
+        ([ConnectionRefused, electing(), electing()], Some(20)),
+        ([electing(), NotReady, Unreachable], Some(20)),
+        ([electing(), serving(), serving()], Some(3)),
+        ([ConnectionRefused, electing(), Unreachable], None),
+        ([electing(), ConnectionRefused, Unreachable], None),
+        ([ConnectionRefused, serving(), serving()], None),
+        ([serving(), serving(), electing()], None),
+    ];
+    for (row, (states, expected)) in cases.into_iter().enumerate() {
+        let mut facts = facts_with(&[]);
+        [facts.own_member_state, facts.peers[0].state, facts.peers[1].state] = states;
+        assert_eq!(election_wait(&facts), expected.map(Duration::from_secs), "row {row}");
     }
 }
