@@ -39,6 +39,18 @@ class Failure(Exception):
     """A check failed."""
 
 
+class Skip(Exception):
+    """This machine cannot run the scenario."""
+
+
+def report_skip(reason):
+    """Records a skip for the test runner, like `incapable` in ../hosts.sh."""
+    log(f"NOT TESTED: {reason}")
+    if path := os.environ.get("ETCDR_TEST_SKIP_LOG"):
+        with Path(path).open("a") as file:
+            print(f"tests/kube: {reason}", file=file)
+
+
 def check(condition, message):
     if not condition:
         raise Failure(message)
