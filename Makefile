@@ -16,6 +16,7 @@ help:
 	@echo "make test-sweep     every fault on every file that a restore or a recovery opens"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
+	@echo "make test-api       compile the cli of every release against the libraries"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
 	@echo "make test-soak      three agents under random faults for 30 minutes"
 	@echo "make bench          speed and memory, side by side with the official tools"
@@ -49,6 +50,9 @@ test-patches: setup-quick
 
 test-sweep: setup-quick
 	scripts/test long sweep::whole
+
+test-api:
+	scripts/check-api --all
 
 test-azure: setup-quick
 	scripts/test-azure
@@ -93,4 +97,4 @@ setup: setup-quick
 	scripts/debian-systems & scripts/kube-packages && wait $$!
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-soak binary bench lint audit dist setup-quick setup
