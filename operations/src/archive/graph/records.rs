@@ -203,6 +203,12 @@ fn furthest_first<'a>(
     Ok(ordered.into_iter().map(|(segment, _)| segment).collect())
 }
 
+/// Returns `true` if a comparison must do without an object. It reads further back than a restore,
+/// so the object may be encrypted to a key that has been lost and replaced.
 fn is_unreadable(error: &RepositoryError) -> bool {
-    is_corruption(error) || matches!(error, RepositoryError::NoIdentity { .. })
+    is_corruption(error)
+        || matches!(
+            error,
+            RepositoryError::NoIdentity { .. } | RepositoryError::WrongIdentity { .. }
+        )
 }

@@ -132,6 +132,27 @@ fn new_keys_alone_restore_now_once_the_agent_has_saved() {
     restore("keys", 21).assert_stderr(segment_keys(&backup, "live").last().unwrap());
 }
 
+/// The snapshot is ahead of the archive, so only their records can place it on the timeline.
+#[test]
+fn new_key_alone_restores_now_from_a_snapshot_with_unarchived_changes() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    cluster.put("/a", "under the lost key");
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    backup.run(&["keygen", "--dir", "new"]).assert_ok();
+    backup.run(&["key", "replace", "new/recipient.txt"]).assert_ok();
+    cluster.put("/a", "before the snapshot");
+    backup.save();
+    agents[0].start(&backup);
+    cluster.put("/a", "after the snapshot");
+    let last = wait_for_archive(&cluster, &agents);
+
+    backup.set_env("ETCDR_IDENTITY", &backup.path("new/identity.txt"));
+    assert_eq!(restore_exact(&backup, "now", "m0")["hash_kv"]["revision"], last);
+}
+
 #[test]
 fn timeline_under_an_untrusted_key_is_named_if_it_is_newer() {
     let mut backup = BackupFixture::new();
