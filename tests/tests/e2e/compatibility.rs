@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 7] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 8] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -88,6 +88,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 7] = [
     WITH_LINEAGES,
     WITH_POSITIONS,
     COMMIT_4C0D6582,
+    COMMIT_78A751FE,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -156,6 +157,21 @@ const COMMIT_4C0D6582: ArchivedRepository = ArchivedRepository {
     snapshot_count: 3,
     pruned_count: 2,
     held_id: "20270101T104006Z-r00000000000000000003-98fa6742",
+};
+
+/// Like [`COMMIT_4C0D6582`], from the next release.
+const COMMIT_78A751FE: ArchivedRepository = ArchivedRepository {
+    dir_name: "78a751fe",
+    recovery_points: &[
+        ("20270102T141727Z-r00000000000000000003-2135b8f6", 728_511_692),
+        ("@r4", 2_966_990_949),
+        ("@r6", 1_658_776_451),
+        ("latest", 1_013_780_707),
+        ("now", 2_127_751_065),
+    ],
+    snapshot_count: 4,
+    pruned_count: 1,
+    held_id: "20270102T141727Z-r00000000000000000003-2135b8f6",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.
