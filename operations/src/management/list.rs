@@ -109,7 +109,9 @@ pub async fn snapshots_with_lineages(
         // The listing lacks the data of a snapshot that was committed while the listing ran.
         if !has_image && image_lookups < MAX_SNAPSHOT_DATA_LOOKUPS {
             image_lookups += 1;
-            has_image = manifest.has_snapshot_data(repository, cluster).await?;
+            // One file that cannot be examined must not hide the other snapshots.
+            let lookup = manifest.has_snapshot_data(repository, cluster).await.map(Some);
+            has_image = default_on_error(lookup, "snapshot data", &mut notes) != Some(false);
         }
 
         let damaged = damage_reason(has_image, proof.copied());
