@@ -287,7 +287,7 @@ impl RepositoryCopy<'_> {
     /// Copies the source's holds on the snapshots that the destination has. A hold that was
     /// released in the source stays in the destination.
     async fn copy_holds(
-        &self,
+        &mut self,
         survey: &Survey,
         rows: &[CopiedSnapshot],
         now: DateTime<Utc>,
@@ -298,7 +298,13 @@ impl RepositoryCopy<'_> {
         in_target.extend(copied_rows.map(|row| row.id));
 
         let holds = from.holds(cluster, now).await.map_err(Error::CopySource)?;
-        for (_, state) in holds.into_iter().filter(|(id, _)| in_target.contains(id)) {
+        for (id, state) in holds.into_iter().filter(|(id, _)| in_target.contains(id)) {
+            if let HoldState::Unreadable(reason) = &state {
+                self.warnings.push(NoticeKind::HoldUnreadable.with(format!(
+                    "cannot copy the hold on {id}, so the destination may prune that snapshot: \
+                     {reason}"
+                )));
+            }
             let HoldState::Holds(hold) = state else { continue };
             let copied = copy_hold_if_stronger(to, cluster, hold, now).await;
             copied.map_err(|error| self.wrap_target_error(error))?;
