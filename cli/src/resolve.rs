@@ -5,7 +5,7 @@ use std::path::Path;
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{
-    self, BuildOptions, DATABASE, Reference, Resolution, Resolver, Scope, Source,
+    self, BuildOptions, DATABASE, Locate, Reference, Resolution, Resolver, Scope, Selection, Source,
 };
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
@@ -115,7 +115,14 @@ impl<'a> RecoveryPointLookup<'a> {
         &self,
         name: &SnapshotName,
     ) -> Result<ResolvedWithNotices<SnapshotName>> {
-        let selection = self.resolver.select(name).await;
+        self.report_selection(self.resolver.select(name).await)
+    }
+
+    /// Prints the notices of a selection, and switches to its repository.
+    pub(crate) fn report_selection(
+        &self,
+        selection: Selection,
+    ) -> Result<ResolvedWithNotices<SnapshotName>> {
         output::print_notices(&selection.notices, self.global.quiet);
 
         let global = self.global.with_secondary_repository(selection.secondary)?;
@@ -128,8 +135,12 @@ impl<'a> RecoveryPointLookup<'a> {
         reference: &Reference,
     ) -> Result<ResolvedWithNotices<Source<FoundMoment>>> {
         self.require_repository(reference)?;
-        let resolved =
-            self.report_resolution(reference, self.resolver.find(reference).await).await?;
+        let resolved = self
+            .report_resolution(
+                reference,
+                self.resolver.look_up(reference, Locate).await.into_resolution(),
+            )
+            .await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }
@@ -145,7 +156,10 @@ impl<'a> RecoveryPointLookup<'a> {
         let options =
             BuildOptions { history: History::All, file, progress: &self.resolver.progress };
         let resolved = self
-            .report_resolution(reference, self.resolver.build(reference, options).await)
+            .report_resolution(
+                reference,
+                self.resolver.look_up(reference, options).await.into_resolution(),
+            )
             .await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)

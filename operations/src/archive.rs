@@ -29,16 +29,18 @@ pub use crate::Error;
 pub use graph::coverage;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
-pub(crate) use graph::skipped::Choice;
+pub(crate) use graph::seen::{Position, Seen};
 pub(crate) use graph::timeline_records;
 pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
 };
 pub(crate) use reading::deletions::{
-    deleted_keys_created_after, read_object_lifecycle_history, start_of_last_deletion,
+    deleted_keys_created_after, is_routinely_deleted, read_object_lifecycle_history,
+    start_of_last_deletion,
 };
 pub use reading::fallback::{BuiltMoment, MakeFile};
+pub(crate) use reading::finder::Search;
 pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
 pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
@@ -46,6 +48,7 @@ pub use reading::key_history::{HistoryQuestion, key_history, key_history_without
 pub(crate) use reading::lineages::{
     read_loss_before, read_timelines, read_timelines_and_missing_changes,
 };
+pub(crate) use reading::local_state::{add_local_state, add_spools};
 pub(crate) use reading::overview::read_loss_and_last_change;
 pub(crate) use reading::records::read_timeline_record;
 pub use reading::restorable_periods::{
@@ -65,6 +68,7 @@ pub(crate) use retention::passes::ShortSegmentPasses;
 pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::deadline::{SeenRevisions, due_by_snapshots, is_archived};
+pub use writing::spool_upload::upload_spool;
 pub use writing::{accounts, archiver, follower};
 
 #[doc(hidden)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::FoundMoment;
-use etcdr_operations::resolve::{Reference, Source};
+use etcdr_operations::resolve::{Locate, Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
 use etcdr_restore_engine::plan::Selection;
@@ -62,9 +62,16 @@ async fn try_compare_with_latest_backup(
 
     // Notices are discarded here, because the restore itself reports the warnings about its source.
     let resolver = RecoveryPointLookup::new(global, MomentFlags::default()).resolver;
-    let newest = resolver.find(&Reference::Name(SnapshotName::now())).await.result?;
-    let restored =
-        resolver.find(&resolve::parse_backup_reference(global, Path::new(source))?).await.result?;
+    let newest = resolver
+        .look_up(&Reference::Name(SnapshotName::now()), Locate)
+        .await
+        .into_resolution()
+        .result?;
+    let restored = resolver
+        .look_up(&resolve::parse_backup_reference(global, Path::new(source))?, Locate)
+        .await
+        .into_resolution()
+        .result?;
 
     let newest_position =
         source_recovery_point(&newest).context("the repository has no snapshots")?;

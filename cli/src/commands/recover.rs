@@ -13,6 +13,7 @@ use etcdr_operations::recover::{
     self, Action, AgentFailure, Conclusion, Context, JoinOptions, LeaseChoice, Mode, Options,
     Request,
 };
+use etcdr_operations::resolve::LeftBehind;
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
@@ -337,13 +338,13 @@ impl Args {
         let started = Instant::now();
         recover::skip_unresponsive_primary(&self.action(), &global.settings).await;
         let name = self.to.clone().unwrap_or(SnapshotName::now());
-        let selected = RecoveryPointLookup::new(global, MomentFlags::default())
-            .select_repository(&name)
-            .await?;
+        let lookup = RecoveryPointLookup::new(global, MomentFlags::default());
+        let (selection, left_behind) = lookup.resolver.select_and_compare(&name).await;
+        let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
         self.to = self.to.and(Some(selected.value));
 
-        let options = self.systemd_options();
+        let options = self.options(left_behind);
         let request = self.into_request(global)?;
         let agent_address = &global.settings.config.agent.admin.listen;
         let save_with_agent = || save_snapshot_via_agent(agent_address.clone()).boxed_local();
@@ -403,8 +404,9 @@ impl Args {
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
 
-    fn systemd_options(&self) -> Options {
+    fn options(&self, left_behind: LeftBehind) -> Options {
         let mut options = Options::default();
+        options.left_behind = left_behind;
         options.unit.clone_from(&self.unit);
         options.ignores_systemd = environment::is_systemd_offline();
         options.leases = self

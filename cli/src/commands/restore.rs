@@ -453,7 +453,8 @@ impl Args {
         };
 
         let started_at = Instant::now();
-        let Resolution { result, mut notices, .. } = resolver.build(reference, options).await;
+        let Resolution { result, mut notices, .. } =
+            resolver.look_up(reference, options).await.into_resolution();
 
         let opened = async {
             let skip_hash_check = self.skip_hash_check;

@@ -1,7 +1,10 @@
 //! `etcdr stream`: manages the change archive, which records the changes between snapshots.
 
+use std::path::PathBuf;
+
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Error, Gaps, MomentName, SurveyedHistory};
+use etcdr_operations::exit_code;
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::Identities;
@@ -34,6 +37,24 @@ pub(super) enum Command {
     Run(Box<run::Args>),
     History(history::Args),
     Fold(fold::Args),
+    /// Upload the changes that the agent on this host has spooled
+    ///
+    /// An agent spools changes while the repository is unavailable, and uploads them itself. Use
+    /// this command if the agent cannot run, for example because it is a pod of the cluster that is
+    /// down. It needs write access to the repository, but neither etcd nor a decryption key.
+    ///
+    /// The spool is in `agent.state_dir`. Without that setting, etcdr searches `/var/lib/etcdr` and
+    /// the user's state directory. It verifies each segment, and deletes no file. Then it prints
+    /// the same report as `stream status`. The exit code is 3 if a segment is unusable or differs
+    /// from the archived changes.
+    #[command(after_long_help = "Examples:
+  etcdr stream upload --config /etc/etcdr/etcdr.yaml")]
+    Upload {
+        /// Key for signing a segment that must be stored under another name [config:
+        /// repository.signing_key]
+        #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
+        signing_key: Option<PathBuf>,
+    },
 }
 
 impl Command {
@@ -42,6 +63,13 @@ impl Command {
         match self {
             Self::Run(args) => args.add_overrides(overrides),
             Self::Fold(args) => args.add_overrides(overrides),
+            Self::Upload { signing_key } => {
+                overrides.set_path(
+                    "--signing-key",
+                    "repository.signing_key",
+                    signing_key.as_deref(),
+                );
+            }
             Self::Status | Self::History(_) => {}
         }
     }
@@ -52,8 +80,21 @@ impl Command {
             Self::Run(args) => args.run(global, stop).await,
             Self::History(args) => args.run(global).await,
             Self::Fold(args) => args.run(global, stop).await,
+            Self::Upload { .. } => upload_spool(global).await,
         }
     }
+}
+
+/// Uploads this host's spool, and prints what the change archive covers afterward.
+async fn upload_spool(global: &Global) -> Result<ExitCode> {
+    global.repository_location()?;
+    let mut notices = Vec::new();
+    let result = archive::upload_spool(&global.settings, context::now(), &mut notices).await;
+    output::print_notices(&notices, global.quiet);
+    result?;
+
+    let status = print_change_archive_status(global).await?;
+    Ok(exit_code::most_severe(&[exit_code::of_notices(&notices), status]))
 }
 
 /// Prints the ranges that the change archive covers, and checks that `now` can be restored.

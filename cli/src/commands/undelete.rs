@@ -11,6 +11,7 @@ use etcdr_operations::undelete::{self, ExtendedOptions, Options, Outcome, Plan, 
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Diagnose as _, ExitCode, SuggestedCommand, message};
+use tokio::sync::OnceCell;
 
 use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -212,11 +213,17 @@ impl Args {
             host.as_ref(),
         )?;
         let destination = self.transfer.open_export_destination()?;
+        let connection = OnceCell::new();
+        let connect =
+            || connection.get_or_try_init(|| TargetEtcdConnection::open(global, host.as_ref()));
         let request = if self.transfer.reads_from_export() {
             let objects = self.transfer.read_exported_objects(global).await?;
             ObjectsToRestore { objects, exit_code: ExitCode::Done, repeatable_command: None }
         } else {
-            source::read_objects_to_restore(&self, global, &encryption).await?
+            let target = async {
+                if destination.is_some() { Ok(None) } else { Ok(Some(&connect().await?.client)) }
+            };
+            source::read_objects_to_restore(&self, global, &encryption, target).await?
         };
         let code =
             objects::warn_about_unreadable_revisions(&request.objects.unread, request.exit_code);
@@ -224,8 +231,7 @@ impl Args {
         let has_warnings = match destination {
             Some(destination) => destination.export(global, request).await?,
             None => {
-                let etcd = TargetEtcdConnection::open(global, host.as_ref()).await?;
-                self.restore_objects(global, &etcd, &request, &encryption, &stop).await?
+                self.restore_objects(global, connect().await?, &request, &encryption, &stop).await?
             }
         };
         Ok(exit_code::with_warnings(code, has_warnings))

@@ -304,7 +304,7 @@ async fn run_verification(
         file: &scratch::create_encrypted_file,
         progress: &resolver.progress,
     };
-    let mut resolution = resolver.build(&reference, options).await;
+    let mut resolution = resolver.look_up(&reference, options).await.into_resolution();
 
     let mut lowest_level = Level::Content;
     if let Ok(Source::Snapshot(..)) = resolution.result {

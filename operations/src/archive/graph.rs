@@ -9,6 +9,7 @@
 //!   that goes further. `records` compares what no save has compared. `losses` and `staleness`
 //!   detect that the result may not be what the user meant.
 //! - The unusable objects that may be newer than a plan: `skipped`.
+//! - The newer data that a choice has left behind: `seen`.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
 //! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
 //!   for spooled changes that conflict with their timeline.
@@ -31,6 +32,7 @@ pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;
 pub(super) mod search;
+pub(super) mod seen;
 pub(super) mod skipped;
 pub(super) mod staleness;
 pub(super) mod timeline_end;

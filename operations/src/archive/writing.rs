@@ -10,7 +10,8 @@
 //! `offline_start` continues the spool after a restart. `stored_end` then reads the timeline again,
 //! `placement` decides whether the changes still belong in it, and `fork_writer` stores those that
 //! do not. [`accounts`] detects changes to users and roles, which have no revisions and therefore
-//! need a snapshot. `auth_state` reads their state from etcd.
+//! need a snapshot. `auth_state` reads their state from etcd. `spool_upload` stores a spool
+//! without an agent.
 
 pub mod accounts;
 pub mod archiver;
@@ -32,6 +33,7 @@ mod presence_check;
 mod segment_keys;
 mod segment_writer;
 mod spool;
+pub(super) mod spool_upload;
 mod standby;
 mod stored_end;
 pub(super) mod timeline_join;

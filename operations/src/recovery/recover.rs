@@ -268,6 +268,9 @@ async fn preview_plan(
         }
         (None, None) => instructions::client_aware_instructions(request, facts, &plan, &impact),
     };
+    if plan.objection != Some(TaskObjection::WrongRemedy) && omissions.need_upload(facts) {
+        report.instructions.insert(0, instructions::upload_instruction(request, facts));
+    }
 
     let is_objected = plan.objection.is_some() || impact.needs_lease_choice(request);
     if is_objected {

@@ -18,6 +18,7 @@ mod cron_job;
 mod file;
 mod identity;
 mod keys;
+mod later_values;
 mod live;
 mod options;
 mod plan;
@@ -37,7 +38,9 @@ mod write;
 pub use identity::SourceIdentity;
 pub use options::{ExtendedOptions, Options};
 pub use plan::{PendingWrite, Plan};
-pub use point::{ChosenPoint, choose_point};
+#[expect(deprecated, reason = "re-exports previous names")]
+pub use point::choose_point;
+pub use point::{ChosenPoint, choose_point_for};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Rejection, Request};
 pub use reversal::{Reversal, WrongCluster};

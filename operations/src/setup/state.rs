@@ -32,6 +32,9 @@ pub use crate::deprecated::Seen;
 /// The maximum size of a state file.
 const MAX_STATE_FILE_BYTES: u64 = 1 << 20;
 
+/// The `agent.state_dir` that the installer and the chart configure.
+pub(crate) const STATE_DIR: &str = "/var/lib/etcdr";
+
 /// The maximum number of etcd clusters, and of timelines, in the local state. The oldest entries
 /// are dropped first.
 const MAX_SEEN_CLUSTERS_OR_TIMELINES: usize = 256;

@@ -95,7 +95,7 @@ pub async fn newest(
     name: &SnapshotName,
     now: DateTime<Utc>,
 ) -> Option<NewestCopy> {
-    let selection = select_repository(settings, Query::new(name, false), now).await;
+    let (selection, _) = select_repository(settings, Query::new(name, false), now).await;
     let is_failover = selection.notices.iter().any(|notice| notice.is(NoticeKind::ReplicaFailover));
     Some(NewestCopy { repository: selection.secondary?, first_answers: !is_failover })
 }

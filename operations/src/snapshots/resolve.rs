@@ -5,8 +5,8 @@
 //! path ─▶ file or data directory ─────────────────────────────────────────────────┴▶ Source
 //! ```
 //! `selection` compares the configured repositories, [`Query`] resolves a name within one of them,
-//! and `access` and `keys` read the resulting [`Source`]. Each step returns typed notices, also
-//! when it fails, because they often explain the failure.
+//! [`Lookup`] checks the result for newer data, and `access` and `keys` read the [`Source`]. Each
+//! step returns typed notices, also when it fails, because they often explain the failure.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,17 +23,22 @@ use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};
 use crate::support::download_cache::with_cache;
 
 mod access;
+mod depth;
 mod keys;
 mod local;
+mod lookup;
 mod query;
 mod selection;
 
 pub use access::encrypted;
+use depth::Depth;
+pub use depth::{BuildOptions, Locate};
 pub use keys::{FoundKeys, Keys};
 pub use local::DATABASE;
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
+pub use lookup::{LeftBehind, Lookup};
 pub(crate) use query::base_snapshot_warnings;
-pub use query::{BuildOptions, Query, Stored, StoredSnapshot, find_snapshot};
+pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
 pub(crate) use selection::select_repository;
 
@@ -136,19 +141,46 @@ pub struct Resolver<'a> {
     pub now: DateTime<Utc>,
 }
 
-/// A partly resolved reference, as shared by [`Resolver::find`] and [`Resolver::build`].
-enum LocatedReference<P> {
-    /// The reference is fully resolved.
-    Resolved(Source<P>),
-    /// The name must still be looked up in this repository.
-    InRepository(Box<OpenRepository>, SnapshotName),
-}
-
 impl Resolver<'_> {
+    /// Resolves a reference, and checks that the choice leaves no newer data behind. `depth` is
+    /// [`Locate`], or [`BuildOptions`] to also build the database of a point in time.
+    #[expect(private_bounds, reason = "other crates cannot add a depth")]
+    pub async fn look_up<P, D: Depth<P>>(
+        &self,
+        reference: &Reference,
+        depth: D,
+    ) -> Lookup<Source<P>> {
+        let name = match reference {
+            Reference::Name(name) => name,
+            Reference::Path(path) => {
+                return Lookup::without_choice(Ok(local_source(path)));
+            }
+        };
+
+        let (Selection { secondary, name, mut notices }, left_behind) =
+            self.select_and_compare(name).await;
+        let lookup = if self.settings.config.repository.has_files() {
+            let fetched = Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await;
+            Lookup::without_choice(fetched.map(|it| Source::External(Box::new(it))))
+        } else {
+            let lookup = Box::pin(self.look_up_in(secondary.as_deref(), &name, depth)).await;
+            lookup.unwrap_or_else(|error| Lookup::without_choice(Err(error)))
+        };
+        lookup.after_selection(secondary, notices, left_behind)
+    }
+
     /// Selects the repository that has the newest match for a name.
     pub async fn select(&self, name: &SnapshotName) -> Selection {
+        let (mut selection, left_behind) = self.select_and_compare(name).await;
+        selection.notices.extend(left_behind.notices());
+        selection
+    }
+
+    /// Like [`Self::select`], but returns the newer data outside the selected repository as a
+    /// value instead of as warnings.
+    pub async fn select_and_compare(&self, name: &SnapshotName) -> (Selection, LeftBehind) {
         match self.scope {
-            Scope::OneRepository => Selection::primary_repository(name),
+            Scope::OneRepository => (Selection::primary_repository(name), LeftBehind::default()),
             Scope::AllRepositories => {
                 Box::pin(select_repository(self.settings, self.build_query(name), self.now)).await
             }
@@ -156,96 +188,46 @@ impl Resolver<'_> {
     }
 
     /// Resolves a reference without building the database of a point in time.
+    #[deprecated(note = "use `look_up` with `Locate`")]
     pub async fn find(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
-        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
-        let lookup = async {
-            let (repository, name) = match result? {
-                LocatedReference::Resolved(source) => return Ok(source),
-                LocatedReference::InRepository(repository, name) => (repository, name),
-            };
-            let query = self.build_query(&name);
-            let identities = repository.load_identities_for(&query)?;
-            let stored = query.find(&repository.finder(&identities), &mut notices).await?;
-            Ok(repository.into_source(stored))
-        };
-        let result = Box::pin(lookup).await;
-        Resolution { result, secondary, notices }
+        self.look_up(reference, Locate).await.into_resolution()
     }
 
     /// Resolves a reference, and builds the database if it is a point in time.
+    #[deprecated(note = "use `look_up`")]
     pub async fn build(
         &self,
         reference: &Reference,
         options: BuildOptions<'_>,
     ) -> Resolution<Source<BuiltMoment>> {
-        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
-        let built = async {
-            let (repository, name) = match result? {
-                LocatedReference::Resolved(source) => return Ok(source),
-                LocatedReference::InRepository(repository, name) => (repository, name),
-            };
-            let query = self.build_query(&name);
-            let identities = repository.load_identities_for(&query)?;
-            let finder = repository.finder(&identities);
-            let stored = query.build(&finder, options, &mut notices).await?;
-            Ok(repository.into_source(stored))
-        };
-        let result = Box::pin(built).await;
-        Resolution { result, secondary, notices }
-    }
-
-    /// Like [`Self::build`], but writes no database. The source keeps what was downloaded.
-    async fn find_verified(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
-        let Resolution { result, secondary, mut notices } = self.locate_reference(reference).await;
-        let verified = async {
-            let (mut opened, name) = match result? {
-                LocatedReference::Resolved(source) => return Ok(source),
-                LocatedReference::InRepository(opened, name) => (opened, name),
-            };
-            opened.repository = opened.cached_in(&self.scratch);
-            let query = self.build_query(&name);
-            let identities = opened.load_identities_for(&query)?;
-            let finder = opened.finder(&identities);
-            let stored = query.verify(&finder, &self.progress, &mut notices).await?;
-            Ok(opened.into_source(stored))
-        };
-        let result = Box::pin(verified).await;
-        Resolution { result, secondary, notices }
+        self.look_up(reference, options).await.into_resolution()
     }
 
     fn build_query<'n>(&self, name: &'n SnapshotName) -> Query<'n> {
         Query::new(name, self.snapshot_only)
     }
 
-    /// Resolves a path or an external snapshot completely. For any other name, opens the repository
-    /// to search.
-    async fn locate_reference<P>(&self, reference: &Reference) -> Resolution<LocatedReference<P>> {
-        let name = match reference {
-            Reference::Name(name) => name,
-            Reference::Path(path) => {
-                let result = Ok(LocatedReference::Resolved(local_source(path)));
-                return Resolution { result, secondary: None, notices: Vec::new() };
-            }
-        };
-
-        let Selection { secondary, name, mut notices } = self.select(name).await;
-        let result = if self.settings.config.repository.has_files() {
-            let fetched = Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await;
-            fetched.map(|file| LocatedReference::Resolved(Source::External(Box::new(file))))
-        } else {
-            let opened = self.open_repository(secondary.as_deref()).await;
-            opened.map(|repository| LocatedReference::InRepository(Box::new(repository), name))
-        };
-        Resolution { result, secondary, notices }
-    }
-
-    async fn open_repository(&self, secondary: Option<&str>) -> Result<OpenRepository, Error> {
+    /// Looks up a name in one repository. Fails if that cannot be opened.
+    async fn look_up_in<P, D: Depth<P>>(
+        &self,
+        secondary: Option<&str>,
+        name: &SnapshotName,
+        depth: D,
+    ) -> Result<Lookup<Source<P>>, Error> {
         let settings = match secondary {
             Some(name) => self.settings.at(name)?,
             None => self.settings.clone(),
         };
         let repository = settings.open().await?;
-        Ok(OpenRepository { settings, repository, now: self.now })
+        let mut opened = OpenRepository { settings, repository, now: self.now };
+        if D::KEEPS_DOWNLOADS {
+            opened.repository = opened.cached_in(&self.scratch);
+        }
+
+        let query = self.build_query(name);
+        let identities = opened.load_identities_for(&query)?;
+        let lookup = query.look_up(&opened.finder(&identities), depth).await;
+        Ok(lookup.map(|stored| opened.into_source(stored)))
     }
 
     /// Downloads the file that a name refers to in a `files+` repository.

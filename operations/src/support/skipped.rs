@@ -4,6 +4,8 @@
 //! continues after an error records a [`SkippedData`], so that a failure never looks like absence.
 
 use std::fmt::Display;
+use std::io;
+use std::path::Path;
 
 use etcdr_schemas::message::MessagePart::{Code, Text};
 use etcdr_schemas::report::Unevaluated;
@@ -17,8 +19,12 @@ const DISK_ADVICE: &str = "Check the disk, its mount and the file's permissions.
 pub(crate) enum SkipReason {
     /// The data was read and proved corrupt, so no repair of the host would bring it back.
     Corrupt,
-    /// The data could not be read, decrypted or trusted.
+    /// The data could not be read, decrypted, trusted or reached from the chosen data.
     Unreadable,
+    /// The data is only in this host's spool.
+    Spooled,
+    /// This user may not read the spool, which is usually empty. Only a recovery must be sure.
+    Forbidden,
     /// A whole repository could not be opened or listed.
     Unreachable,
 }
@@ -44,11 +50,26 @@ impl SkippedData {
     }
 
     pub(crate) fn unreadable(name: impl Display, error: impl Display, fix: impl Display) -> Self {
-        Unevaluated::new(name.to_string(), error.to_string(), fix.to_string()).into()
+        let entry = Unevaluated::new(name.to_string(), error.to_string(), fix.to_string());
+        Self { entry, reason: SkipReason::Unreadable, reaches: None }
     }
 
     pub(crate) fn unreadable_file(name: impl Display, error: impl Display) -> Self {
         Self::unreadable(name, error, DISK_ADVICE)
+    }
+
+    pub(crate) fn spooled(dir: &str, last: Revision) -> Self {
+        let error = format!("this spool has changes up to revision {last} that were not uploaded");
+        let fix = "Run `etcdr stream upload` on this host, which needs no running etcd.";
+        Self { reason: SkipReason::Spooled, ..Self::unreadable(dir, error, fix) }
+    }
+
+    pub(crate) fn unreadable_spool(path: &Path, error: &io::Error) -> Self {
+        if error.kind() != io::ErrorKind::PermissionDenied {
+            return Self::unreadable_file(path.display(), error);
+        }
+        let fix = "To check the agent's spool, run the command as root.";
+        Self { reason: SkipReason::Forbidden, ..Self::unreadable(path.display(), error, fix) }
     }
 
     pub(crate) fn untrusted(name: impl Display) -> Self {
@@ -73,35 +94,26 @@ impl SkippedData {
         self.reaches.is_none() || self.reaches > revision
     }
 
-    pub(crate) fn is_unreadable(&self) -> bool {
-        self.reason == SkipReason::Unreadable
+    /// Returns `true` if the data may be intact, so that a repair would bring it back.
+    pub(crate) const fn is_unreadable(&self) -> bool {
+        matches!(self.reason, SkipReason::Unreadable | SkipReason::Spooled | SkipReason::Forbidden)
+    }
+
+    /// Returns `true` if the data affects the exit code only of a recovery.
+    pub(crate) fn is_note(&self) -> bool {
+        self.reason == SkipReason::Forbidden
     }
 
     pub(crate) fn notice(&self) -> Notice {
-        if self.reason != SkipReason::Corrupt {
-            return self.entry.notice();
+        match self.reason {
+            SkipReason::Corrupt => NoticeKind::SourceCorrupt.with(Message::from_iter([
+                Code(self.entry.name.clone()),
+                Text(" is corrupt, and may have had newer data: ".to_owned()),
+                Text(self.entry.error.clone()),
+            ])),
+            SkipReason::Forbidden => NoticeKind::SpoolNotUsed.with(self.entry.notice().text),
+            _ => self.entry.notice(),
         }
-        NoticeKind::SourceCorrupt.with(Message::from_iter([
-            Code(self.entry.name.clone()),
-            Text(" is corrupt, and may have had newer data: ".to_owned()),
-            Text(self.entry.error.clone()),
-        ]))
-    }
-
-    /// Separates the skipped data from the other notices of a resolution.
-    pub(crate) fn take_from(notices: Vec<Notice>) -> (Vec<Self>, Vec<Notice>) {
-        let (own, others): (Vec<_>, _) = notices.into_iter().partition(is_about_skipped_data);
-        let corrupt = own.iter().filter_map(|notice| match notice.text_parts.as_slice() {
-            [Code(name), _, Text(error)] => Some(Self::corrupt(name, error)),
-            _ => None,
-        });
-        (Unevaluated::among(&own).into_iter().map(Self::from).chain(corrupt).collect(), others)
-    }
-}
-
-impl From<Unevaluated> for SkippedData {
-    fn from(entry: Unevaluated) -> Self {
-        Self { entry, reason: SkipReason::Unreadable, reaches: None }
     }
 }
 

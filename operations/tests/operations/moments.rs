@@ -666,6 +666,25 @@ async fn resolve(fixture: &TestRepository, name: &str) -> ((SnapshotId, Revision
 }
 
 #[tokio::test]
+async fn snapshot_in_the_future_is_chosen_or_named_if_it_is_newer() {
+    let in_future = 3600 + 600;
+    for (later, name, revision, is_named) in [
+        (Save(OLD, in_future, 50, 0), "latest", 20, true),
+        (Save(OLD, in_future, 50, 0), "now", 50, false),
+        (Save(OLD, in_future, 30, 0), "now", 40, false),
+        (Save(OLD, in_future, 20, 0), "latest", 20, false),
+        (Save(OLD, 100, 50, 0), "latest", 50, false),
+        (Save(OLD, 100, 50, 0), "latest~1", 20, false),
+        (Import(OLD, in_future, 50), "latest", 20, false),
+    ] {
+        let fixture = TestRepository::build(&[one_timeline(), vec![later]].concat()).await;
+        let ((_, found), codes) = resolve(&fixture, name).await;
+        let has_warning = codes.iter().any(|code| code == "source.unevaluated");
+        assert_eq!((found.0, has_warning), (revision, is_named), "{name}");
+    }
+}
+
+#[tokio::test]
 async fn pinned_name_resolves_to_the_point_that_it_came_from() {
     for case in cases() {
         let fixture = TestRepository::build(&case.steps).await;

@@ -87,6 +87,10 @@ impl SealedSegment {
                 "its contents do not match its file name or declared size",
             ));
         }
+        let body = segment.bytes.get(body_offset..).unwrap_or_default();
+        if Sha256Digest::of(body) != segment.header.body.stored_sha256 {
+            return Err(Error::damaged(Path::from(name), "its body does not match its checksum"));
+        }
         Ok(segment)
     }
 

@@ -140,6 +140,7 @@ subcommands! {
     SnapshotSave = "snapshot.save", ["snapshot", "save"];
     Status = "status", ["status"];
     StreamHistory = "stream.history", ["stream", "history"];
+    StreamUpload = "stream.upload", ["stream", "upload"];
     Timeline = "timeline", ["timeline"];
     Undelete = "undelete", ["undelete"];
     UpkeepInstall = "upkeep.install", ["upkeep", "install"];

@@ -408,8 +408,14 @@ notice_kinds! {
     SnapshotsMissing = "snapshots.missing", Warning;
     /// Data that may be newer than the chosen data is corrupt.
     SourceCorrupt = "source.corrupt", Warning;
-    /// Data that may be newer than the chosen data cannot be read, or is not trusted.
+    /// Data that may be newer than the chosen data cannot be read, trusted or used.
     SourceUnevaluated = "source.unevaluated", Warning;
+    /// Some spooled changes could not be added to their timeline.
+    SpoolIncomplete = "spool.incomplete", Warning;
+    /// This host's spool has changes of another timeline, or this user may not read it.
+    SpoolNotUsed = "spool.not_used", Note;
+    /// The repository has the changes from this host's spool.
+    SpoolUploaded = "spool.uploaded", Note;
     /// This host has no state directory.
     StateNoDirectory = "state.no_directory", Note;
     /// The recipients could not be saved in the local state.

@@ -31,7 +31,7 @@ impl Unevaluated {
         let Self { name, error, fix } = self.clone();
         let text = |text: &str| Text(text.to_owned());
         NoticeKind::SourceUnevaluated.with(Message::from_iter([
-            text("Cannot evaluate "),
+            text("Cannot use "),
             Code(name),
             text(", which may have newer data: "),
             Text(error),

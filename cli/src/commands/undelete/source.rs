@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use etcdr_node::Client;
 use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::resolve::{DATABASE, Keys, Reference};
@@ -32,10 +33,12 @@ pub(super) struct ObjectsToRestore {
 }
 
 /// Reads the objects that `args` selects from the named or automatically chosen recovery point.
+/// `target` connects to the cluster to restore into, if there is one. Only the choice needs it.
 pub(super) async fn read_objects_to_restore(
     args: &Args,
     global: &Global,
     encryption: &EncryptionConfig,
+    target: impl Future<Output = Result<Option<&Client>>>,
 ) -> Result<ObjectsToRestore> {
     // The search for a recovery point reads the backup that the objects then come from.
     let mut global = global.clone();
@@ -56,7 +59,7 @@ pub(super) async fn read_objects_to_restore(
 
     let (name, has_warning) = match named_source {
         Some(name) => (name.to_owned(), false),
-        None => recovery_point_before_deletion(args, global, &selector, encryption).await?,
+        None => recovery_point_before_deletion(args, global, &selector, encryption, target).await?,
     };
     let (Keys { source, label, cluster_id, .. }, code) =
         objects::open_backup_keyspace(global, &name, args.moment).await?;
@@ -104,6 +107,7 @@ async fn recovery_point_before_deletion(
     global: &Global,
     selector: &Selector,
     encryption: &EncryptionConfig,
+    target: impl Future<Output = Result<Option<&Client>>>,
 ) -> Result<(String, bool)> {
     if global.settings.config.repository.has_files() {
         let what = "cannot choose a recovery point automatically when the repository contains \
@@ -117,15 +121,22 @@ async fn recovery_point_before_deletion(
 
     let lookup = RecoveryPointLookup::new(global, args.moment);
     lookup.require_repository(&Reference::Name(SnapshotName::now()))?;
-    let selected = lookup.select_repository(&SnapshotName::now()).await?.global;
+    let selection = lookup.select_repository(&SnapshotName::now()).await?;
+    let selected = &selection.global;
     let repository = selected.open_repository().await?;
     let identities = selected.load_identities()?;
-    let finder = new_recovery_point_finder(&selected, &repository, &identities);
+    let finder = new_recovery_point_finder(selected, &repository, &identities);
 
-    let choice = undelete::choose_point(&finder, selector, args.moment.snapshot_only, encryption);
+    let choice = undelete::choose_point_for(
+        target.await?,
+        &finder,
+        selector,
+        args.moment.snapshot_only,
+        encryption,
+    );
     // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
     let Some(point) = Box::pin(choice).await? else { return Ok(("latest".to_owned(), false)) };
-    let has_warning = point.notice.is_warning();
+    let has_warning = point.notice.is_warning() || selection.exit_code() == ExitCode::Warnings;
     output::print_notices(&[point.notice], global.quiet);
     Ok((point.name, has_warning))
 }

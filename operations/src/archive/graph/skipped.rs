@@ -13,6 +13,7 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use super::ranges::newest_range;
 use super::recovery_point::{MomentName, SearchScope};
+use super::seen::Position;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 use crate::support::skipped::SkippedData;
@@ -118,17 +119,20 @@ pub(in crate::archive) fn skipped_snapshots(
     Ok(UncachedObjects::collect_all(skipped)?.into_iter().flatten().collect())
 }
 
-/// Returns the newest point that the usable manifests and headers lead to, with its timeline.
+/// Returns the newest point that the usable manifests and headers lead to.
 pub(in crate::archive) fn newest_readable_point(
     cache: &ClusterBackupCache,
     scope: SearchScope,
-) -> Result<Option<(HistoryId, Choice)>, UncachedObjects> {
+) -> Result<Option<Position>, UncachedObjects> {
     let timelines = Timeline::load_all(cache, scope.cluster_id())?;
     for timeline in timelines.iter().rev().filter(|timeline| scope.includes(timeline.id)) {
         if let Some(range) = newest_range(cache, timeline, &cache.snapshots()?.ids)? {
-            let choice =
-                Choice { name: MomentName::Now, base: Some(range.base), revision: range.last };
-            return Ok(Some((timeline.id, choice)));
+            return Ok(Some(Position {
+                revision: range.last,
+                at: range.last_at.unwrap_or(range.base.time()),
+                timeline: Some(timeline.id),
+                ..range.base.into()
+            }));
         }
     }
     Ok(None)

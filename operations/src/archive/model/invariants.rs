@@ -20,7 +20,7 @@ use crate::archive::graph::forks::Fork;
 use crate::archive::graph::ranges::{RestorableRange, restorable_ranges};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::forks::describe_if_lost;
-use crate::archive::{MomentName, SearchScope};
+use crate::archive::{MomentName, Position, SearchScope, Seen};
 use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 // The cases that the stored evidence cannot decide.
@@ -90,6 +90,7 @@ impl Trial {
         self.facts.update(&self.world.store, &self.world.sides);
 
         let now = self.check_now()?;
+        now.iter().try_for_each(|now| self.check_left_behind(now))?;
         self.check_listing(is_upkeep)?;
         if let Some(before) = before {
             self.check_kept(&before, step)?;
@@ -182,6 +183,30 @@ impl Trial {
             (is_unsaved, UNSEEN_BREAK),
         ];
         self.excuse(verdict, &excuses).map(|()| Some(now))
+    }
+
+    fn check_left_behind(&mut self, now: &Restored) -> Verdict {
+        let store = &self.world.store;
+        let latest = || store.latest(&SnapshotName::latest()).ok().map(Position::from);
+        let chosen = now.plan.as_ref().map(Position::from).or_else(latest);
+        let seen = store.decide(|cache| {
+            Seen::new(MomentName::Now, None).with_archive(cache, MomentName::Now, chosen)
+        });
+        let left = seen.left_behind(chosen);
+
+        let saved = store.snapshots().map(|snapshot| &snapshot.etcd.data);
+        let mut stored = saved.chain(store.segments().map(|segment| &segment.end));
+        let is_newer = |it: &Data| it.revision() > now.data.revision() && it.includes(&now.data);
+        let is_true = left.is_empty() || stored.any(is_newer);
+        drop(stored);
+        let verdict = require(is_true, "1: data that is called newer continues now", || {
+            format!("now is {:?}, and leaves {left:?}", now.data)
+        });
+        let excuses = [
+            (self.has_old_objects(), OLD_WRITER),
+            (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
+        ];
+        self.excuse(verdict, &excuses)
     }
 
     fn has_old_objects(&self) -> bool {

@@ -15,13 +15,14 @@ use super::finder::Finder;
 use super::key_history::{HistoryQuestion, KeyChangeFilter, filtered_key_history};
 use crate::Error;
 use grouping::{DeletionGroup, MASS_DELETION_THRESHOLD, MAX_GAP_WITHIN_NAMESPACE, group_removals};
-use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals, is_routinely_deleted};
+use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals};
 
 mod grouping;
 mod removals;
 mod requested;
 mod scope;
 
+pub(crate) use removals::is_routinely_deleted;
 pub(crate) use requested::{
     deleted_keys_created_after, read_object_lifecycle_history, start_of_last_deletion,
 };

@@ -14,6 +14,7 @@ use super::builder::{WrittenMoment, name_corrupt_object};
 use super::finder::{Finder, Search};
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::archive::graph::seen::Seen;
 use crate::backup_cache::{ClusterBackupCache, is_unreadable_object};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 use crate::support::skipped::SkippedData;
@@ -77,9 +78,10 @@ impl Finder<'_> {
     ) -> Result<Option<BuiltMoment>, Error> {
         let scope = SearchScope::Cluster(cluster_id);
         let search = self.build_in_scope(name, scope, history, create_file, progress).await;
-        let mut notices = Vec::new();
-        let built = search.report_skipped(|skipped| notices.push(skipped.notice()))?;
-        Ok(built.map(|built| built.with_notices(notices)))
+        Ok(search.result?.map(|built| {
+            let left_behind = search.seen.left_behind(Some((&built.found).into()));
+            built.with_notices(left_behind.iter().map(SkippedData::notice))
+        }))
     }
 
     /// Like [`Finder::build`], but can also be limited to one timeline.
@@ -103,13 +105,12 @@ impl Finder<'_> {
             finder.write_or_name_segment(&point, history, file, progress, &failed_segment).await
         };
 
-        let Search { result, skipped } = finder.replay_in_scope(name, scope, write).await;
         let to_built = |Replayed { found, output, notices }| {
             let mut built = BuiltMoment::new(found, output);
             built.prepend_notices(notices);
             built
         };
-        Search { result: result.map(|replayed| replayed.map(to_built)), skipped }
+        finder.replay_in_scope(name, scope, write).await.map(to_built)
     }
 
     /// Like [`Finder::build_in_scope`], but writes nothing. The output is the matching HashKV.
@@ -139,17 +140,17 @@ impl Finder<'_> {
         let mut stale_retries = 0;
 
         loop {
-            let Search { result, skipped } = self.choose_with(&mut loader, name, scope).await;
+            let Search { result, seen } = self.choose_with(&mut loader, name, scope).await;
             let failed_segment = Arc::default();
             let (point, error) = match result {
                 Ok(Some(point)) if !failures.forbid(Some(point.revision)) => {
                     let point = Box::pin(self.match_accounts(&mut loader, point, scope)).await;
                     match replay(point.clone(), Arc::clone(&failed_segment)).await {
-                        Ok(output) => return failures.conclude(Some((point, output)), skipped),
+                        Ok(output) => return failures.conclude(Some((point, output)), seen),
                         Err(error) => (Some(point), error),
                     }
                 }
-                Ok(_) => return failures.conclude(None, skipped),
+                Ok(_) => return failures.conclude(None, seen),
                 Err(error) => (None, error),
             };
 
@@ -162,7 +163,7 @@ impl Finder<'_> {
                 failures.first_error.get_or_insert(error);
             } else {
                 drop(loader);
-                return failures.give_up(error.unwrap_shared_object_error(), skipped);
+                return failures.give_up(error.unwrap_shared_object_error(), seen);
             }
         }
     }
@@ -224,31 +225,34 @@ impl FailedAttempts {
     fn conclude<T>(
         mut self,
         result: Option<(FoundMoment, T)>,
-        mut skipped: Vec<SkippedData>,
+        mut seen: Seen,
     ) -> Search<Replayed<T>> {
         let revision = result.as_ref().map(|(found, _)| found.revision);
         if self.forbid(revision)
             && let Some(error) = self.first_error.take()
         {
-            return self.give_up(error, skipped);
+            return self.give_up(error, seen);
         }
         let replayed =
             result.map(|(found, output)| Replayed { found, output, notices: self.notices });
-        skipped.extend(self.excluded.into_iter().filter(|it| it.may_be_newer_than(revision)));
-        Search { result: Ok(replayed), skipped }
+        seen.skipped.extend(self.excluded.into_iter().filter(|it| it.may_be_newer_than(revision)));
+        Search { result: Ok(replayed), seen }
     }
 
     /// Ends the search after `last_error`. A wrong key fails for many objects, so only the first
     /// unreadable one is reported.
-    fn give_up<T>(self, last_error: Error, mut skipped: Vec<SkippedData>) -> Search<T> {
-        skipped.extend(self.excluded.into_iter().find(SkippedData::is_unreadable));
+    fn give_up<T>(self, last_error: Error, mut seen: Seen) -> Search<T> {
+        if !self.excluded.is_empty() {
+            seen.forget_repository();
+        }
+        seen.skipped.extend(self.excluded.into_iter().find(SkippedData::is_unreadable));
         let error = match last_error {
             Error::NotCovered { before, .. } => {
                 most_specific_error(self.first_error, last_error, before)
             }
             _ => self.first_error.unwrap_or(last_error),
         };
-        Search { result: Err(error), skipped }
+        Search { result: Err(error), seen }
     }
 }
 

@@ -3,13 +3,15 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Listing, Repository, SnapshotName};
 use etcdr_schemas::stream::HistoryId;
-use etcdr_schemas::{ClusterId, ClusterName, Revision};
+use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
-use super::skipped::skipped_by_search;
+use super::local_state::add_spools;
+use super::skipped::seen_by_search;
 use crate::Error;
 use crate::archive::graph::base_snapshots::find_base_snapshot;
 use crate::archive::graph::ranges::newest_range;
 use crate::archive::graph::recovery_point::SearchScope;
+use crate::archive::graph::seen::{Position, Seen};
 use crate::archive::graph::skipped::{Choice, newest_readable_point, skipped_snapshots};
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
@@ -26,18 +28,18 @@ pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentN
 pub(crate) struct Search<T> {
     /// The recovery point, or `None` if nothing usable is archived.
     pub(super) result: Result<Option<T>, Error>,
-    pub(super) skipped: Vec<SkippedData>,
+    pub(super) seen: Seen,
 }
 
 impl<T> Search<T> {
-    /// Returns the result, after passing each skipped object that may be newer to `report`. Other
-    /// modules cannot obtain the result without them.
-    pub(crate) fn report_skipped(
-        self,
-        report: impl FnMut(SkippedData),
-    ) -> Result<Option<T>, Error> {
-        self.skipped.into_iter().for_each(report);
-        self.result
+    /// Returns the result, and what it must be checked against. Other modules cannot obtain one
+    /// without the other.
+    pub(crate) fn into_parts(self) -> (Result<Option<T>, Error>, Seen) {
+        (self.result, self.seen)
+    }
+
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Search<U> {
+        Search { result: self.result.map(|found| found.map(convert)), seen: self.seen }
     }
 }
 
@@ -126,9 +128,9 @@ impl<'a> Finder<'a> {
         name: MomentName,
         scope: SearchScope,
     ) -> Search<FoundMoment> {
-        let Search { result, skipped } =
+        let Search { result, seen } =
             self.choose_with(&mut self.start_tolerant_search(), name, scope).await;
-        Search { result: result.map_err(Error::unwrap_shared_object_error), skipped }
+        Search { result: result.map_err(Error::unwrap_shared_object_error), seen }
     }
 
     pub(super) async fn choose_with(
@@ -138,20 +140,42 @@ impl<'a> Finder<'a> {
         scope: SearchScope,
     ) -> Search<FoundMoment> {
         let result = self.find_with(loader, name, scope).await;
-        match Box::pin(skipped_by_search(loader, (name, scope), &result)).await {
-            Ok(skipped) => Search { result, skipped },
-            Err(error) => Search { result: result.and(Err(error)), skipped: Vec::new() },
+        let mut seen = match Box::pin(seen_by_search(loader, (name, scope), &result)).await {
+            Ok(seen) => seen,
+            Err(error) => return Search { result: result.and(Err(error)), seen: Seen::default() },
+        };
+        if let Some(chosen) = result.iter().flatten().map(Position::from).next().or(seen.readable) {
+            self.add_spools(&mut seen, chosen);
+        }
+        Search { result, seen }
+    }
+
+    /// Adds the changes in this host's spool, if the finder uses the local state.
+    pub(crate) fn add_spools(&self, seen: &mut Seen, chosen: Position) {
+        if let Some(memory) = &self.local_state {
+            add_spools(seen, memory, self.cluster, chosen);
         }
     }
 
-    /// Returns the snapshots in `listing` that are unusable and may be newer than `choice`.
-    pub(crate) async fn skipped_snapshots(
+    /// Adds the snapshots in `listing` that are newer than the one that `name` resolves to, or that
+    /// are unusable and may be.
+    pub(crate) async fn add_snapshots(
         &self,
+        seen: &mut Seen,
         listing: &Listing,
-        choice: Choice,
-    ) -> Result<Vec<SkippedData>, Error> {
+        (name, chosen): (MomentName, Option<SnapshotId>),
+    ) -> Result<(), Error> {
+        let add = |cache: &ClusterBackupCache| {
+            let mut seen = seen.clone();
+            seen.skipped.extend(skipped_snapshots(cache, &Choice::of_snapshot(name, chosen))?);
+            match chosen {
+                Some(id) => seen.with_snapshots(cache, &id.into()),
+                None => Ok(seen),
+            }
+        };
         let mut loader = self.start_tolerant_search().with_listing(listing);
-        Ok(Box::pin(loader.load_until_decided(|cache| skipped_snapshots(cache, &choice))).await?)
+        *seen = Box::pin(loader.load_until_decided(add)).await?;
+        Ok(())
     }
 
     /// Returns the pinned name of the newest point in time that needs no `skipped` segment.
@@ -164,7 +188,7 @@ impl<'a> Finder<'a> {
         loader.cache.damaged_segments.extend(skipped.iter().map(|it| it.entry.name.clone()));
         let find = |cache: &_| newest_readable_point(cache, SearchScope::Cluster(cluster_id));
         let point = loader.load_until_decided(find).await?;
-        Ok(point.map(|(history, choice)| SnapshotName::in_timeline(choice.revision, history)))
+        Ok(point.map(|position| position.pinned_name()))
     }
 
     /// Finds a recovery point, and records the existing changes in the local state.

@@ -1,19 +1,42 @@
-//! Reports the objects that a search for a recovery point has skipped, if they may be newer than
-//! its result.
+//! Collects what a search for a recovery point has seen or skipped, if it may be newer than the
+//! result.
 
 use etcdr_repository::{Repository, SnapshotName};
 
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::archive::graph::seen::{Position, Seen};
 use crate::archive::graph::skipped::{
     Choice, FailedSegment, failed_segments, newest_readable_point, skipped_snapshots,
 };
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, is_corruption};
+use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, is_corruption, is_unavailable};
 use crate::support::skipped::SkippedData;
+
+/// Returns what a search for `name` has seen in the repository, given its `result`.
+pub(super) async fn seen_by_search(
+    loader: &mut BackupCacheLoader<'_>,
+    (name, scope): (MomentName, SearchScope),
+    result: &Result<Option<FoundMoment>, Error>,
+) -> Result<Seen, Error> {
+    let mut seen = Seen::new(name, scope.cluster_id());
+    seen.skipped = skipped_by_search(loader, (name, scope), result).await?;
+    if !seen.is_choice() {
+        return Ok(seen);
+    }
+
+    if let Err(error) = result
+        && (matches!(error, Error::NotCovered { .. } | Error::Gone { .. })
+            || error.repository_error().is_some_and(is_unavailable) && !seen.skipped.is_empty())
+    {
+        seen.readable = loader.load_until_decided(|it| newest_readable_point(it, scope)).await?;
+    }
+    let chosen = result.iter().flatten().map(Position::from).next().or(seen.readable);
+    Ok(loader.load_until_decided(|cache| seen.clone().with_archive(cache, name, chosen)).await?)
+}
 
 /// Returns the unusable objects that may be newer than the `result` of a search for `name`. If the
 /// name falls back to a snapshot, the code that resolves it reports the skipped snapshots.
-pub(super) async fn skipped_by_search(
+async fn skipped_by_search(
     loader: &mut BackupCacheLoader<'_>,
     (name, scope): (MomentName, SearchScope),
     result: &Result<Option<FoundMoment>, Error>,
@@ -45,7 +68,11 @@ pub(super) async fn skipped_by_search(
         }
         Err(_) => {
             let readable = loader.load_until_decided(|it| newest_readable_point(it, scope)).await?;
-            readable.map_or(Choice::of_snapshot(name, None), |(_, choice)| choice)
+            readable.map_or(Choice::of_snapshot(name, None), |it| Choice {
+                name: MomentName::Now,
+                base: Some(it.base),
+                revision: it.revision,
+            })
         }
     };
 

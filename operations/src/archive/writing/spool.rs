@@ -14,9 +14,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Repository, SealedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::file_watch::{self, Access};
-use etcdr_schemas::stream::{
-    HistoryId, MAX_SEGMENT_BYTES, Position, RowSum, SegmentHead, SegmentKind,
-};
+use etcdr_schemas::stream::{HistoryId, Position, RowSum, SegmentHead, SegmentKind};
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
@@ -25,6 +23,7 @@ use super::fork_writer::ForkWriter;
 use super::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
 use super::stored_end::read_headers_around;
 use crate::Error;
+use crate::archive::reading::spool::{read_limited, read_spooled};
 use crate::setup::settings::Settings;
 use crate::setup::state;
 
@@ -33,6 +32,8 @@ const UPLOAD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of retries for reading a spooled file, with a pause before each. A read can
 /// fail temporarily, for example if the agent has too many open files.
 const MAX_READ_RETRIES: u32 = 12;
+/// The maximum number of times that a one-shot upload continues after a pause.
+const MAX_UPLOAD_ROUNDS: u32 = 100;
 /// The maximum number of files that are compared with the timeline at once.
 const MAX_COMPARED_FILES: usize = 1024;
 /// The number of revisions after which no further file is added to a comparison.
@@ -85,6 +86,8 @@ pub(super) struct SegmentSpool {
     files: VecDeque<SpooledFile>,
     /// Whether the directory has been listed. Until then, `files` lacks those of earlier runs.
     is_listed: bool,
+    /// Whether the files belong to an agent other than this process, and must stay as they are.
+    is_read_only: bool,
     /// The timeline and last revision of the newest file that is in the repository, and is not
     /// known to conflict with that timeline.
     pub(super) last_stored: Option<(HistoryId, Revision)>,
@@ -113,6 +116,18 @@ impl SegmentSpool {
             tracing::warn!(%error, "cannot list spooled changes");
         }
         Ok(spool)
+    }
+
+    /// Opens the files `names` in `dir` for an upload that neither deletes nor renames them.
+    pub(super) fn read_only(dir: &Path, names: Vec<String>) -> Self {
+        let files = names.into_iter().map(|name| SpooledFile { name, size: 0, head: None });
+        Self {
+            dir: Some(dir.to_owned()),
+            files: files.collect(),
+            is_listed: true,
+            is_read_only: true,
+            ..Self::default()
+        }
     }
 
     fn list_files(&mut self) -> io::Result<()> {
@@ -183,9 +198,7 @@ impl SegmentSpool {
     }
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
-        let path = self.dir.as_deref().unwrap_or_else(|| "".as_ref()).join(&file.name);
-        let bytes = state::access_file(Access::Read, &path, read_limited)?;
-        Ok(SealedSegment::from_file(&file.name, bytes.into())?)
+        read_spooled(self.dir.as_deref().unwrap_or_else(|| "".as_ref()), &file.name)
     }
 
     /// Returns the checksums of a file up to each revision. Without a valid file of checksums, only
@@ -266,6 +279,25 @@ impl SegmentSpool {
         Ok(())
     }
 
+    /// Like [`Self::upload`] when no more changes can arrive, but fails if an outage lasts.
+    pub(super) async fn upload_all(
+        &mut self,
+        repository: &Repository,
+        now: DateTime<Utc>,
+    ) -> Result<(), Error> {
+        for _ in 0..MAX_UPLOAD_ROUNDS {
+            self.retry_at = None;
+            self.upload(repository, None, now).await?;
+            if self.is_empty() {
+                return Ok(());
+            }
+            if let Some(failure) = self.attempts.take_lasting_failure() {
+                return Err(failure);
+            }
+        }
+        Err(Error::NoResponse)
+    }
+
     /// Compares the oldest consecutive files with their timeline, and stores or deletes them.
     async fn upload_run(
         &mut self,
@@ -275,9 +307,7 @@ impl SegmentSpool {
     ) -> Result<NextStep, Error> {
         let Some(oldest) = self.read_oldest()? else { return Ok(NextStep::Pause) };
         let oldest = oldest.head();
-        // In another repository, the same timeline ID can name other changes.
-        let own_ids = [repository.id(), &repository.info().repository_id];
-        if let Some(id) = oldest.repository_id.as_deref().filter(|id| !own_ids.contains(id))
+        if let Some(id) = foreign_repository_id(repository, oldest)
             && let Some(file) = self.files.front().cloned()
         {
             let path = self.quarantine_file(&file, "foreign");
@@ -447,6 +477,9 @@ impl SegmentSpool {
 
         let dir = self.dir.clone().unwrap_or_default();
         let path = dir.join(&file.name);
+        if self.is_read_only {
+            return path;
+        }
         let aside = dir.join(format!(".{reason}-{}", file.name));
         let rename = move |path: &Path| std::fs::rename(path, &aside).map(|()| aside);
         state::access_file(Access::Write, &path, rename).unwrap_or(path)
@@ -457,6 +490,9 @@ impl SegmentSpool {
         self.attempts = StorageAttempts::default();
         self.taken_keys.clear();
         let (Some(dir), Some(file)) = (&self.dir, self.files.pop_front()) else { return };
+        if self.is_read_only {
+            return;
+        }
         let sums = sums_path(dir, &file.name);
         let delete = move |path: &Path| {
             std::fs::remove_file(path)?;
@@ -475,11 +511,14 @@ impl SegmentSpool {
     }
 }
 
-fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
-    if path.metadata()?.len() > MAX_SEGMENT_BYTES {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    std::fs::read(path)
+/// Returns the ID of the repository that a segment was written for, if that is another one. The
+/// same timeline ID can name other changes there.
+pub(super) fn foreign_repository_id<'a>(
+    repository: &Repository,
+    head: &'a SegmentHead,
+) -> Option<&'a str> {
+    let own_ids = [repository.id(), &repository.info().repository_id];
+    head.repository_id.as_deref().filter(|id| !own_ids.contains(id))
 }
 
 fn sums_path(dir: &Path, segment: &str) -> PathBuf {

@@ -18,7 +18,7 @@ pub(super) const COPIES: [(&str, &str); 5] = [
     (HEARTBEAT_PATH, "watch.heartbeat_url_file"),
 ];
 
-pub(super) const STATE_DIR: &str = "/var/lib/etcdr";
+pub(super) const STATE_DIR: &str = crate::setup::state::STATE_DIR;
 pub(super) const PRUNE_CONFIG_PATH: &str = "/etc/etcdr/prune.yaml";
 pub(super) const REPOSITORY_DROP_IN: &str = "etcdr-.service.d/repository.conf";
 

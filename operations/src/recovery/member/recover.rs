@@ -229,9 +229,9 @@ impl ProposalRequest<'_> {
     async fn newer_replica_warning(&self) -> Option<Notice> {
         let name = self.snapshot.clone().unwrap_or(SnapshotName::now_of(self.lost));
         let settings = self.folding.settings;
-        let secondary = Box::pin(select_repository(settings, Query::new(&name, false), self.now))
-            .await
-            .secondary?;
+        let query = Query::new(&name, false);
+        let (selection, _) = Box::pin(select_repository(settings, query, self.now)).await;
+        let secondary = selection.secondary?;
 
         let copy = Subcommand::Copy.args(["--all", "--repository"]).value(&secondary);
         let copy = copy.args(["--to"]).value(settings.config.repository.display_name());

@@ -13,6 +13,7 @@ use super::request::{Action, LeaseChoice, Mode, RecoveryRequest};
 use super::{Outcome, run_request};
 use crate::Error;
 use crate::setup::settings::Settings;
+use crate::snapshots::resolve::LeftBehind;
 
 /// Diagnoses this host, and runs the recovery if the request's mode is [`Mode::Execute`].
 ///
@@ -109,7 +110,7 @@ pub struct Request {
     pub global_arguments: Vec<String>,
 }
 
-/// The options for a host whose etcd runs as a systemd unit.
+/// Further options, most of them for a host whose etcd runs as a systemd unit.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Options {
@@ -123,6 +124,8 @@ pub struct Options {
     pub clients_stopped: bool,
     /// `true` if the operator accepts the loss of the v2 keys.
     pub discard_v2_keys: bool,
+    /// The newer data outside the selected repository.
+    pub left_behind: LeftBehind,
 }
 
 fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> RecoveryRequest {
@@ -147,6 +150,7 @@ fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> Re
         clients_stopped: options.clients_stopped,
         discard_v2_keys: options.discard_v2_keys,
         has_shell_credentials,
+        left_behind: options.left_behind.0,
     }
 }
 

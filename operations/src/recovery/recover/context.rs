@@ -11,7 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::open_optional;
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{Reference, Resolver, Scope};
+use crate::snapshots::resolve::{Locate, Reference, Resolver, Scope};
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
 
@@ -113,7 +113,8 @@ impl Context<'_> {
         let new_file = move || new_file(None);
 
         let reference = Reference::Name(name.parse().ok()?);
-        let found = Box::pin(resolver.find(&reference)).await.result.ok()?;
+        let found =
+            Box::pin(resolver.look_up(&reference, Locate)).await.into_resolution().result.ok()?;
         Some(Box::pin(resolver.unchecked_keys(found, &new_file)).await.ok()?.source)
     }
 

@@ -99,6 +99,12 @@ impl Omissions {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
+    /// Returns `true` if an upload of the selected repository's spool would improve the result.
+    pub(crate) fn need_upload(&self, facts: &RecoveryFacts) -> bool {
+        let mut spooled = self.candidates.iter().filter(|it| it.reason == SkipReason::Spooled);
+        spooled.any(|it| facts.backups.skipped.iter().any(|own| own.entry.name == it.entry.name))
+    }
+
     /// Returns one finding for each omission.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> {
         self.iter().map(|it| it.notice().text)

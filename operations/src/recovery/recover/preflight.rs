@@ -64,6 +64,7 @@ pub(crate) fn find_omissions(
     task: &RecoveryTask,
     in_source: &[SkippedData],
 ) -> Omissions {
+    let in_source = &[in_source, &request.left_behind].concat();
     let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
     let of_restore = |revision| Omissions::of_restore(&request.action, facts, revision, in_source);
     match task {

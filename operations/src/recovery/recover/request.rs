@@ -8,6 +8,7 @@ use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
 use crate::kubernetes::kubeadm::MANIFESTS;
+use crate::support::skipped::SkippedData;
 
 const LOAD_CREDENTIALS: &str = "set -a; [ ! -e store.env ] || . ./store.env; set +a; ";
 
@@ -30,6 +31,7 @@ pub(crate) struct RecoveryRequest {
     pub(crate) discard_v2_keys: bool,
     /// `true` if a flag names the repository and the shell has credentials, as on a new machine.
     pub(crate) has_shell_credentials: bool,
+    pub(crate) left_behind: Vec<SkippedData>,
 }
 
 /// The treatment of leased keys in a restore.

@@ -70,7 +70,7 @@ pub async fn open(
     let mut notices = Vec::new();
     let stored = match source {
         Restorable::Snapshot(name) => {
-            Stored::Snapshot(Query::new(name, true).resolve_snapshot(finder, &mut notices).await?)
+            Stored::Snapshot(Query::find_snapshot(name, finder, &mut notices).await?)
         }
         Restorable::Name(name, options) => {
             Query::new(name, false).build(finder, options, &mut notices).await?

@@ -7,6 +7,7 @@
 use std::fmt::Display;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
@@ -14,8 +15,9 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use super::keys::namespace_and_crd_keys;
+use super::later_values::{LastChanges, RevisionsByKey, absent_keys, later_values};
 use crate::archive::{
-    Finder, FoundMoment, MomentName, SearchScope, deleted_keys_created_after,
+    Finder, FoundMoment, MomentName, Position, SearchScope, deleted_keys_created_after,
     read_object_lifecycle_history, start_of_last_deletion,
 };
 use crate::snapshots::get::{
@@ -47,18 +49,36 @@ impl ChosenPoint {
     }
 }
 
-/// Returns the latest recovery point before the selected objects were deleted, or `None` if no
-/// candidate contains them. If `snapshot_only` is set, the change archive is ignored.
+/// Calls [`choose_point_for`] without a cluster.
 ///
 /// # Errors
-/// Fails if the repository cannot be read or decrypted. Corrupt candidates are skipped.
+/// See [`choose_point_for`].
+#[deprecated(note = "use `choose_point_for`")]
 pub async fn choose_point(
     finder: &Finder<'_>,
     selector: &Selector,
     snapshot_only: bool,
     encryption: &EncryptionConfig,
 ) -> Result<Option<ChosenPoint>, Error> {
-    let mut search = RecoveryPointSearch { finder, selector, encryption, skipped: Vec::new() };
+    choose_point_for(None, finder, selector, snapshot_only, encryption).await
+}
+
+/// Returns the latest recovery point before the selected objects were deleted, or `None` if no
+/// candidate contains them. If `snapshot_only` is set, the change archive is ignored.
+///
+/// Only the `target` cluster shows a deletion that is not archived yet.
+///
+/// # Errors
+/// Fails if the repository cannot be read or decrypted. Corrupt candidates are skipped.
+pub async fn choose_point_for(
+    target: Option<&Client>,
+    finder: &Finder<'_>,
+    selector: &Selector,
+    snapshot_only: bool,
+    encryption: &EncryptionConfig,
+) -> Result<Option<ChosenPoint>, Error> {
+    let mut search =
+        RecoveryPointSearch { target, finder, selector, encryption, skipped: Vec::new() };
     let mut point = if snapshot_only { None } else { search.search_archive().await? };
     if point.is_none() {
         point = search.search_snapshots().await?;
@@ -69,13 +89,17 @@ pub async fn choose_point(
     {
         let skipped = search.skipped.iter().take(MAX_LISTED_KEYS).map(|it| it.notice().text);
         let text = format!("{}. {}", point.notice.text, skipped.collect::<Vec<_>>().join(". "));
-        point.notice = NoticeKind::UndeleteResolved.with(text).into_warning();
+        point.notice = NoticeKind::UndeleteResolved.with(text);
+        if !search.skipped.iter().all(SkippedData::is_note) {
+            point.notice = point.notice.clone().into_warning();
+        }
     }
     Ok(point)
 }
 
 /// A search for a recovery point that contains the selected objects.
 struct RecoveryPointSearch<'a> {
+    target: Option<&'a Client>,
     finder: &'a Finder<'a>,
     selector: &'a Selector,
     encryption: &'a EncryptionConfig,
@@ -98,7 +122,8 @@ impl RecoveryPointSearch<'_> {
     async fn search_archive(&mut self) -> Result<Option<ChosenPoint>, Error> {
         let finder = self.finder;
         let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(None)).await;
-        let end = search.report_skipped(|skipped| self.skipped.push(skipped));
+        let (end, seen) = search.into_parts();
+        self.skipped = seen.left_behind(end.iter().flatten().map(Position::from).next());
         let Some(end) = self.skip_if_corrupt(MomentName::Now, end)? else {
             return Ok(None);
         };
@@ -123,7 +148,8 @@ impl RecoveryPointSearch<'_> {
             let is_whole_archive = history.since > since || period == TimeDelta::MAX;
             if let Some(deletion) = deletions.iter().min_by_key(|deletion| deletion.revision)
                 && (is_whole_archive || deletions.len() == names.len())
-                && let Some(point) = self.point_before_deletion(deletion, &history, &names).await?
+                && let Some(point) =
+                    self.point_before_deletion(deletion, &history, &names, &end).await?
             {
                 return Ok(Some(point));
             }
@@ -133,7 +159,7 @@ impl RecoveryPointSearch<'_> {
         }
 
         // The deletion may be too recent to be archived.
-        let coverage = self.names_found_at(&end).await?;
+        let (coverage, _) = self.names_found_at(&end).await?;
         let reason = "the end of the change archive, because the archive records no deletion of \
                       these objects";
         let point = || ChosenPoint::new(end.pinned_name(), reason);
@@ -141,19 +167,27 @@ impl RecoveryPointSearch<'_> {
     }
 
     /// Returns the recovery point just before `deletion`, or `None` if it has none of the objects.
+    /// Returns the `end` of the archive instead if they have been deleted again since.
     async fn point_before_deletion(
         &mut self,
         deletion: &KeyChange,
         history: &KeyHistoryReport,
         names: &[Selector],
+        end: &FoundMoment,
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
         let found = self.find_in_timeline_of(deletion, revision).await;
         let Some(point) = self.skip_if_corrupt(MomentName::Revision(revision), found)? else {
             return Ok(None);
         };
-        if self.names_found_at(&point).await? == RequestedNamesFound::None {
+        let (coverage, keys) = self.names_found_at(&point).await?;
+        if coverage == RequestedNamesFound::None {
             return Ok(None);
+        }
+        if self.is_superseded_by(end, (&point, keys), history).await? {
+            let reason = "the end of the change archive, because the last deletion of these \
+                          objects is not archived";
+            return Ok(Some(ChosenPoint::new(end.pinned_name(), reason)));
         }
 
         let mut reason = format!("just before the deletion at {}", deletion.at.format(TIME_FORMAT));
@@ -168,6 +202,40 @@ impl RecoveryPointSearch<'_> {
         Ok(Some(ChosenPoint::new(point.pinned_name(), &reason)))
     }
 
+    /// Returns `true` if `end` has all keys of the chosen `point`, and later values of some that
+    /// the cluster lacks. Records later values that cannot be used instead.
+    async fn is_superseded_by(
+        &mut self,
+        end: &FoundMoment,
+        (point, mut chosen): (&FoundMoment, RevisionsByKey),
+        history: &KeyHistoryReport,
+    ) -> Result<bool, Error> {
+        let Some(client) = self.target else { return Ok(false) };
+        let changes = LastChanges::new(&history.changes);
+        // So far, only the key of the namespace itself has been read.
+        if self.selector.is_whole_namespace() && chosen.keys().any(|it| changes.should_exist(it)) {
+            chosen = self.restorable_keys_at(point).await?;
+        }
+        let lost = absent_keys(client, changes.surviving_keys(&chosen)).await?;
+        if lost.is_empty() {
+            return Ok(false);
+        }
+
+        let at_end = self.restorable_keys_at(end).await?;
+        let later = later_values(&lost, &chosen, &at_end);
+        let Some(first) = later.first() else { return Ok(false) };
+        if chosen.keys().all(|key| at_end.contains_key(key)) {
+            return Ok(true);
+        }
+
+        let name = end.pinned_name();
+        let keys = counted(later.len(), "key");
+        let error = format!("it has later values of {keys}, such as {first}, but lacks others");
+        let fix = format!("To restore those values, pass {name} before the names.");
+        self.record(SkippedData::unreadable(name, error, fix));
+        Ok(false)
+    }
+
     /// Returns the newest snapshot that contains all of the objects or, failing that, some of them.
     async fn search_snapshots(&mut self) -> Result<Option<ChosenPoint>, Error> {
         let finder = self.finder;
@@ -179,7 +247,7 @@ impl RecoveryPointSearch<'_> {
                 async { self.names_found_in(KeySource::snapshot(finder, id).await?).await };
             let point = |reason| ChosenPoint::new(id.to_string(), reason);
             let coverage = coverage.await;
-            match self.skip_if_corrupt(id, coverage)? {
+            match self.skip_if_corrupt(id, coverage)?.0 {
                 RequestedNamesFound::All => {
                     return Ok(Some(point("the newest snapshot that contains these objects")));
                 }
@@ -212,11 +280,20 @@ impl RecoveryPointSearch<'_> {
         }
     }
 
-    async fn names_found_at(&mut self, point: &FoundMoment) -> Result<RequestedNamesFound, Error> {
+    async fn names_found_at(
+        &mut self,
+        point: &FoundMoment,
+    ) -> Result<(RequestedNamesFound, RevisionsByKey), Error> {
         let coverage =
             async { self.names_found_in(KeySource::moment(self.finder, point).await?).await };
         let coverage = coverage.await;
         self.skip_if_corrupt(point.pinned_name(), coverage)
+    }
+
+    async fn restorable_keys_at(&mut self, point: &FoundMoment) -> Result<RevisionsByKey, Error> {
+        let found = async { self.search_keys(KeySource::moment(self.finder, point).await?).await };
+        let found = found.await;
+        Ok(self.skip_if_corrupt(point.pinned_name(), found)?.1)
     }
 
     /// Converts the error for a missing or corrupt candidate into an empty result, and records a
@@ -242,27 +319,40 @@ impl RecoveryPointSearch<'_> {
         }
     }
 
-    /// Reads `source` to determine how many of the requested names it contains.
-    async fn names_found_in(&self, source: KeySource) -> Result<RequestedNamesFound, Error> {
+    /// Reads `source` to determine how many of the requested names it contains. Also returns the
+    /// matching keys that can be restored, or only the namespace if all of it is requested.
+    async fn names_found_in(
+        &self,
+        source: KeySource,
+    ) -> Result<(RequestedNamesFound, RevisionsByKey), Error> {
         let mut selector = self.selector.clone();
-        let encryption = self.encryption.clone();
+        let encryption = self.encryption;
 
         // A terminating namespace is not usable, because an earlier version of the namespace object
         // does not restore its contents.
         if let Some(name) = selector.namespace.as_ref().filter(|_| selector.is_whole_namespace()) {
             selector.objects.extend(ObjectName::parse(&format!("namespaces/{name}")));
             let matches = get::read(source, selector, Values::Single).await?;
-            let is_active = matches
+            let keys: RevisionsByKey = matches
                 .keys
-                .iter()
-                .any(|(key, version)| !encryption.metadata(key, &version.value).is_being_deleted());
-            return Ok(if is_active {
-                RequestedNamesFound::All
-            } else {
-                RequestedNamesFound::None
-            });
+                .into_iter()
+                .filter(|(key, it)| !encryption.metadata(key, &it.value).is_being_deleted())
+                .map(|(key, version)| (key, version.at))
+                .collect();
+            let coverage =
+                if keys.is_empty() { RequestedNamesFound::None } else { RequestedNamesFound::All };
+            return Ok((coverage, keys));
         }
+        self.search_keys(source).await
+    }
 
+    /// Like [`Self::names_found_in`], but always reads all matching keys.
+    async fn search_keys(
+        &self,
+        source: KeySource,
+    ) -> Result<(RequestedNamesFound, RevisionsByKey), Error> {
+        let selector = self.selector.clone();
+        let encryption = self.encryption.clone();
         spawn_blocking(move || {
             let search = KeySearch {
                 values: Values::Single,
@@ -282,16 +372,17 @@ impl RecoveryPointSearch<'_> {
                         .iter()
                         .any(|container| is_terminating(container))
             };
-            let is_covered = |name: &&Selector| {
-                matches.keys.keys().any(|key| name.matches(key) && is_restorable(key))
-            };
+            let restorable = matches.keys.iter().filter(|(key, _)| is_restorable(key));
+            let keys: RevisionsByKey = restorable.map(|(key, it)| (key.clone(), it.at)).collect();
+            let is_covered = |name: &&Selector| keys.keys().any(|key| name.matches(key));
 
             let names = matches.selector.split();
-            Ok(match names.iter().filter(is_covered).count() {
+            let coverage = match names.iter().filter(is_covered).count() {
                 0 => RequestedNamesFound::None,
                 count if count == names.len() => RequestedNamesFound::All,
                 _ => RequestedNamesFound::Some,
-            })
+            };
+            Ok((coverage, keys))
         })
         .await?
     }

@@ -64,12 +64,6 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
     join_all(replies).await
 }
 
-/// Opens the repository that `settings` selects. Returns `None` on failure, early enough to fail
-/// over to a secondary repository.
-pub(crate) async fn open_primary(settings: &Settings) -> Option<Repository> {
-    open_promptly(settings).await.ok()
-}
-
 /// Opens the repository for a step that is skipped if the repository is unreachable.
 pub(crate) async fn open_optional(settings: &Settings) -> Result<Repository, Error> {
     open_with_timeout(settings, CONNECT_TIMEOUT).await

@@ -4,6 +4,7 @@
 //! is missing. [`changes`] does the same for the change archive.
 
 use std::fmt;
+use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
@@ -17,7 +18,7 @@ use etcdr_schemas::{
 };
 
 use crate::setup::settings::Settings;
-use crate::setup::state::{SeenSnapshot, StateFolder};
+use crate::setup::state::{STATE_DIR, SeenSnapshot, StateFolder};
 use changes::MissingChanges;
 
 pub mod changes;
@@ -130,6 +131,8 @@ fn seen_snapshot_problem(
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
     state_folder: Option<StateFolder>,
+    /// The user's state directory, if `state_folder` is there because none is configured.
+    user_state: Option<PathBuf>,
     /// The retention period of the change archive.
     archive_retention: Span,
 }
@@ -142,7 +145,19 @@ impl Memory {
             tracing::debug!(%error, "no state directory is available");
             None
         });
-        Self { state_folder: folder, archive_retention: settings.config.stream.keep }
+        let is_configured = settings.config.agent.state_dir.is_some();
+        let user_state = if is_configured { None } else { settings.user_state.clone() };
+        Self { state_folder: folder, user_state, archive_retention: settings.config.stream.keep }
+    }
+
+    /// Returns the directories in which an agent on this host may have spooled changes. A command
+    /// on the host does not have the configuration of an agent in a pod.
+    pub(crate) fn spool_dirs(&self, cluster: &ClusterName) -> Vec<PathBuf> {
+        let Some(folder) = &self.state_folder else { return Vec::new() };
+        let own = folder.stream(cluster);
+        let relative = self.user_state.as_ref().and_then(|dir| own.strip_prefix(dir).ok());
+        let installed = relative.map(|relative| Path::new(STATE_DIR).join(relative));
+        installed.filter(|dir| *dir != own).into_iter().chain([own]).collect()
     }
 
     /// Records the latest of `snapshots` for each etcd cluster.
@@ -185,7 +200,7 @@ impl Memory {
     }
 
     /// Reads the recorded snapshots and holds. Logs a failure and returns an empty record.
-    pub(super) fn read_seen_snapshots(&self) -> crate::setup::state::SeenSnapshots {
+    pub(crate) fn read_seen_snapshots(&self) -> crate::setup::state::SeenSnapshots {
         let seen =
             self.state_folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the snapshot records in the local state");

@@ -11,6 +11,7 @@ use etcdr_schemas::{
     ClusterId, Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
 
+use super::depth::{Locate, Verify};
 use super::local::{PlainDatabaseFile, database_path, wal_notices};
 use super::query::describe_point_in_time;
 use super::{Reference, Resolution, Resolver, Source};
@@ -74,7 +75,8 @@ impl Resolver<'_> {
             Ok(FoundKeys { matches, is_corrupt, listed })
         };
 
-        let Resolution { result, secondary, mut notices } = self.find(reference).await;
+        let Resolution { result, secondary, mut notices } =
+            self.look_up(reference, Locate).await.into_resolution();
         let is_point_in_time = matches!(result, Ok(Source::PointInTime(..)));
         if let (Reference::Name(name), Ok(Source::PointInTime(_, point))) = (reference, &result) {
             notices.splice(..0, describe_point_in_time(name, point));
@@ -93,14 +95,15 @@ impl Resolver<'_> {
     /// Resolves a reference and opens its keys. Runs the inexpensive checks first: the checksum of
     /// a file, or the HashKV of a point in time.
     pub async fn keys(&self, reference: &Reference, new_file: &MakeFile<'_>) -> Resolution<Keys> {
-        let Resolution { result, secondary, mut notices } = self.find_verified(reference).await;
+        let Resolution { result, secondary, mut notices } =
+            self.look_up(reference, Verify(&self.progress)).await.into_resolution();
 
         let result = match result {
             Ok(source) => self.open_verified_keyspace(source, new_file, &mut notices).await,
             // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
             Err(error) if is_base_snapshot_unreadable(&error) => {
                 notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
-                let source = self.find(reference).await.result;
+                let source = self.look_up(reference, Locate).await.into_resolution().result;
                 let keys = async { self.unchecked_keys(source?, new_file).await };
                 keys.await.map(|keys| Keys { is_corrupt: true, ..keys })
             }

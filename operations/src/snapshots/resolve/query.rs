@@ -1,24 +1,19 @@
 //! Resolves a snapshot name within one repository, and collects warnings about the result.
 
-use std::sync::Arc;
-
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Listing, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::report::History;
-use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{
-    ClusterId, Diagnose, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId,
-};
+use etcdr_schemas::{ClusterId, Diagnose, ExitCode, Notice, NoticeKind, SnapshotId};
 
+use super::depth::{BuildOptions, Depth, Locate, Prepared};
+use super::lookup::Lookup;
 use crate::Error;
 use crate::archive::{
-    BuiltMoment, Choice, Finder, FoundMoment, MakeFile, MomentName, SearchScope, decryptable_copy,
+    BuiltMoment, Finder, FoundMoment, MomentName, Position, SearchScope, Seen, decryptable_copy,
 };
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 use crate::support::byte_size::ByteSize;
-use crate::support::skipped::SkippedData;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
@@ -65,17 +60,6 @@ impl StoredSnapshot {
     }
 }
 
-/// The options for building the database of a point in time.
-#[derive(Clone, Copy)]
-pub struct BuildOptions<'a> {
-    /// The revisions to keep.
-    pub history: History,
-    /// The function that creates the database file.
-    pub file: &'a MakeFile<'a>,
-    /// The receiver of progress updates.
-    pub progress: &'a Arc<dyn Progress>,
-}
-
 impl<'a> Query<'a> {
     /// Creates a query. With `snapshot_only`, the change archive is ignored.
     #[must_use]
@@ -111,24 +95,7 @@ impl<'a> Query<'a> {
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<FoundMoment>, Error> {
-        let found = match self.point_in_time {
-            Some(point) => {
-                let search = finder.find_in_scope(point, self.scope()).await;
-                search.report_skipped(|skipped| notices.push(skipped.notice()))
-            }
-            None => Ok(None),
-        };
-        notices.extend(self.discarded_revision_note(finder, found.as_ref().err()).await);
-        if let Some(recovery_point) = found? {
-            // Ignore a corrupt base snapshot here. The code that reads it reports the error.
-            match base_snapshot_warnings(finder, &recovery_point).await {
-                Err(error) if !error.is_permanent() => return Err(error),
-                warnings => notices.extend(warnings.unwrap_or_default()),
-            }
-            notices.extend(recovery_point.notices());
-            return Ok(Stored::PointInTime(recovery_point));
-        }
-        self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
+        self.look_up(finder, Locate).await.report_in(notices)
     }
 
     /// Resolves the name like [`Self::find`], and also builds the database of a point in time.
@@ -139,61 +106,90 @@ impl<'a> Query<'a> {
     pub async fn build(
         &self,
         finder: &Finder<'_>,
-        BuildOptions { history, file, progress }: BuildOptions<'_>,
+        options: BuildOptions<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<Stored<BuiltMoment>, Error> {
-        let built = match self.point_in_time {
-            Some(point) => {
-                let search = finder.build_in_scope(point, self.scope(), history, file, progress);
-                search.await.report_skipped(|skipped| notices.push(skipped.notice()))
-            }
-            None => Ok(None),
-        };
-        notices.extend(self.discarded_revision_note(finder, built.as_ref().err()).await);
-        if let Some(built) = built? {
-            notices.extend(describe_point_in_time(self.name, &built.found));
-            notices.push(describe_verification(built.written.proven.as_ref()));
-            notices.extend(base_snapshot_warnings(finder, &built.found).await?);
-            notices.extend(built.notices());
-            return Ok(Stored::PointInTime(built));
-        }
-        self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot)
+        self.look_up(finder, options).await.report_in(notices)
     }
 
-    /// Like [`Self::build`], but only checks the records of a point in time and their HashKV.
-    pub(super) async fn verify(
+    /// Resolves the name, and checks the result against everything that was seen on the way.
+    pub(super) async fn look_up<P, D: Depth<P>>(
         &self,
         finder: &Finder<'_>,
-        progress: &Arc<dyn Progress>,
-        notices: &mut Vec<Notice>,
-    ) -> Result<Stored<FoundMoment>, Error> {
-        let verified = match self.point_in_time {
-            Some(point) => {
-                let search = finder.verify_in_scope(point, self.scope(), progress).await;
-                search.report_skipped(|skipped| notices.push(skipped.notice()))
+        depth: D,
+    ) -> Lookup<Stored<P>> {
+        let (point, mut seen) = self.search_archive(finder, &depth).await;
+        let mut notices = Vec::new();
+        let result = match point {
+            Ok(Some(Prepared { point, verification, notices: own })) => {
+                let described = self.describe_point(finder, D::found(&point), verification).await;
+                described.map(|description| {
+                    notices = [description, own].concat();
+                    Stored::PointInTime(point)
+                })
             }
-            None => Ok(None),
+            Ok(None) => {
+                let snapshot = self.resolve_snapshot(finder, &mut seen, &mut notices);
+                Box::pin(snapshot).await.map(Stored::Snapshot)
+            }
+            Err(error) => {
+                notices.extend(self.discarded_revision_note(finder, &error).await);
+                Err(error)
+            }
         };
-        notices.extend(self.discarded_revision_note(finder, verified.as_ref().err()).await);
-        let Some(verified) = verified? else {
-            return self.resolve_snapshot(finder, notices).await.map(Stored::Snapshot);
-        };
-        notices.extend(describe_point_in_time(self.name, &verified.found));
-        notices.push(describe_verification(verified.output.as_ref()));
-        notices.extend(base_snapshot_warnings(finder, &verified.found).await?);
-        notices.extend(verified.notices);
-        notices.extend(verified.found.notices());
-        Ok(Stored::PointInTime(verified.found))
+
+        let position = result.as_ref().ok().map(|stored| match stored {
+            Stored::Snapshot(snapshot) => Position::from(snapshot.id),
+            Stored::PointInTime(point) => Position::from(D::found(point)),
+        });
+        Lookup::check(result, position, seen, notices)
+    }
+
+    /// Returns the point in time for the name, or `None` if the name means a snapshot.
+    pub(super) async fn search_archive<P>(
+        &self,
+        finder: &Finder<'_>,
+        depth: &impl Depth<P>,
+    ) -> (Result<Option<Prepared<P>>, Error>, Seen) {
+        if let Some(point) = self.point_in_time {
+            return depth.search(finder, point, self.scope()).await.into_parts();
+        }
+        let seen = self.wanted().map(|wanted| Seen::new(wanted, self.name.cluster_id()));
+        (Ok(None), seen.unwrap_or_default())
+    }
+
+    /// Returns the point up to which the newest data is wanted, unless the name counts or
+    /// identifies snapshots.
+    pub(super) fn wanted(&self) -> Option<MomentName> {
+        let latest = self.name.is_latest().then_some(MomentName::Now);
+        MomentName::from_snapshot_name(self.name).or(latest)
+    }
+
+    /// Returns the notes about a point in time whose records were read, and the warnings about its
+    /// base snapshot.
+    async fn describe_point(
+        &self,
+        finder: &Finder<'_>,
+        point: &FoundMoment,
+        verification: Option<Notice>,
+    ) -> Result<Vec<Notice>, Error> {
+        let mut notices = Vec::new();
+        if let Some(verification) = verification {
+            notices = describe_point_in_time(self.name, point);
+            notices.push(verification);
+        }
+        // The code that reads a corrupt base snapshot reports it.
+        match base_snapshot_warnings(finder, point).await {
+            Err(error) if error.exit_code() == ExitCode::Damaged => {}
+            warnings => notices.extend(warnings?),
+        }
+        Ok(notices)
     }
 
     /// Returns the pinned name of a revision that was refused because it precedes a break. The
     /// error can only suggest its time or its cluster ID, which several revisions may share.
-    async fn discarded_revision_note(
-        &self,
-        finder: &Finder<'_>,
-        error: Option<&Error>,
-    ) -> Option<Notice> {
-        let text = match *error? {
+    async fn discarded_revision_note(&self, finder: &Finder<'_>, error: &Error) -> Option<Notice> {
+        let text = match *error {
             Error::SetBack { wanted: MomentName::Revision(revision), at } => {
                 let name = Box::pin(finder.pin_change(self.cluster_id, revision, at)).await;
                 format!("revision {revision} from before the rollback is `{}`", name.ok()??)
@@ -207,10 +203,24 @@ impl<'a> Query<'a> {
         Some(NoticeKind::LineageBreak.with(text))
     }
 
+    /// Resolves the name like [`Self::find`], but ignores the change archive.
+    pub(crate) async fn find_snapshot(
+        name: &SnapshotName,
+        finder: &Finder<'_>,
+        notices: &mut Vec<Notice>,
+    ) -> Result<StoredSnapshot, Error> {
+        let query = Query::new(name, true);
+        let (_, mut seen) = query.search_archive(finder, &Locate).await;
+        let result = query.resolve_snapshot(finder, &mut seen, notices).await;
+        let position = result.as_ref().ok().map(|snapshot| snapshot.id.into());
+        Lookup::check(result, position, seen, Vec::new()).report_in(notices)
+    }
+
     /// Resolves the name to a snapshot.
-    pub(crate) async fn resolve_snapshot(
+    async fn resolve_snapshot(
         &self,
         finder: &Finder<'_>,
+        seen: &mut Seen,
         notices: &mut Vec<Notice>,
     ) -> Result<StoredSnapshot, Error> {
         let name = self.name;
@@ -230,11 +240,12 @@ impl<'a> Query<'a> {
         if name.is_relative() {
             snapshot.prefer_decryptable_copy(finder).await;
         }
-        let latest = name.is_latest().then_some(MomentName::Now);
-        if let Some(wanted) = MomentName::from_snapshot_name(name).or(latest) {
-            let choice = Choice::of_snapshot(wanted, Some(snapshot.id));
-            let skipped = finder.skipped_snapshots(&snapshot.listing, choice).await?;
-            notices.extend(skipped.iter().map(SkippedData::notice));
+        snapshot.manifest.iter().for_each(|manifest| seen.add_base(manifest));
+        if let Some(wanted) = self.wanted() {
+            finder.add_snapshots(seen, &snapshot.listing, (wanted, Some(snapshot.id))).await?;
+        }
+        if self.is_point_in_time() {
+            finder.add_spools(seen, snapshot.id.into());
         }
         let Some(manifest) = &snapshot.manifest else { return Ok(snapshot) };
 
@@ -322,15 +333,4 @@ pub(super) fn describe_point_in_time(name: &SnapshotName, found: &FoundMoment) -
     });
 
     [resolved].into_iter().chain(next_change).collect()
-}
-
-fn describe_verification(matching_hash: Option<&StreamHash>) -> Notice {
-    match matching_hash {
-        Some(recorded) => NoticeKind::PitrHashVerified.with(format!(
-            "the HashKV at revision {} matches the one recorded from a live member",
-            recorded.revision
-        )),
-        None => NoticeKind::PitrChecksumsVerified
-            .with("segment checksums match; no HashKV had been recorded yet for comparison"),
-    }
 }

@@ -9,11 +9,12 @@ use etcdr_repository::{Candidate, Identities, Repository, SnapshotName, newest};
 use etcdr_schemas::lineage::{BreakKind, State, relate};
 use etcdr_schemas::{ClusterId, ClusterName, Message, Notice, NoticeKind, Revision, message};
 
-use super::Query;
+use super::{LeftBehind, Locate, Query};
 use crate::Error;
-use crate::archive::Finder;
+use crate::archive::{Finder, FoundMoment, Position, Seen, add_local_state, add_spools};
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{self, query_secondaries};
+use crate::setup::trust::memory::Memory;
 use crate::support::skipped::SkippedData;
 
 /// The repository to read a name from.
@@ -43,21 +44,21 @@ struct RecoveryPointMatch {
     state: Box<State>,
     /// The Unix time in seconds, which is the precision of snapshot IDs.
     unix_seconds: i64,
-    revision: Revision,
+    position: Position,
     /// Whether the change archive covers the name exactly.
     is_point_in_time: bool,
     /// For `latest~N`, the newest N + 1 snapshots.
     recent_snapshots: Vec<Candidate>,
-    /// The unusable objects that may be newer.
-    skipped: Vec<SkippedData>,
 }
 
 /// The result of probing the primary repository.
 #[derive(Debug)]
 enum PrimaryLookupResult {
     Match(RecoveryPointMatch),
-    /// The repository cannot be read, so it may have newer data than the others.
-    Unavailable,
+    /// The repository cannot be read because of this error, so it may have newer data.
+    Unavailable(String),
+    /// The newest changes are unreadable or follow a gap, but those up to this revision are intact.
+    ReadableUntil(Revision),
     /// No snapshot matches.
     NoMatchingSnapshot,
     /// The change archive does not cover the name, so an older snapshot is not a valid substitute.
@@ -87,17 +88,17 @@ struct RepositoryChoice<'a> {
     diverged_secondaries: Vec<&'a SecondaryRepositoryMatch>,
 }
 
-/// Probes all configured repositories and selects one.
+/// Probes all configured repositories and selects one. Also returns the newer data outside it.
 pub(crate) async fn select_repository(
     settings: &Settings,
     query: Query<'_>,
     now: DateTime<Utc>,
-) -> Selection {
+) -> (Selection, LeftBehind) {
     let config = &settings.config;
     let mut selection = Selection::primary_repository(query.name);
     let has_primary = !config.repository.url.is_empty() && !config.repository.has_files();
     if !query.name.is_relative() || !has_primary || config.copies().next().is_none() {
-        return selection;
+        return (selection, LeftBehind::default());
     }
 
     // Only the times of archived changes need decryption. A bad key is reported later.
@@ -109,13 +110,20 @@ pub(crate) async fn select_repository(
         identities: identities.as_ref(),
         now,
     };
-    let ((primary, repository), replies) = tokio::join!(
+    let ((primary, repository, in_primary), replies) = tokio::join!(
         probe.run_on_primary(settings),
-        query_secondaries(settings, |repository| async move { probe.run(&repository).await })
+        query_secondaries(settings, |repository| async move { Ok(probe.run(&repository).await) })
     );
 
     let mut matches = Vec::new();
+    let mut seen = vec![(config.repository.display_name().to_owned(), in_primary)];
     for (name, reply) in replies {
+        let (reply, mut in_secondary) = reply.unwrap_or_else(|it| (Err(it), Seen::default()));
+        // The end of a copy that lags may be unreadable too. Its listing shows whether it lags.
+        if reply.is_err() {
+            in_secondary.skipped.clear();
+        }
+        seen.push((name.clone(), in_secondary));
         match reply {
             Ok(best_match) => {
                 let is_copied_to = config.copies().any(|copy| copy.name == name && copy.copy);
@@ -129,6 +137,7 @@ pub(crate) async fn select_repository(
 
     let choice = choose_among_matches(&primary, &matches, query.name.before_latest());
     for secondary in &choice.diverged_secondaries {
+        seen.retain(|(name, _)| *name != secondary.name);
         // If the primary repository has this snapshot too, its ordering already accounts for it.
         let id = &secondary.best_match.snapshot.id;
         let is_shared = match &repository {
@@ -140,34 +149,16 @@ pub(crate) async fn select_repository(
         }
     }
 
-    selection.notices.extend(skipped_in_other_repositories(&primary, &matches, &choice));
     if let Some(snapshot) = choice.snapshot {
         selection.name = SnapshotName::from(snapshot.id);
     }
     if let Some(SecondaryRepositoryMatch { name, .. }) = choice.secondary {
-        let unavailable = matches!(primary, PrimaryLookupResult::Unavailable);
+        let unavailable = matches!(primary, PrimaryLookupResult::Unavailable(_));
         let unavailable = unavailable.then(|| config.repository.display_name());
         selection.notices.push(secondary_selected_notice(query.name, name, unavailable));
         selection.secondary = Some(name.clone());
     }
-    selection
-}
-
-/// Returns warnings for the unusable objects in the repositories that were not chosen, if they may
-/// be newer than the chosen match. The chosen repository reports its own when it is read.
-fn skipped_in_other_repositories(
-    primary: &PrimaryLookupResult,
-    secondaries: &[SecondaryRepositoryMatch],
-    choice: &RepositoryChoice<'_>,
-) -> Vec<Notice> {
-    let primary = if let PrimaryLookupResult::Match(found) = primary { Some(found) } else { None };
-    let Some(chosen) = choice.secondary.map(|it| &it.best_match).or(primary) else {
-        return Vec::new();
-    };
-    let all = primary.into_iter().chain(secondaries.iter().map(|it| &it.best_match));
-    let skipped = all.flat_map(|it| &it.skipped).filter(|it| !chosen.skipped.contains(it));
-    let newer = skipped.filter(|it| it.may_be_newer_than(Some(chosen.revision)));
-    newer.map(SkippedData::notice).collect()
+    (selection, LeftBehind(probe.left_in_other_repositories(settings, &primary, &choice, &seen)))
 }
 
 /// Chooses the newest match, or the snapshot that is `offset` positions older.
@@ -179,11 +170,16 @@ fn choose_among_matches<'a>(
     let primary_match = match primary {
         PrimaryLookupResult::Match(best_match) => Some(best_match),
         PrimaryLookupResult::Failed => return RepositoryChoice::default(),
-        PrimaryLookupResult::Unavailable
+        PrimaryLookupResult::Unavailable(_)
+        | PrimaryLookupResult::ReadableUntil(_)
         | PrimaryLookupResult::NoMatchingSnapshot
         | PrimaryLookupResult::NotInChangeArchive => None,
     };
-    let needs_archive = matches!(primary, PrimaryLookupResult::NotInChangeArchive);
+    let can_replace_primary = |other: &RecoveryPointMatch| match primary {
+        PrimaryLookupResult::NotInChangeArchive => other.is_point_in_time,
+        PrimaryLookupResult::ReadableUntil(revision) => other.position.revision >= *revision,
+        _ => true,
+    };
 
     let mut choice = RepositoryChoice::default();
     let mut best = primary_match;
@@ -192,7 +188,7 @@ fn choose_among_matches<'a>(
         let secondary_match = &secondary.best_match;
         let is_unrelated = !secondary.is_copy_target
             && best.is_some_and(|best| are_different_clusters(best, secondary_match));
-        if is_unrelated || needs_archive && !secondary_match.is_point_in_time {
+        if is_unrelated || !can_replace_primary(secondary_match) {
             continue;
         }
         if best.is_some_and(|best| have_diverged(best, secondary_match)) {
@@ -251,10 +247,9 @@ impl RecoveryPointMatch {
             snapshot,
             state: Box::default(),
             unix_seconds: time,
-            revision: snapshot.id.revision(),
+            position: snapshot.id.into(),
             is_point_in_time: false,
             recent_snapshots: recent,
-            skipped: Vec::new(),
         }
     }
 
@@ -275,7 +270,8 @@ fn are_different_clusters(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> boo
 fn have_diverged(best: &RecoveryPointMatch, other: &RecoveryPointMatch) -> bool {
     let (earlier, later) =
         if best.unix_seconds <= other.unix_seconds { (best, other) } else { (other, best) };
-    let went_back = earlier.unix_seconds < later.unix_seconds && later.revision < earlier.revision;
+    let went_back = earlier.unix_seconds < later.unix_seconds
+        && later.position.revision < earlier.position.revision;
     let kind = relate(&earlier.state, &later.state).break_kind(&earlier.state, &later.state);
     went_back || kind.is_some_and(BreakKind::is_loss) && is_newer(other, best)
 }
@@ -284,9 +280,9 @@ fn have_diverged(best: &RecoveryPointMatch, other: &RecoveryPointMatch) -> bool 
 /// snapshots at the same revision, the later one is newer.
 fn is_newer(other: &RecoveryPointMatch, best: &RecoveryPointMatch) -> bool {
     let are_snapshots = !other.is_point_in_time && !best.is_point_in_time;
-    other.revision > best.revision
+    other.position.revision > best.position.revision
         || are_snapshots
-            && other.revision == best.revision
+            && other.position.revision == best.position.revision
             && other.unix_seconds > best.unix_seconds
 }
 
@@ -313,7 +309,7 @@ fn diverged_secondary_warning(
             "repository {name} has a different timeline, at revision {} (snapshot {}). Either the \
              cluster was rolled back or lost data, or a clock was wrong. To use that repository, \
              add ",
-            best_match.revision, best_match.snapshot.id
+            best_match.position.revision, best_match.snapshot.id
         ),
         Message::code(format!("--repository {name}")),
     ])
@@ -333,41 +329,101 @@ struct RecoveryPointLookup<'a> {
 }
 
 impl RecoveryPointLookup<'_> {
+    /// Checks the chosen match against what was `seen` in each repository, and against this host's
+    /// state of the primary one. The chosen repository reports its own newer data when it is read.
+    fn left_in_other_repositories(
+        self,
+        settings: &Settings,
+        primary: &PrimaryLookupResult,
+        choice: &RepositoryChoice<'_>,
+        seen: &[(String, Seen)],
+    ) -> Vec<SkippedData> {
+        let (name, chosen) = match (choice.secondary, primary) {
+            (Some(secondary), _) => (secondary.name.as_str(), secondary.best_match.position),
+            (None, PrimaryLookupResult::Match(found)) => {
+                (settings.config.repository.display_name(), found.position)
+            }
+            (None, _) => return Vec::new(),
+        };
+        let own = seen.iter().find(|(it, _)| it == name).map(|(_, own)| own);
+        let Some(own) = own.filter(|own| own.may_exceed(&chosen)) else { return Vec::new() };
+
+        let mut all = own.clone();
+        for (other_name, other) in seen.iter().filter(|(other, _)| other != name) {
+            all.add_repository(other_name, other, &chosen);
+        }
+        let counts_changes = self.query.is_point_in_time();
+        if let PrimaryLookupResult::Unavailable(error) = primary {
+            add_local_state(&mut all, (settings, error), counts_changes, self.now);
+        }
+        if choice.secondary.is_some() && counts_changes {
+            add_spools(&mut all, &Memory::from_settings(settings), self.cluster, chosen);
+        }
+
+        let reported_later = own.left_behind(Some(chosen));
+        let mut left = all.left_behind(Some(chosen));
+        left.retain(|it| reported_later.iter().all(|own| own.entry.name != it.entry.name));
+        left
+    }
+
     /// Probes the primary repository. Also returns the repository, unless it is unavailable.
     async fn run_on_primary(
         self,
         settings: &Settings,
-    ) -> (PrimaryLookupResult, Option<Repository>) {
-        let Some(repository) = secondaries::open_primary(settings).await else {
-            return (PrimaryLookupResult::Unavailable, None);
-        };
-        let primary = match self.run(&repository).await {
-            Ok(best_match) => PrimaryLookupResult::Match(best_match),
-            Err(error) if error.is_unknown_name() => PrimaryLookupResult::NoMatchingSnapshot,
-            Err(Error::NotCovered { .. }) => PrimaryLookupResult::NotInChangeArchive,
-            Err(Error::Repository(error)) if error.store_fault().is_some() => {
-                return (PrimaryLookupResult::Unavailable, None);
+    ) -> (PrimaryLookupResult, Option<Repository>, Seen) {
+        let repository = match secondaries::open_promptly(settings).await {
+            Ok(repository) => repository,
+            Err(error) => {
+                return (
+                    PrimaryLookupResult::Unavailable(error.to_string()),
+                    None,
+                    Seen::default(),
+                );
             }
-            Err(_) => PrimaryLookupResult::Failed,
         };
-        (primary, Some(repository))
+        let (result, mut seen) = self.run(&repository).await;
+        let primary = match (result, seen.readable) {
+            (Ok(best_match), _) => PrimaryLookupResult::Match(best_match),
+            (Err(_), Some(readable)) if self.query.name.is_now() => {
+                PrimaryLookupResult::ReadableUntil(readable.revision)
+            }
+            (Err(error), _) if error.is_unknown_name() => PrimaryLookupResult::NoMatchingSnapshot,
+            (Err(Error::NotCovered { .. }), _) => PrimaryLookupResult::NotInChangeArchive,
+            (Err(Error::Repository(error)), _) if error.store_fault().is_some() => {
+                if seen.skipped.is_empty() {
+                    let name = settings.config.repository.display_name();
+                    seen.skipped
+                        .push(SkippedData::from_error(format!("repository {name}"), &error));
+                }
+                return (PrimaryLookupResult::Unavailable(error.to_string()), None, seen);
+            }
+            (Err(_), _) => PrimaryLookupResult::Failed,
+        };
+        (primary, Some(repository), seen)
     }
 
-    /// Returns the best match in one repository.
-    async fn run(self, repository: &Repository) -> Result<RecoveryPointMatch, Error> {
-        let Self { cluster, query, now, .. } = self;
+    /// Returns the best match in one repository, and everything that was seen there.
+    async fn run(self, repository: &Repository) -> (Result<RecoveryPointMatch, Error>, Seen) {
         let no_identities = Identities::none();
-        let finder =
-            Finder::new(repository, cluster, self.identities.unwrap_or(&no_identities), now);
-        let mut skipped = Vec::new();
-        let point = match query.point_in_time {
-            Some(point) => {
-                let search = Box::pin(finder.find_in_scope(point, query.scope())).await;
-                search.report_skipped(|it| skipped.push(it))?
-            }
-            None => None,
+        let identities = self.identities.unwrap_or(&no_identities);
+        let finder = Finder::new(repository, self.cluster, identities, self.now);
+        let (point, mut seen) = self.query.search_archive(&finder, &Locate).await;
+        let result = match point {
+            Ok(point) => self.read_match(&finder, point.map(|it| it.point), &mut seen).await,
+            Err(error) => Err(error),
         };
+        (result, seen)
+    }
 
+    /// Returns the match for `point`, or else for the snapshot that the name resolves to.
+    async fn read_match(
+        self,
+        finder: &Finder<'_>,
+        point: Option<FoundMoment>,
+        seen: &mut Seen,
+    ) -> Result<RecoveryPointMatch, Error> {
+        let Self { cluster, query, now, .. } = self;
+        let repository = finder.repository;
         let listing = repository.list(cluster).await?;
         let mut recent = Vec::new();
         let id = match &point {
@@ -384,19 +440,24 @@ impl RecoveryPointLookup<'_> {
             }
         };
 
-        let manifest = repository.manifest(cluster, &id).await?.manifest;
+        let loaded = repository.manifest(cluster, &id).await.inspect_err(|error| {
+            seen.skipped.push(SkippedData::from_error(id, error));
+        });
+        let manifest = loaded?.manifest;
+        if let (None, Some(wanted)) = (&point, query.wanted()) {
+            seen.add_base(&manifest);
+            finder.add_snapshots(seen, &listing, (wanted, Some(id))).await?;
+        }
+
         let snapshot =
             Candidate::from_manifest(&manifest, listing.stored_at.get(&id).copied(), now);
         let state = Box::new(State::from_manifest(&manifest));
-        let snapshot_match = RecoveryPointMatch {
-            state,
-            skipped,
-            ..RecoveryPointMatch::from_snapshot(snapshot, recent)
-        };
+        let snapshot_match =
+            RecoveryPointMatch { state, ..RecoveryPointMatch::from_snapshot(snapshot, recent) };
         Ok(match point {
             Some(point) => RecoveryPointMatch {
                 unix_seconds: point.at.map_or(snapshot_match.unix_seconds, |time| time.timestamp()),
-                revision: point.revision,
+                position: Position::from(&point),
                 is_point_in_time: true,
                 ..snapshot_match
             },
@@ -464,7 +525,12 @@ mod tests {
             (primary_match(), vec![in_other_cluster(snapshot(6, 6))], "a", ""),
             (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 6))], "", ""),
             (primary_match(), vec![snapshot(5, 5), in_other_cluster(snapshot(6, 1))], "", ""),
-            (PrimaryLookupResult::Unavailable, vec![snapshot(1, 1), snapshot(1, 1)], "a", ""),
+            (
+                PrimaryLookupResult::Unavailable(String::new()),
+                vec![snapshot(1, 1), snapshot(1, 1)],
+                "a",
+                "",
+            ),
             (
                 PrimaryLookupResult::NoMatchingSnapshot,
                 vec![snapshot(1, 1), snapshot(2, 2)],
@@ -473,6 +539,8 @@ mod tests {
             ),
             (PrimaryLookupResult::NotInChangeArchive, vec![snapshot(9, 9)], "", ""),
             (PrimaryLookupResult::NotInChangeArchive, vec![snapshot(9, 9), point(6, 6)], "b", ""),
+            (PrimaryLookupResult::ReadableUntil(Revision(7)), vec![point(6, 6)], "", ""),
+            (PrimaryLookupResult::ReadableUntil(Revision(7)), vec![point(8, 8)], "a", ""),
             (PrimaryLookupResult::Failed, vec![snapshot(9, 9)], "", ""),
         ];
         for (row, (primary, matches, chosen, diverged)) in cases.into_iter().enumerate() {

@@ -148,6 +148,7 @@ const SUBCOMMANDS: &[&str] = &[
     "stream status",
     "stream history",
     "stream fold",
+    "stream upload",
     "timeline",
     "verify",
     "inspect",

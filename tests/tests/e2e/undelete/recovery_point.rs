@@ -115,3 +115,40 @@ fn without_archive_undelete_selects_newest_snapshot_before_deletion() {
         assert_eq!(backup.run_json(&[&["undelete"], args].concat())["from"], intact_id.as_str());
     }
 }
+
+#[test]
+fn deletion_that_is_not_archived_never_restores_outdated_values_silently() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    let write = |path, data| put_object(&cluster, path, json!({"data": data}));
+    let recreated = ["configmaps/a/gone", "configmaps/a/live", "configmaps/b/gone", "namespaces/b"];
+    for path in recreated.iter().chain(&["namespaces/a", "secrets/a/old", "secrets/a/updated"]) {
+        write(*path, "obsolete");
+    }
+    mark_for_deletion(&cluster, "namespaces/b");
+    for path in recreated.iter().chain(&["secrets/a/old"]) {
+        delete(&cluster, path);
+    }
+    for path in recreated.iter().rev().chain(&["secrets/a/updated"]) {
+        write(*path, "current");
+    }
+    let end = crate::stream::pinned_name(&backup, wait_for_archive(&cluster, &agents));
+    agents[0].kill();
+    for path in ["configmaps/a/gone", "configmaps/b/gone", "namespaces/b", "secrets/a/updated"] {
+        delete(&cluster, path);
+    }
+
+    for (selection, path, code, value) in [
+        ("cm/gone -n a", "configmaps/a/gone", 0, "current"),
+        ("-n b", "configmaps/b/gone", 0, "current"),
+        // The object exists, so the user wants the one that it has replaced.
+        ("cm/live -n a --replace", "configmaps/a/live", 0, "obsolete"),
+        // No point has both the old object and the last value of the other.
+        ("secrets -n a", "secrets/a/old", 3, "obsolete"),
+    ] {
+        let args = ["undelete"].into_iter().chain(selection.split(' ')).chain(APPLY_FLAGS);
+        let output = backup.run(&args.collect::<Vec<_>>()).assert_code(code);
+        assert!(code == 0 || output.stderr.contains(&end), "{output:?}");
+        assert!(get_value(&cluster, &format!("/registry/{path}")).contains(value), "{selection}");
+    }
+}

@@ -136,7 +136,7 @@ fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
 }
 
 /// Returns `true` if a healthy cluster routinely deletes keys like this one.
-pub(super) fn is_routinely_deleted(key: &str) -> bool {
+pub(crate) fn is_routinely_deleted(key: &str) -> bool {
     ObjectKey::parse(key.as_bytes()).is_some_and(|object| {
         let is_token = (object.resource, object.namespace) == ("secrets", Some("kube-system"))
             && object.name.starts_with("bootstrap-token-");

@@ -53,7 +53,7 @@ pub(crate) async fn restore_in_place(
     };
     let source = match built {
         Some(built) => built,
-        None => resolver.build(&reference, build_options).await.result?,
+        None => resolver.look_up(&reference, build_options).await.into_resolution().result?,
     };
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 

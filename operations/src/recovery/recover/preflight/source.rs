@@ -6,7 +6,7 @@ use std::path::Path;
 use etcdr_repository::{Identities, SnapshotName};
 use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
 use super::clients::ClientImpact;
 use super::encryption;
@@ -27,8 +27,8 @@ use crate::recovery::recover::request::Action;
 use crate::recovery::recover::wait::PollTimer;
 use crate::recovery::restore::{Fallback, OpenedSource, previous_snapshot};
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{self, BuildOptions, Reference};
-use crate::support::skipped::{SkipReason, SkippedData, is_about_skipped_data};
+use crate::snapshots::resolve::{self, BuildOptions, Locate, Reference};
+use crate::support::skipped::{SkipReason, SkippedData};
 
 /// The history of a restored point in time: only the current version of each key. The restore marks
 /// all revision history as compacted, and replaying that history could exceed etcd's quota.
@@ -71,9 +71,9 @@ impl SourceSearch<'_> {
         let source = RestoreSource::from_journal(journal).ok_or(RecoverError::NoSource)?;
         let secondary = journal.secondary_settings(context.settings);
         let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
-        let mut notices = Vec::new();
-        let checked = check_source(context, facts, &source, data_dir, &mut notices).await;
-        context.report_warnings(&notices);
+        let mut skipped = Vec::new();
+        let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
+        skipped.iter().for_each(|it| context.report_notice(&it.notice()));
         checked
     }
 
@@ -95,10 +95,8 @@ impl SourceSearch<'_> {
 
         while tried.len() <= MAX_SOURCE_FALLBACKS && !sources.is_empty() {
             let source = sources.remove(0);
-            let mut notices = Vec::new();
-            let checked = check_source(context, facts, &source, data_dir, &mut notices).await;
-            let (skipped, others) = SkippedData::take_from(notices);
-            context.report_warnings(&others);
+            let mut skipped = Vec::new();
+            let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
             let error = match checked {
                 Ok(checked) => {
                     self.skipped.extend(skipped);
@@ -200,10 +198,10 @@ async fn check_source(
     facts: &RecoveryFacts,
     source: &RestoreSource,
     data_dir: Option<&Path>,
-    notices: &mut Vec<Notice>,
+    skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     if facts.member.is_some() {
-        let verification = Box::pin(verify_source(context, facts, source, data_dir, notices));
+        let verification = Box::pin(verify_source(context, facts, source, data_dir, skipped));
         let mut wait = PollTimer::start(context.on_event);
         return wait.run_attempt("the verification of the source", verification).await;
     }
@@ -211,11 +209,11 @@ async fn check_source(
     let mut source = source.clone();
     if let SourceLocation::Backup(name) = &mut source.location {
         let resolver = context.resolver(context.settings);
-        let found = Box::pin(resolver.find(&Reference::Name(name.clone()))).await;
-        notices.extend(found.notices.into_iter().filter(is_about_skipped_data));
+        let lookup = Box::pin(resolver.look_up(&Reference::Name(name.clone()), Locate)).await;
+        source.revision = lookup.position().map(|it| it.revision).or(source.revision);
         // Only a time lets the restore choose between snapshots that differ in their accounts.
         let is_settled = |point: &FoundMoment| name.time().is_none_or(|it| point.base.time() < it);
-        let found = found.result?;
+        let found = lookup.record_in(skipped).result?;
         if !matches!(&found, resolve::Source::PointInTime(_, point) if !is_settled(point))
             && let Some(pinned) = pinned_name(&found, |point| point)
         {
@@ -241,7 +239,7 @@ async fn verify_source(
     facts: &RecoveryFacts,
     source: &RestoreSource,
     data_dir: Option<&Path>,
-    notices: &mut Vec<Notice>,
+    skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     let resolver = context.resolver(context.settings);
     let new_file = context.new_file;
@@ -268,8 +266,8 @@ async fn verify_source(
         file: &create_file,
         progress: &resolver.progress,
     };
-    let resolution = resolver.build(&reference, options).await;
-    notices.extend(resolution.notices);
+    let resolution = resolver.look_up(&reference, options).await.record_in(skipped);
+    context.report_warnings(&resolution.notices);
     let built = resolution.result?;
     let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
 
@@ -279,7 +277,7 @@ async fn verify_source(
         if let resolve::Source::PointInTime(_, built) = &built {
             return Ok(KeySource::from_file(built.written.reader()?));
         }
-        let resolved = resolver.find(&reference).await.result?;
+        let resolved = resolver.look_up(&reference, Locate).await.into_resolution().result?;
         resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
     };
 

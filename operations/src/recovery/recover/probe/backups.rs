@@ -17,8 +17,8 @@ use super::files::{SavedFiles, is_same_host_name};
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
-    Choice, Finder, FoundMoment, LastChange, MassDeletion, MomentName, SearchScope,
-    deletion_history, forked_changes, last_mass_deletion, read_loss_before,
+    Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
+    forked_changes, last_mass_deletion, read_loss_before,
 };
 use crate::kubernetes::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
@@ -31,7 +31,7 @@ use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{Reference, Source};
+use crate::snapshots::resolve::{Locate, Reference, Source};
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
@@ -168,7 +168,10 @@ impl AvailableBackups {
             return Ok(());
         }
         let resolver = context.resolver(context.settings);
-        let found = resolver.find(&Reference::Name(SnapshotName::latest())).await;
+        let found = resolver
+            .look_up(&Reference::Name(SnapshotName::latest()), Locate)
+            .await
+            .into_resolution();
         context.report_warnings(&found.notices);
         let Source::External(file) = found.result? else { return Ok(()) };
 
@@ -207,7 +210,7 @@ impl AvailableBackups {
         let (snapshot_id, snapshots) =
             match timeline::read_backups(settings, &repository, now).await {
                 Ok(listed) => {
-                    let id = self.read_overview(context, host, &finder, &listed, archived.as_ref());
+                    let id = self.read_overview(context, host, &finder, &listed, archived);
                     (Box::pin(id).await?, listed.snapshots.iter().map(|it| it.id).collect())
                 }
                 Err(error) => {
@@ -215,9 +218,10 @@ impl AvailableBackups {
                     (Some(Box::pin(id).await?), listing.ids.clone())
                 }
             };
-        if archived.is_none() {
-            let choice = Choice::of_snapshot(MomentName::Now, snapshot_id);
-            self.skipped.extend(finder.skipped_snapshots(&listing, choice).await?);
+        let mut seen = Seen::new(MomentName::Now, None);
+        if archived.is_none() || !self.skipped.is_empty() {
+            finder.add_snapshots(&mut seen, &listing, (MomentName::Now, snapshot_id)).await?;
+            self.skipped.append(&mut seen.skipped);
         }
         let Some(snapshot_id) = snapshot_id else {
             self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
@@ -232,6 +236,8 @@ impl AvailableBackups {
         self.read_forks(&finder).await;
 
         let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
+        seen.add_base(&manifest);
+        self.skipped.extend(seen.left_behind(Some(snapshot_id.into())));
         let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
         self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
         self.members.clone_from(&manifest.members);
@@ -248,16 +254,25 @@ impl AvailableBackups {
         self.read_host_files(request, context, &finder, &snapshots, host).await
     }
 
-    /// Returns the end of the change archive, and records what may be newer.
+    /// Returns the last point of the change archive that can be restored, and records what may be
+    /// newer.
     async fn find_newest_point(
         &mut self,
         finder: &Finder<'_>,
         cluster_id: Option<ClusterId>,
-    ) -> Option<FoundMoment> {
+    ) -> Option<Position> {
         let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(cluster_id));
-        self.skipped.clear();
-        match Box::pin(search).await.report_skipped(|skipped| self.skipped.push(skipped)) {
-            Ok(point) => return point,
+        let (result, seen) = Box::pin(search).await.into_parts();
+        let position = result.iter().flatten().map(Position::from).next().or(seen.readable);
+        self.skipped = seen.left_behind(position);
+        for note in seen.notes {
+            if !self.notes.contains(&note.text) {
+                self.notes.push(note.text);
+            }
+        }
+
+        match result {
+            Ok(_) => {}
             // The skipped objects explain the error.
             Err(_) if !self.skipped.is_empty() => {}
             Err(error) if error.repository_error().is_some_and(|it| it.store_fault().is_some()) => {
@@ -267,7 +282,18 @@ impl AvailableBackups {
             Err(Error::Repository(RepositoryError::TwoClusters { .. })) => {}
             Err(error) => self.notes.push(format!("Cannot use the change archive: {error}")),
         }
-        None
+        position
+    }
+
+    /// Offers `position` as the newest recovery point, under the relative `name`.
+    fn set_newest_point(&mut self, name: &SnapshotName, position: Position, now: DateTime<Utc>) {
+        self.pinned_newest = Some(position.pinned_name().to_string());
+        self.recovery_points = vec![RecoverMoment {
+            name: name.to_string(),
+            at: position.at,
+            revision: Some(position.revision),
+            what: describe_newest_backup(position.at, now),
+        }];
     }
 
     /// Derives the recovery points from all backups. Returns the snapshot that other data is
@@ -278,7 +304,7 @@ impl AvailableBackups {
         host: Option<&Host>,
         finder: &Finder<'_>,
         listed: &Backups,
-        archived: Option<&FoundMoment>,
+        archived: Option<Position>,
     ) -> Result<Option<SnapshotId>, Error> {
         let Backups { periods, snapshots, .. } = listed;
         let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
@@ -387,17 +413,16 @@ impl AvailableBackups {
         &mut self,
         finder: &Finder<'_>,
         listed: &Backups,
-        (last_period, archived): (&TimelinePeriod, Option<&FoundMoment>),
+        (last_period, archived): (&TimelinePeriod, Option<Position>),
         newest: SnapshotId,
     ) -> Result<SnapshotId, Error> {
-        let last_snapshot = last_period.snapshots.last().map(SnapshotId::to_string);
-        self.pinned_newest = archived.map(FoundMoment::pinned_name).or(last_snapshot);
-        self.recovery_points = vec![RecoverMoment {
-            name: MomentName::Now.to_string(),
-            at: last_period.to,
-            revision: last_period.last,
-            what: describe_newest_backup(last_period.to, finder.now),
-        }];
+        let last_snapshot = last_period.snapshots.last().copied().unwrap_or(newest);
+        let mut position = archived.unwrap_or(last_snapshot.into());
+        // The period also shows for how long nothing has changed since.
+        if last_period.last == Some(position.revision) {
+            position.at = last_period.to;
+        }
+        self.set_newest_point(&SnapshotName::now(), position, finder.now);
 
         let mut losses = listed.lineages.losses_before(&newest, finder.now);
         losses.retain(Loss::is_reported);
@@ -431,19 +456,11 @@ impl AvailableBackups {
     /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
     async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
         let point = self.find_newest_point(finder, snapshot.cluster_id).await;
-        let point_time = point.as_ref().and_then(|point| point.at).unwrap_or(snapshot.id.time());
         let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
 
         self.loss = None;
         self.other_lost_ends.clear();
-        self.pinned_newest =
-            Some(point.as_ref().map_or_else(|| snapshot.id.to_string(), FoundMoment::pinned_name));
-        self.recovery_points = vec![RecoverMoment {
-            name: name.to_string(),
-            at: point_time,
-            revision: Some(point.map_or(snapshot.revision, |point| point.revision)),
-            what: describe_newest_backup(point_time, finder.now),
-        }];
+        self.set_newest_point(&name, point.unwrap_or(snapshot.id.into()), finder.now);
     }
 
     /// Searches for a recent mass deletion, or puts that off if the request may not need it.

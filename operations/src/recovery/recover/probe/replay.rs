@@ -21,7 +21,7 @@ use crate::recovery::salvage::ReplayOptions;
 use crate::recovery::salvage::notices::{etcd_replays_more, is_intact_database};
 use crate::recovery::salvage::plan::prefers_snapshot;
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{BuildOptions, Reference, Source};
+use crate::snapshots::resolve::{BuildOptions, Locate, Reference, Source};
 use crate::support::skipped::SkippedData;
 
 /// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
@@ -57,7 +57,7 @@ pub(crate) async fn build_database_from_wal(
             file: &create_file,
             progress: &resolver.progress,
         };
-        let source = resolver.build(&reference, build_options).await.result?;
+        let source = resolver.look_up(&reference, build_options).await.into_resolution().result?;
         let result =
             Box::pin(open_with_replay(&resolver, source, false, &options, &create_file)).await;
 
@@ -215,7 +215,13 @@ async fn replay_on_newest_snapshot(
     }
 
     let name = Reference::Name(SnapshotName::latest_of(cluster_id));
-    let id = match context.resolver(context.settings).find(&name).await.result {
+    let id = match context
+        .resolver(context.settings)
+        .look_up(&name, Locate)
+        .await
+        .into_resolution()
+        .result
+    {
         Ok(Source::Snapshot(_, snapshot)) => snapshot.id,
         Err(error) if !error.is_unknown_name() => return Err(error),
         _ => return Ok(None),

@@ -105,6 +105,17 @@ pub(crate) fn instructions_without(
     instructions
 }
 
+/// Returns the command that makes the changes in this host's spool restorable.
+pub(crate) fn upload_instruction(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+) -> RecoverInstruction {
+    let why = "The newest changes are only in this host's spool. Upload them, and then run \
+               `etcdr recover` again:";
+    let command = request.render_command(Subcommand::StreamUpload.command());
+    host_instruction(&facts.member_name, why, command)
+}
+
 /// Returns the command that brings back the original data, if the request repeats a restore.
 pub(crate) fn repetition_instruction(
     request: &RecoveryRequest,

@@ -130,7 +130,7 @@ struct ExpectedArchivedChange {
 #[derive(Debug, Clone)]
 pub(crate) struct SeenChangeArchive {
     /// The entries for all clusters, including those from an earlier repository at the same URL.
-    entries: Vec<SeenChanges>,
+    pub(crate) entries: Vec<SeenChanges>,
     /// The start of the retention period. Older changes need not exist.
     retained_since: DateTime<Utc>,
 }

@@ -1,0 +1,109 @@
+//! Reads the changes that an agent on this host has spooled, without modifying its files.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use etcdr_repository::SealedSegment;
+use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_schemas::file_watch::{self, Access};
+use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
+use etcdr_schemas::{NoticeKind, Subcommand, message};
+
+use crate::Error;
+use crate::archive::graph::seen::{Place, Position, Seen};
+use crate::setup::state;
+use crate::support::skipped::SkippedData;
+
+/// The maximum number of unusable files at the end of a timeline that are read.
+const MAX_UNUSABLE_FILES: usize = 3;
+
+/// Returns the names of the segments in the spool `dir`, in order, by their timelines.
+pub(in crate::archive) fn list_spool(dir: &Path) -> io::Result<BTreeMap<HistoryId, Vec<String>>> {
+    let list = |dir: &Path| -> io::Result<Vec<_>> {
+        dir.read_dir()?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
+    };
+    let mut names = match file_watch::access(Access::Read, dir, list) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Vec::new()
+        }
+        names => names?,
+    };
+    names.sort();
+
+    let mut timelines = BTreeMap::<_, Vec<_>>::new();
+    for name in names {
+        if let Some(Ok(history)) = name.rsplit_once('-').map(|(history, _)| history.parse()) {
+            timelines.entry(history).or_default().push(name);
+        }
+    }
+    Ok(timelines)
+}
+
+/// Reads a spooled segment, and verifies its checksums.
+pub(in crate::archive) fn read_spooled(dir: &Path, name: &str) -> Result<SealedSegment, Error> {
+    let bytes = state::access_file(Access::Read, &dir.join(name), read_limited)?;
+    Ok(SealedSegment::from_file(name, bytes.into())?)
+}
+
+pub(in crate::archive) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    if path.metadata()?.len() > MAX_SEGMENT_BYTES {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    std::fs::read(path)
+}
+
+/// Records how far the spool `dir` reaches. A spool can be large, so only the ends of its timelines
+/// are read.
+pub(super) fn add_spool(seen: &mut Seen, dir: &Path, chosen: Position) {
+    let timelines = match list_spool(dir) {
+        Ok(timelines) => timelines,
+        Err(error) => return seen.skipped.push(SkippedData::unreadable_spool(dir, &error)),
+    };
+
+    let name = dir.display().to_string();
+    for (history, files) in timelines {
+        let (heads, unusable) = read_ends(dir, &files);
+        for head in heads {
+            let base = head.begun.as_ref().map_or(chosen.base, |begun| begun.base);
+            let timeline = ArchivedTimeline::new(history, base, false, None);
+            seen.add_segment((Place::Spool, &name), timeline, &head);
+        }
+
+        if chosen.timeline == Some(history) {
+            seen.skipped.extend(unusable);
+        } else {
+            seen.notes.push(NoticeKind::SpoolNotUsed.with(message![
+                format!("The spool {name} has changes of another timeline, {history}. "),
+                Subcommand::StreamUpload,
+                " stores any that the repository lacks"
+            ]));
+        }
+    }
+}
+
+/// Returns the headers of the first file and of the last usable one, and the files after that.
+fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHead>, Vec<SkippedData>) {
+    let read = |name: &String| read_spooled(dir, name).map(|segment| segment.head().clone());
+    let mut heads = Vec::new();
+    let mut unusable = Vec::new();
+    for name in files.iter().rev().take(MAX_UNUSABLE_FILES) {
+        let path = dir.join(name);
+        match read(name) {
+            Ok(head) => {
+                heads.push(head);
+                break;
+            }
+            // The agent has uploaded the file since the listing.
+            Err(Error::Io(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(Error::Io(error)) => unusable.push(SkippedData::unreadable_spool(&path, &error)),
+            Err(error) => unusable.push(SkippedData::from_error(path.display(), &error)),
+        }
+    }
+
+    // Only the first file may precede a requested time. The upload names it if it is unusable.
+    if let [first, _, ..] = files {
+        heads.extend(read(first));
+    }
+    (heads, unusable)
+}
