@@ -10,8 +10,8 @@ use crate::process::{CommandOutput, command, run_to_exit};
 
 /// The library reads the current fault from `FAULT_FILE`: a letter, followed by the text that the
 /// affected paths contain. Standard error has the path `stderr`, and an `fsync` has the path
-/// `fsync(PATH)`. The letter `u` is followed by an inode number instead. If the file `FAULT_LOG`
-/// exists, each opened path is appended to it.
+/// `fsync(PATH)`. The letters `u` and `s` are followed by an inode number instead. If the file
+/// `FAULT_LOG` exists, each opened path is appended to it.
 ///
 /// The letters `k` and `x` are followed by the number of the write, sync or rename before which
 /// etcdr is killed, or which fails. That change is then logged with the prefix `interrupted`.
@@ -34,7 +34,7 @@ static int fails(const char *path, int needs_space) {
         int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
         if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
         errno = saved;
-        if (strchr("ukx", fault[0])) break;
+        if (strchr("uskx", fault[0])) break;
         if (!fault[0] || !strstr(path, fault + 1)) break;
         if (fault[0] == 'e') return errno = EIO;
         if (fault[0] == 'f') return needs_space ? errno = ENOSPC : 0;
@@ -51,6 +51,17 @@ static int is_unreadable(const char *path) {
     if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
     int matches = fault[0] == 'u' && !stat(path, &status) && status.st_ino == atoll(fault + 1);
     errno = matches ? EIO : saved;
+    return matches;
+}
+static int is_stale(int dir, const char *path) {
+    char fault[32] = {0};
+    struct stat status;
+    int saved = errno;
+    int file = syscall(SYS_openat, AT_FDCWD, getenv("FAULT_FILE"), O_RDONLY | O_CLOEXEC);
+    if (file >= 0) syscall(SYS_read, file, fault, sizeof fault - 1), close(file);
+    int matches = fault[0] == 's' && path && !fstatat(dir, path, &status, AT_EMPTY_PATH)
+        && status.st_ino == atoll(fault + 1);
+    errno = matches ? ESTALE : saved;
     return matches;
 }
 static int is_interrupted(const char *call, int file, const char *path) {
@@ -94,6 +105,7 @@ int fault_open(const char *path, int flags, int mode) {
 }
 int fault_statx(int dir, const char *path, int flags, int mask, void *out) __asm__("statx");
 int fault_statx(int dir, const char *path, int flags, int mask, void *out) {
+    if (is_stale(dir, path)) return -1;
     return fails(path, 0) ? -1 : syscall(SYS_statx, dir, path, flags, mask, out);
 }
 void *opendir(const char *path) {
@@ -197,13 +209,25 @@ impl FileFaults {
     /// # Panics
     /// Panics if `path` does not exist.
     pub fn make_unreadable(&self, path: &Path) {
+        self.set_for_inode('u', path);
+    }
+
+    /// Like [`Self::make_unreadable`], but `stat` fails instead, as it can on a share.
+    ///
+    /// # Panics
+    /// Panics if `path` does not exist.
+    pub fn make_stale(&self, path: &Path) {
+        self.set_for_inode('s', path);
+    }
+
+    fn set_for_inode(&self, letter: char, path: &Path) {
         if path.is_file() {
             // Once the file has been replaced, another one could get its inode number.
             let link = self.control_file.with_extension("inode");
             drop(fs::remove_file(&link));
             fs::hard_link(path, link).expect("a file on the same file system");
         }
-        self.set(&format!("u{}", path.metadata().expect("an existing file").ino()));
+        self.set(&format!("{letter}{}", path.metadata().expect("an existing file").ino()));
     }
 
     /// Runs `command` under the current fault. Also returns the paths that it has tried to open.

@@ -4,9 +4,11 @@
 //! test. `oracle` has the conditions that every run must meet. The gate applies each fault to the
 //! newest file of each kind, and `make test-sweep` applies it to all files.
 
+mod bucket;
 mod commands;
 mod faults;
 mod interruptions;
+mod newer_data;
 mod oracle;
 mod scene;
 
@@ -15,7 +17,7 @@ use std::time::Duration;
 
 use etcdr_tests::namespaces::run_isolated_within;
 
-use self::commands::{Case, DIAGNOSES, Kind, OTHERS, RECOVERIES, RESTORES};
+use self::commands::{Case, DIAGNOSES, Kind, OTHERS, RECOVERIES, RESTORES, STORAGES};
 use self::faults::{Fault, SIZES_KIB, Target};
 use self::interruptions::{OWN_DATA, ROLLBACK, UNDO, sweep_join, sweep_recovery, sweep_restore};
 use self::oracle::Trial;
@@ -60,7 +62,8 @@ fn sweep(cases: &[Case], depth: Depth) {
             for (target, fault) in &trials {
                 let trial = Trial { case, baseline: &baseline, target, fault: *fault };
                 violations.extend(trial.check(&mut scene).err().map(|violation| {
-                    format!("### `{line}`, {} {fault:?}: {violation}", target.path)
+                    let (storage, path) = (case.storage, &target.path);
+                    format!("### `{line}`, {storage:?}, {path} {fault:?}: {violation}")
                 }));
             }
             eprintln!("{} faults for `{line}`", trials.len());
@@ -85,7 +88,10 @@ fn keep_sample(scene: &Scene, case: &Case, trials: &mut Vec<(Target, Fault)>) {
         }
         let is_new_role = roles.insert(*role);
         match (case.needs(*role), case.starts_etcd()) {
-            (true, false) => pairs.insert((*role, *fault)) || scene.path(path).is_dir(),
+            (true, false) => {
+                pairs.insert((*role, *fault))
+                    || *fault == Fault::Unreadable && scene.path(path).is_dir()
+            }
             (true, true) => faults.insert(*fault) || is_new_role,
             (false, starts_etcd) => is_new_role && !starts_etcd,
         }
@@ -117,6 +123,12 @@ mod sample {
     #[ignore = "extended: slow"]
     fn other_commands() {
         sweep(OTHERS, Depth::Sample);
+    }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn other_storage() {
+        sweep(STORAGES, Depth::Sample);
     }
 
     #[test]
@@ -155,6 +167,12 @@ mod whole {
     #[ignore = "long: hundreds of commands"]
     fn other_commands() {
         sweep(OTHERS, Depth::Whole);
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn other_storage() {
+        sweep(STORAGES, Depth::Whole);
     }
 
     #[test]

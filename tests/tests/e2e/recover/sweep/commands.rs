@@ -4,20 +4,23 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use etcdr_schemas::SnapshotId;
+use etcdr_tests::backup::files_under;
 use etcdr_tests::process::{CommandOutput, run_to_exit};
 use serde_json::Value;
 
 use self::Expected::{Archived, BeforeDeletion, Everything, NewestSnapshot};
 use super::faults::Role::{
-    self, Archive, Database, File, Listing, Old, Other, Segment, Snapshot, Wal,
+    self, Archive, Database, File, Hold, Listing, Old, Other, Segment, Snapshot, Spool, Wal,
 };
 use super::scene::{DELETED_KEY, Scene};
+use crate::stream::segment_keys;
 
 const BACKUPS: &[Role] = &[Segment, Archive, Snapshot, Listing];
 const SNAPSHOTS: &[Role] = &[Snapshot, Listing];
 const MEMBER: &[Role] = &[Wal, Database];
 const SOURCES: &[Role] = &[Wal, Database, Segment, Archive, Snapshot, Listing];
-const REPOSITORY: &[Role] = &[Segment, Archive, Snapshot, Listing, Old, Other];
+const REPOSITORY: &[Role] = &[Segment, Archive, Snapshot, Listing, Old, Hold, Other];
+const SPOOLED: &[Role] = &[Spool, Segment, Archive, Snapshot, Listing];
 
 pub(super) const RESTORES: &[Case] = &[
     case(Kind::Restore, "now", Archived, BACKUPS),
@@ -49,6 +52,26 @@ pub(super) const OTHERS: &[Case] = &[
     case(Kind::Prune, "prune --keep-last 1", Archived, REPOSITORY),
     case(Kind::Status, "status --all-clusters -o json", NewestSnapshot, REPOSITORY),
 ];
+pub(super) const STORAGES: &[Case] = &[
+    case(Kind::Restore, "now", Archived, BACKUPS).on(Storage::Bucket),
+    case(Kind::Diagnose, "--data-dir $PWD/new", Archived, BACKUPS).on(Storage::Bucket),
+    case(Kind::Restore, "now", Archived, BACKUPS).on(Storage::LaggingReplica),
+    case(Kind::Restore, "latest", NewestSnapshot, SNAPSHOTS).on(Storage::LaggingReplica),
+    case(Kind::Diagnose, "--data-dir $PWD/new", Archived, BACKUPS).on(Storage::LaggingReplica),
+    Case { code: 3, ..case(Kind::Restore, "now", BeforeDeletion, SPOOLED).on(Storage::Spool) },
+    case(Kind::Upload, "stream upload", Archived, &[Spool]).on(Storage::Spool),
+];
+
+/// Where the backups are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    Directory,
+    Bucket,
+    /// A directory, and a second one that lacks the newest snapshot and changes.
+    LaggingReplica,
+    /// A directory, whose last segment is still in this host's spool.
+    Spool,
+}
 
 pub(super) struct Case {
     pub(super) kind: Kind,
@@ -57,18 +80,27 @@ pub(super) struct Case {
     /// The exit code and the data without a fault.
     pub(super) code: i32,
     pub(super) expected: Expected,
-    needed_roles: &'static [Role],
+    pub(super) needed_roles: &'static [Role],
     /// Whether the command runs without the data directory and the local state.
     pub(super) is_new_host: bool,
+    pub(super) storage: Storage,
 }
 
-const fn case(
+pub(super) const fn case(
     kind: Kind,
     arguments: &'static str,
     expected: Expected,
     needed_roles: &'static [Role],
 ) -> Case {
-    Case { kind, arguments, code: 0, expected, needed_roles, is_new_host: false }
+    Case {
+        kind,
+        arguments,
+        code: 0,
+        expected,
+        needed_roles,
+        is_new_host: false,
+        storage: Storage::Directory,
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,6 +113,7 @@ pub(super) enum Kind {
     NodeRecover,
     Drill,
     Copy,
+    Upload,
     Prune,
     Status,
 }
@@ -114,11 +147,18 @@ pub(super) struct Run {
     pub(super) opened: BTreeSet<PathBuf>,
     /// The keys of the objects that the command has deleted from the repository.
     pub(super) deleted: BTreeSet<String>,
+    /// The snapshots in the replica, and the holds on them.
+    pub(super) protected: BTreeSet<String>,
 }
 
 impl Case {
+    pub(super) const fn on(self, storage: Storage) -> Self {
+        Self { storage, ..self }
+    }
+
     pub(super) fn needs(&self, role: Role) -> bool {
-        matches!(role, Role::Settings | Role::Space) || self.needed_roles.contains(&role)
+        matches!(role, Role::Settings | Role::Space | Role::Clock)
+            || self.needed_roles.contains(&role)
     }
 
     pub(super) const fn starts_etcd(&self) -> bool {
@@ -143,6 +183,10 @@ impl Case {
         if self.is_new_host {
             scene.shell("rm -r etcd/member .local");
         }
+        if self.storage == Storage::Spool {
+            let last = segment_keys(&scene.host.backup, "live").pop().unwrap();
+            scene.shell(&format!("rm -rf .local repository/{last}"));
+        }
     }
 
     /// Runs a command line of this case's kind under the current fault.
@@ -155,14 +199,34 @@ impl Case {
         }
 
         let mut deleted = BTreeSet::from_iter(scene.host.backup.object_keys());
-        let mut command = scene.script(line);
+        let mut command =
+            scene.script(&format!("export LD_PRELOAD=$LD_PRELOAD:{}; {line}", scene.clock_library));
         command.env("MANIFESTS", scene.path("kubernetes/manifests"));
+        match self.storage {
+            Storage::Directory => {}
+            Storage::Bucket => scene.bucket.serve(&scene.path("repository"), &mut command),
+            Storage::LaggingReplica => {
+                command
+                    .env("ETCDR_CONFIG", scene.path("lagging.yaml"))
+                    .env_remove("ETCDR_REPOSITORY");
+            }
+            Storage::Spool => {
+                command.env("ETCDR_CONFIG", scene.path("spooling.yaml"));
+            }
+        }
 
-        let (output, opened) = scene.faults.run_traced(&mut command);
+        let (output, mut opened) = scene.faults.run_traced(&mut command);
+        opened.extend(scene.bucket.take_requested().iter().map(|key| scene.path("").join(key)));
         let report = serde_json::from_slice(&output.stdout).unwrap_or_default();
         scene.host.power_off();
         deleted.retain(|key| !scene.host.backup.object_path(key).exists());
-        Run { revision: self.observe(scene, &output, &report), output, report, opened, deleted }
+        let copied = files_under(&scene.path("replica")).into_iter();
+        let copied = copied.filter(|key| key.contains("/holds/") || key.contains("/manifests/"));
+        // A re-encrypted snapshot has another suffix.
+        let protected = copied.filter_map(|key| Some(key.rsplit_once('-')?.0.to_owned())).collect();
+
+        let revision = self.observe(scene, &output, &report);
+        Run { output, report, revision, opened, deleted, protected }
     }
 
     fn observe(&self, scene: &mut Scene, output: &CommandOutput, report: &Value) -> Option<i64> {
@@ -185,11 +249,12 @@ impl Case {
             Kind::Status => of_snapshot(report["clusters"][0]["newest"].as_str()?),
             // Only its deletions are compared.
             Kind::Prune => Some(scene.archived),
-            Kind::Copy => {
-                let restore = "rm -rf out/*; etcdr restore now --repository file://$PWD/replica \
+            Kind::Copy | Kind::Upload => {
+                let target = if self.kind == Kind::Copy { "replica" } else { "repository" };
+                let restore = "rm -rf out/*; etcdr restore now --repository file://$PWD/$TARGET \
                     --identity keys/identity.txt --identity other/identity.txt \
                     --data-dir out/m --name m --warnings-ok";
-                let code = run_to_exit(&mut scene.script(restore), &[]).code;
+                let code = run_to_exit(scene.script(restore).env("TARGET", target), &[]).code;
                 (code == 0).then(|| scene.revision_in("out/m"))
             }
         }

@@ -7,15 +7,16 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcdr_schemas::stream::SegmentHead;
 use etcdr_schemas::{Sha256Digest, SnapshotId};
+use etcdr_tests::clock::shifted_clock_env;
 
-use super::commands::{Case, Kind};
+use super::commands::{Case, Kind, Storage};
 use super::scene::Scene;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     Unreadable,
+    FailingStat,
     Truncated,
     FlippedBit,
     OtherSigningKey,
@@ -24,6 +25,8 @@ pub(super) enum Fault {
     ReadOnly,
     /// The directory is a file system of this many KiB.
     Size(u32),
+    /// This host's clock is ahead by this many hours.
+    Clock(i64),
 }
 
 /// Sizes from nothing, through parts of the database, to enough for a restore.
@@ -44,8 +47,13 @@ pub(super) enum Role {
     Listing,
     /// An earlier snapshot or segment.
     Old,
-    /// Any other object of the repository, such as a hold.
+    Hold,
+    /// Any other object of the repository, such as a report or the deletion log.
     Other,
+    /// An object of the replica that lags.
+    Replica,
+    /// A segment in this host's spool, or its directory.
+    Spool,
     /// A snapshot file outside of the repository.
     File,
     LocalState,
@@ -53,6 +61,7 @@ pub(super) enum Role {
     Settings,
     /// A directory that the command writes to.
     Space,
+    Clock,
 }
 
 /// A file or directory that gets a fault.
@@ -69,8 +78,9 @@ pub(super) struct Target {
 
 /// Returns the faults for the files that a command has `opened`, newest file first.
 pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Vec<(Target, Fault)> {
+    case.prepare(scene);
     let mut paths = scene.paths();
-    paths.retain(|path| opened.contains(&scene.path(path)));
+    paths.retain(|path| opened.contains(&scene.path(path)) && scene.path(path).exists());
     paths.retain(|it| !(case.is_new_host && (it.starts_with("etcd") || it.starts_with(".local"))));
     let mut targets: Vec<_> = paths.into_iter().map(|path| Target::new(scene, path)).collect();
     targets.sort_by_key(|target| (target.role, Reverse(target.path.clone())));
@@ -79,6 +89,21 @@ pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Ve
     for target in targets.into_iter().filter(|target| target.role != Role::Space) {
         trials.extend(target.faults(scene).into_iter().map(|fault| (target.clone(), fault)));
     }
+    if case.kind == Kind::Upload {
+        // The agent's tests cover an upload to a faulty repository.
+        trials.retain(|(target, _)| target.role == Role::Spool);
+    }
+    if case.storage == Storage::Bucket {
+        trials.retain(|(_, fault)| *fault != Fault::FailingStat);
+        // A request is signed with the time, so a wrong clock makes the bucket unreachable.
+        return trials;
+    }
+    let clock = Target { role: Role::Clock, ..Target::new(scene, "clock".into()) };
+    trials.extend([-2, 2].map(|hours| (clock.clone(), Fault::Clock(hours))));
+    if case.storage != Storage::Directory {
+        return trials;
+    }
+
     let written = match case.kind {
         Kind::Restore => Some("out"),
         Kind::Recover => Some("etcd"),
@@ -100,19 +125,19 @@ pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Ve
 impl Target {
     fn new(scene: &Scene, path: String) -> Self {
         let snapshot = scene.snapshots.iter().copied().find(|id| path.contains(&stem(id)));
-        let head = path.contains(".seg").then(|| {
-            let bytes = fs::read(scene.path("pristine").join(&path)).unwrap();
-            serde_json::from_slice::<SegmentHead>(&lines(&bytes)[1]).unwrap()
-        });
+        let head = path.contains(".seg").then(|| scene.segment_head(&path));
         let newest = scene.newest_snapshot();
         let role = match path.split('/').collect::<Vec<_>>()[..] {
             ["etcd", "member", "wal", ..] => Role::Wal,
             ["etcd", ..] => Role::Database,
             ["files", ..] => Role::File,
-            [".local", ..] => Role::LocalState,
+            ["lagging", ..] => Role::Replica,
+            ["spooling", .., "stream", _] | ["spooling", .., "stream", _, _] => Role::Spool,
+            [".local" | "spooling", ..] => Role::LocalState,
             ["replica", ..] => Role::Space,
             [first, ..] if first != "repository" => Role::Settings,
-            [_, _, "holds" | "recovery", ..] => Role::Other,
+            [_, _, "holds", ..] => Role::Hold,
+            [_, _, "recovery", ..] => Role::Other,
             _ if head.as_ref().is_some_and(|head| head.last > newest.revision()) => Role::Segment,
             _ if snapshot == Some(newest) => Role::Snapshot,
             _ if snapshot.is_some() || head.is_some() => Role::Old,
@@ -126,13 +151,16 @@ impl Target {
     fn faults(&self, scene: &Scene) -> Vec<Fault> {
         let has = |part: &str| self.path.contains(part);
         let is_file = scene.path("pristine").join(&self.path).is_file();
-        let is_backup = is_file && (has("repository/") || self.role == Role::File);
+        let is_stored = has("repository/") || matches!(self.role, Role::File | Role::Spool);
+        let is_backup = is_file && is_stored;
+        let is_shared = is_backup && self.role != Role::Spool;
         let faults = [
             (Fault::Unreadable, true),
+            (Fault::FailingStat, is_stored),
             (Fault::Truncated, is_backup),
             (Fault::FlippedBit, is_backup || is_file && has("etcd/member/")),
-            (Fault::OtherSigningKey, is_backup && (has(".seg") || has(".minisig"))),
-            (Fault::OtherRecipient, is_backup && has(".age")),
+            (Fault::OtherSigningKey, is_shared && (has(".seg") || has(".minisig"))),
+            (Fault::OtherRecipient, is_shared && has(".age")),
         ];
         faults.into_iter().filter_map(|(fault, applies)| applies.then_some(fault)).collect()
     }
@@ -155,7 +183,7 @@ fn lines(bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 impl Fault {
-    pub(super) fn apply(self, scene: &Scene, target: &Target) {
+    pub(super) fn apply(self, scene: &mut Scene, target: &Target) {
         let path = &target.path;
         let edit = |change: &dyn Fn(&mut Vec<u8>)| {
             let mut bytes = fs::read(scene.path(path)).unwrap();
@@ -163,7 +191,14 @@ impl Fault {
             fs::write(scene.path(path), bytes).unwrap();
         };
         match self {
-            Self::Unreadable => scene.faults.make_unreadable(&scene.path(path)),
+            Self::Unreadable => {
+                scene.faults.make_unreadable(&scene.path(path));
+                scene.bucket.deny(path, scene.path(path).is_dir());
+            }
+            Self::FailingStat => scene.faults.make_stale(&scene.path(path)),
+            Self::Clock(hours) => {
+                (_, scene.clock_library) = shifted_clock_env(&scene.path(""), hours * 3600);
+            }
             Self::Truncated => edit(&|bytes| bytes.truncate(bytes.len() / 2)),
             Self::FlippedBit => edit(&|bytes| flip_bit(scene, target, bytes)),
             Self::OtherSigningKey if target.first_revision.is_some() => {
@@ -185,9 +220,13 @@ impl Fault {
     }
 
     /// Ends the fault. Returns `false` if it has changed the data, which no repair brings back.
-    pub(super) fn remove(self, scene: &Scene, Target { path, .. }: &Target) -> bool {
+    pub(super) fn remove(self, scene: &mut Scene, Target { path, .. }: &Target) -> bool {
         match self {
-            Self::Unreadable => scene.faults.end(),
+            Self::Unreadable | Self::FailingStat => {
+                scene.faults.end();
+                scene.bucket.allow_all();
+            }
+            Self::Clock(_) => scene.clock_library.clear(),
             Self::Missing => scene.shell(&format!("mkdir -p {path}")),
             Self::ReadOnly | Self::Size(_) => scene.shell(&format!("umount {path}")),
             _ => return false,

@@ -51,6 +51,8 @@ impl Trial<'_> {
             (Fault::OtherRecipient, _) => {
                 run.opened.iter().any(|it| it.to_str().unwrap().contains(&name))
             }
+            // The loader reports a library that it cannot preload.
+            (Fault::Clock(_), _) => !text.contains("LD_PRELOAD"),
             (_, Role::Space) => {
                 is_named || run.opened.iter().any(|it| it.starts_with(scene.path(&name)))
             }
@@ -62,6 +64,9 @@ impl Trial<'_> {
         require(is_same || code != 0, "the data differs silently", run)?;
         require(is_same || is_named, "the output does not name the file", run)?;
         require(run.deleted.is_subset(&baseline.deleted), "it deletes more", run)?;
+        let is_protected = run.protected.is_superset(&baseline.protected);
+        require(is_protected || code != 0, "the replica is silently less protected", run)?;
+        require(baseline.output.code != 3 || code != 0, "the fault hides a warning", run)?;
 
         let is_unaffected = is_same && (code == baseline.output.code || code == 3 && is_named);
         require(is_unaffected || case.needs(target.role), "an unneeded file has an effect", run)?;
@@ -106,7 +111,7 @@ impl Trial<'_> {
     fn newest_readable(&self, scene: &Scene) -> Option<i64> {
         let has_member = self.case.expected == Expected::Everything;
         match self.target.role {
-            Role::Settings | Role::Space => None,
+            Role::Settings | Role::Space | Role::Clock => None,
             _ if self.case.kind == Kind::Join => Some(scene.archived),
             Role::Wal => Some(scene.archived),
             _ if has_member => Some(scene.last_revision()),

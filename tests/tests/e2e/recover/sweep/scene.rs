@@ -11,8 +11,9 @@ use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_schemas::SnapshotId;
+use etcdr_schemas::stream::SegmentHead;
 use etcdr_tests::backup::files_under;
-use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::file_faults::FileFaults;
 use etcdr_tests::fleet::{Agent, wait_until};
@@ -20,6 +21,7 @@ use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::versions::newest;
 use serde_json::{Value, json};
 
+use super::bucket::Bucket;
 use crate::recover::host::Host;
 use crate::stream::{
     archiving_agent, durable_revision, mark_point_in_time, pinned_name, segment_keys,
@@ -28,7 +30,8 @@ use crate::stream::{
 /// The key that each step overwrites, until the last archived step deletes it.
 pub(super) const DELETED_KEY: &str = "/deleted";
 /// The files and directories that are put back before each run.
-const STATE: &str = "repository replica etcd kubernetes .local keys config.yaml node tmp out files";
+const STATE: &str = "repository replica lagging spooling etcd kubernetes .local keys config.yaml \
+    node tmp out files";
 const FAST_ELECTION: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
 
 /// The value and the lease of each key.
@@ -37,6 +40,9 @@ type Keys = BTreeMap<String, (String, i64)>;
 pub(super) struct Scene {
     pub(super) host: Host,
     pub(super) faults: FileFaults,
+    pub(super) bucket: Bucket,
+    /// The library that shifts the clock of the commands, or an empty string.
+    pub(super) clock_library: String,
     /// The keys after each acknowledged write, by revision.
     acknowledged: BTreeMap<i64, Keys>,
     /// The snapshots, oldest first.
@@ -58,6 +64,8 @@ impl Scene {
             faults: FileFaults::new(host.backup.dir(), "sweep"),
             restored_member: TestMember::new("m0", host.backup.path("restored/m0").into()),
             host,
+            bucket: Bucket::start(),
+            clock_library: String::new(),
             acknowledged: BTreeMap::from([(1, Keys::new())]),
             snapshots: Vec::new(),
             archived: 0,
@@ -65,7 +73,9 @@ impl Scene {
             restored_cluster: None,
         };
         scene.configure();
+        scene.save_yesterday();
         scene.write_history();
+        scene.fill_spool();
         scene.stop_member();
         scene.shell(&format!("mkdir pristine; cp -a {STATE} pristine"));
 
@@ -88,11 +98,45 @@ impl Scene {
         });
         let config = json!({"repository": repository, "node": {"state_dir": backup.path("node")}});
         fs::write(backup.path("config.yaml"), config.to_string()).unwrap();
+
+        let url = |name| format!("file://{}", backup.path(name));
+        let mut lagging = config.clone();
+        lagging["repository"]["url"] = url("repository").into();
+        lagging["repositories"] = json!([{"name": "second", "url": url("lagging")}]);
+        fs::write(backup.path("lagging.yaml"), lagging.to_string()).unwrap();
+        let mut spooling = config;
+        spooling["agent"] = json!({"state_dir": backup.path("spooling")});
+        fs::write(backup.path("spooling.yaml"), spooling.to_string()).unwrap();
+
         backup.set_env("ETCDR_CONFIG", &backup.path("config.yaml"));
         self.shell(
             "mkdir tmp out node files; etcdr repository sign
-             etcdr init --repository file://$PWD/replica --recipient keys/recipient.txt",
+             etcdr init --repository file://$PWD/replica --recipient keys/recipient.txt
+             etcdr init --repository file://$PWD/lagging --recipient keys/recipient.txt",
         );
+    }
+
+    /// Saves a snapshot that even a slow clock has passed, and one for the deletion log.
+    fn save_yesterday(&mut self) {
+        let (variable, library) = shifted_clock_env(&self.path(""), -24 * 3600);
+        self.host.backup.set_env(&variable, &library);
+        for _ in 0..2 {
+            self.write_step();
+            self.host.save();
+        }
+        self.host.backup.unset_env(&variable);
+        self.shell("etcdr snapshot delete latest~1 --yes");
+    }
+
+    /// Copies the last segment into the spool of `spooling.yaml`.
+    fn fill_spool(&self) {
+        let key = segment_keys(&self.host.backup, "live").pop().unwrap();
+        let name = key.split_once("/live/").unwrap().1.replace('/', "-");
+        self.shell(&format!(
+            "etcdr snapshot show latest --config spooling.yaml
+             spool=$(dirname $(find spooling -name newest.json))/stream/default
+             mkdir -p $spool; cp repository/{key} $spool/{name}"
+        ));
     }
 
     /// Writes three snapshots with a merged segment among them, three later segments, and two
@@ -116,6 +160,7 @@ impl Scene {
             wait_until("a merged segment", is_merged, || agent.log());
             wait_for_next_second();
             self.host.save();
+            self.shell("[ -d lagging/default/manifests ] || etcdr copy --all --to $PWD/lagging");
         }
 
         for _ in 0..2 {
@@ -197,6 +242,11 @@ impl Scene {
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.host.backup.dir().join(name)
+    }
+
+    pub(super) fn segment_head(&self, path: &str) -> SegmentHead {
+        let bytes = fs::read(self.path("pristine").join(path)).unwrap();
+        serde_json::from_slice(bytes.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap()
     }
 
     /// Builds a command that runs `script` in the scene's directory and environment.
