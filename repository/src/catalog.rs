@@ -447,6 +447,16 @@ impl<'a> RecentSnapshots<'a> {
         Lineages::new(&candidates, &self.states()).clusters(&candidates)
     }
 
+    /// Like [`Self::clusters`], with the evidence of the change archive.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Repository::live_clusters`].
+    pub async fn live_clusters(&self) -> Result<Clusters> {
+        let candidates = self.candidates();
+        let lineages = Lineages::new(&candidates, &self.states());
+        self.repository.live_clusters(self.cluster, self.listing, &lineages, &candidates).await
+    }
+
     /// Returns the usable manifests loaded so far, in the order of their IDs, newest first.
     pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
         self.loaded_snapshots

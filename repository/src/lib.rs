@@ -110,6 +110,7 @@ pub mod unpack;
 mod batch_delete;
 mod scan;
 
+mod activity;
 pub mod catalog;
 pub mod chain;
 pub mod claims;
@@ -138,6 +139,7 @@ mod error;
 mod files;
 mod ownership;
 
+pub use activity::Activity;
 pub use cache::Stamp;
 pub use catalog::RecentSnapshots;
 pub use catalog::{Listing, LoadedManifest, ManifestStamps};

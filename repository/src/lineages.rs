@@ -33,6 +33,7 @@ pub(crate) use clusters::succession;
 pub use evidence::{ArchivedChange, ArchivedTimeline};
 pub use losses::{LOSS_WARNING_PERIOD, Loss};
 pub use predecessors::Predecessors;
+pub(crate) use timelines::CONCURRENT_CLUSTER_THRESHOLD;
 
 /// The number of most recently started lineages in which a snapshot's predecessor is searched.
 const MAX_SEARCHED_LINEAGES: usize = 64;

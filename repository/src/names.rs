@@ -390,7 +390,7 @@ impl Repository {
 
         let mut recent = RecentSnapshots::new(self, cluster, listing, now);
         recent.load_until_usable().await?;
-        let cluster_id = select_cluster_id(cluster, name, &recent)?;
+        let cluster_id = select_cluster_id(cluster, name, &recent).await?;
         let selected = match name.selector {
             SnapshotSelector::Latest(offset) => {
                 find_nth_latest_snapshot(&mut recent, offset, cluster_id).await?
@@ -429,7 +429,7 @@ impl Repository {
     ) -> Result<Vec<Candidate>> {
         let mut recent = RecentSnapshots::new(self, cluster, listing, now);
         recent.load_until_usable().await?;
-        let cluster_id = select_cluster_id(cluster, name, &recent)?;
+        let cluster_id = select_cluster_id(cluster, name, &recent).await?;
         load_newest_snapshots(&mut recent, name.before_latest(), cluster_id).await
     }
 }
@@ -488,7 +488,7 @@ fn newer_untrusted_ids(recent: &RecentSnapshots<'_>, id: &SnapshotId) -> Vec<Sna
 
 /// Returns the etcd cluster to search: the one given in `name`, or else the cluster of the newest
 /// snapshot. Fails if several live clusters make that choice ambiguous.
-fn select_cluster_id(
+async fn select_cluster_id(
     cluster: &ClusterName,
     name: &SnapshotName,
     recent: &RecentSnapshots<'_>,
@@ -497,7 +497,7 @@ fn select_cluster_id(
         return Ok(name.cluster_id);
     }
 
-    let clusters = recent.clusters();
+    let clusters = recent.live_clusters().await?;
     let Some(live_clusters) = clusters.ambiguous() else { return Ok(clusters.current) };
 
     let candidates = recent.candidates();

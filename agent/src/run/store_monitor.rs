@@ -318,7 +318,10 @@ async fn summarize_repository(
         }
     }
 
-    let clusters = recent.clusters();
+    let clusters = recent.live_clusters().await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot check whether another cluster uses this name");
+        recent.clusters()
+    });
     let mut newest = Vec::new();
     let mut without_image = Vec::new();
     cache.newest_snapshot_data = None;

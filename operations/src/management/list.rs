@@ -97,7 +97,10 @@ pub async fn snapshots_with_lineages(
         archive::read_timelines_and_missing_changes(repository, cluster, &listing, memory, now)
             .await;
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
-    let clusters = lineages.clusters(newest::window(&candidates));
+    let recent = newest::window(&candidates);
+    let live = repository.live_clusters(cluster, &listing, &lineages, recent).await;
+    let clusters = default_on_error(live.map(Some), "the change archive", &mut notes)
+        .unwrap_or_else(|| lineages.clusters(recent));
 
     let mut snapshots = Vec::new();
     let mut image_lookups = 0;

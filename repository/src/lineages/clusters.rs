@@ -7,10 +7,13 @@ use std::iter::{once, successors};
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Relation, relate};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{ClusterId, Revision};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
-use super::{LOSS_WARNING_PERIOD, Lineages, Run, SnapshotStates, is_bumped};
+use super::{LOSS_WARNING_PERIOD, Lineages, Member, Run, SnapshotStates, is_bumped};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, Succession};
+
+/// The maximum number of earlier etcd clusters that are checked for signs of life.
+const MAX_HANDOVERS: usize = 4;
 
 /// A restored etcd cluster, and the cluster that it replaced, which still runs on other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +25,27 @@ pub struct SplitBrain {
     pub stale: ClusterId,
     /// The time of the restored cluster's first snapshot.
     pub since: DateTime<Utc>,
+}
+
+/// The passing of a cluster name to the etcd cluster with the newest snapshot. It holds only if the
+/// earlier cluster has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Handover {
+    pub(crate) from: ClusterId,
+    pub(crate) to: ClusterId,
+    /// The revision of the earlier cluster's last snapshot.
+    pub(crate) saved_until: Revision,
+    /// The snapshot of the new cluster after which the earlier one must have made no change.
+    pub(crate) since: SnapshotId,
+    /// The time of the new cluster's last snapshot.
+    last_saved_at: DateTime<Utc>,
+}
+
+impl Handover {
+    /// Returns `false` if the new cluster has outlasted a change by as long as an alarm lasts.
+    pub(crate) fn is_recent(&self, changed_at: DateTime<Utc>) -> bool {
+        self.last_saved_at - changed_at <= LOSS_WARNING_PERIOD
+    }
 }
 
 fn count_shared(hosts: &[u32], others: &[u32]) -> usize {
@@ -94,6 +118,36 @@ impl Lineages {
             interleaved: if interleaved.len() > 1 { interleaved } else { BTreeSet::new() },
             current: newest::current_cluster_id(candidates),
         }
+    }
+
+    /// Returns a handover from each other etcd cluster in the recent snapshots, if a save found that
+    /// the newest cluster started with existing data.
+    pub(crate) fn handovers(&self, candidates: &[Candidate]) -> Vec<Handover> {
+        let mut seen = BTreeSet::new();
+        let mut last_runs = newest::recent_snapshots(candidates)
+            .into_iter()
+            .filter(|(_, cluster_id)| seen.insert(*cluster_id))
+            .filter_map(|(id, cluster_id)| Some((cluster_id, self.runs.get(self.index_of(&id)?)?)));
+        let is_restored = |(_, run): &(ClusterId, &Run)| {
+            run.is_origin_recorded && run.origin.is_some_and(|it| it.kind != BreakKind::Reset)
+        };
+        let Some((to, newest)) = last_runs.next().filter(is_restored) else { return Vec::new() };
+
+        let to_handover = |(from, earlier): (ClusterId, &Run)| {
+            // Hosts that join the new cluster end a split brain, whatever they wrote before.
+            let hosts = &earlier.tip().state.hosts;
+            let holds_quorum =
+                |it: &&Member| count_shared(hosts, &it.state.hosts) * 2 > hosts.len();
+            let since = newest.members.iter().find(holds_quorum).or(newest.members.first())?;
+            Some(Handover {
+                from,
+                to,
+                saved_until: earlier.tip().state.revision,
+                since: since.candidate.id,
+                last_saved_at: newest.end(),
+            })
+        };
+        last_runs.take(MAX_HANDOVERS).filter_map(to_handover).collect()
     }
 
     /// Returns `true` if the lineage `other` has ended, given that `newest` has a later

@@ -19,7 +19,7 @@ use crate::newest::Candidate;
 
 /// If a cluster still changes this long after another cluster was first backed up, both are
 /// running, and neither has lost data.
-const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
+pub(crate) const CONCURRENT_CLUSTER_THRESHOLD: TimeDelta = TimeDelta::minutes(1);
 
 /// If a lineage still changes this long after the next one was first backed up, two copies of one
 /// cluster are running.

@@ -30,7 +30,8 @@
 //! A corrupt object never hides other objects, and a wrong clock never reorders revisions.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::SnapshotName;
+use etcdr_repository::{Error as RepositoryError, SnapshotName};
+use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
@@ -128,7 +129,31 @@ fn find_in_repository(
             reject_ambiguous_revision(cache, &timelines, point)?
         }
     };
+    reject_ambiguous_time(cache, &timelines, &point)?;
     losses::add_preceding_loss(cache, &timelines, point).map(Some)
+}
+
+/// Fails if a time has selected a restored copy, and its ancestor's timeline went on next to it.
+fn reject_ambiguous_time(
+    cache: &ClusterBackupCache,
+    timelines: &[Timeline],
+    point: &FoundMoment,
+) -> CacheQueryResult<()> {
+    let other = timelines.iter().rfind(|it| it.id.cluster_id != point.history.cluster_id);
+    let (MomentName::At(_), Some(other)) = (point.name, other) else { return Ok(()) };
+    let origin = cache.state(&point.base)?.and_then(|state| state.record()?.origin);
+    let Some(restore) = origin.filter(|it| it.kind == BreakKind::Restore) else { return Ok(()) };
+
+    if other.base_snapshot.time() <= restore.seen_at
+        && find_timeline_end(cache, other.id)?.is_some_and(|end| end.head.to > restore.seen_at)
+        && let Err(error) = cache.resolve_snapshot_name(&SnapshotName::latest())?
+        && let RepositoryError::TwoClusters { cluster, clusters, .. } = &**error
+    {
+        let name = point.name.to_string();
+        let (cluster, clusters) = (cluster.clone(), clusters.clone());
+        return Err(RepositoryError::TwoClusters { cluster, name, clusters }.into());
+    }
+    Ok(())
 }
 
 /// Finds a recovery point in the timeline with the given ID.

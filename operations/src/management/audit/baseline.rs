@@ -285,6 +285,9 @@ async fn check_metadata(
         now,
     ));
 
+    let listing = inventory.objects.listing();
+    findings.extend(segments::check_handover(repository, cluster, &listing, &facts, now).await);
+
     let secondary_only = secondaries::find_secondary_only_snapshots(
         &request.secondaries,
         &inventory.objects.ids,

@@ -120,7 +120,8 @@ kinds! {
     CLUSTER_CHANGED = "snapshot.cluster.changed", Notice,
         "This is expected after a restore. Otherwise, two clusters are sharing one name, and each \
          needs its own --cluster name.";
-    /// Two live clusters use the same name: their IDs alternate among the newest 32 snapshots.
+    /// Two live clusters use the same name: their IDs alternate among the newest 32 snapshots, or
+    /// one has archived changes since the other was restored.
     CLUSTERS_INTERLEAVE = "snapshot.cluster.interleaved", Warning,
         "Give each of the two live clusters its own --cluster name. Until then, `latest` and \
          `now` are rejected as ambiguous, so use latest@<cluster ID> or now@<cluster ID>.";

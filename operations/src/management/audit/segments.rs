@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, Lineages, Repository};
+use etcdr_repository::{Error as RepositoryError, Identities, Lineages, Listing, Repository};
 use etcdr_schemas::report::{AuditState, Finding, Level};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress, SnapshotId};
 
@@ -44,6 +44,31 @@ pub(super) async fn check_headers(
             (ArchiveHeaders::default(), vec![finding])
         }
     }
+}
+
+/// Reports a second live cluster that the snapshots alone do not show yet.
+pub(super) async fn check_handover(
+    repository: &Repository,
+    cluster: &ClusterName,
+    listing: &Listing,
+    facts: &AuditedSnapshots,
+    now: DateTime<Utc>,
+) -> Option<Finding> {
+    let candidates = facts.restore_candidates(now);
+    let lineages = Lineages::new(&candidates, &sequence::snapshot_states(&facts.manifests));
+    if facts.timelines.is_empty() || !lineages.clusters(&candidates).interleaved.is_empty() {
+        return None;
+    }
+
+    let live = match repository.live_clusters(cluster, listing, &lineages, &candidates).await {
+        Ok(live) => live,
+        Err(error) => {
+            return Some(kinds::UNCHECKED.at(format!("{cluster}/deltas"), error.to_string()));
+        }
+    };
+    let ids: Vec<_> = live.ambiguous()?.iter().map(ToString::to_string).collect();
+    let message = format!("etcd clusters {} were backed up at the same time", ids.join(" and "));
+    Some(kinds::CLUSTERS_INTERLEAVE.at(cluster.to_string(), message))
 }
 
 /// Finds the changes that the most important recovery points need. A failure only affects the order

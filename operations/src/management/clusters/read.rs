@@ -6,11 +6,14 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
-    Candidate, ClusterOverview, Lineages, Overview, RecentSnapshots, VerificationStatus, layout,
+    Candidate, ClusterOverview, Clusters, Lineages, Overview, RecentSnapshots, VerificationStatus,
+    layout,
 };
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
     ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind, Progress,
+    SnapshotId,
 };
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
@@ -212,6 +215,7 @@ async fn read_snapshots(
     // every manifest in the window.
     let revisions_increase =
         window.is_sorted_by(|newer, older| newer.revision() >= older.revision());
+    let before_restore = last_before_restore(window);
     let mut usable = Vec::new();
     let mut manifests = Vec::new();
     let mut faults = Vec::new();
@@ -219,8 +223,9 @@ async fn read_snapshots(
     let first = window.iter().take(MIN_MANIFESTS_TO_READ).map(|id| recent.load_snapshot(id));
     let mut first = try_join_all(first).await?.into_iter();
     for (index, id) in window.iter().enumerate() {
-        if revisions_increase && has_restorable && index >= MIN_MANIFESTS_TO_READ {
-            break;
+        let is_needed = index < MIN_MANIFESTS_TO_READ || Some(id) == before_restore;
+        if revisions_increase && has_restorable && !is_needed {
+            continue;
         }
         let snapshot = match first.next() {
             Some(snapshot) => snapshot,
@@ -244,14 +249,10 @@ async fn read_snapshots(
     let entry = window.first().and_then(|id| overview.listing.shown.get(id));
     status.unsigned = entry.is_some_and(|entry| entry.signature.is_none());
     let states = manifests.iter().map(|loaded| &loaded.manifest).collect();
-    let clusters = Lineages::new(&usable, &states).clusters(&usable);
-    if let Some(ids) = clusters.ambiguous() {
-        let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-        status.add(
-            ProblemKind::TwoClusters,
-            format!("etcd clusters {ids} are backed up under the same name"),
-        );
-    }
+    let lineages = Lineages::new(&usable, &states);
+    let clusters =
+        reader.repository.live_clusters(&cluster, &overview.listing, &lineages, &usable).await?;
+    report_shared_name(status, &clusters);
 
     let Some(newest) = newest::restorable(&usable, clusters.current) else { return Ok(()) };
     status.newest = Some(newest.id.to_string());
@@ -270,6 +271,23 @@ async fn read_snapshots(
         status.archived_until = last.map(|last| last.at);
     }
     Ok(())
+}
+
+/// Returns the last snapshot before a restore raised the revision. Its cluster may still be running.
+fn last_before_restore(newest_first: &[SnapshotId]) -> Option<&SnapshotId> {
+    let state = |id: &SnapshotId| State::new(None, id.revision(), None);
+    let newest = state(newest_first.first()?);
+    newest_first.iter().find(|id| newest.revisions_since(&state(id)).is_none())
+}
+
+fn report_shared_name(status: &mut ClusterStatus, clusters: &Clusters) {
+    if let Some(ids) = clusters.ambiguous() {
+        let ids = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+        status.add(
+            ProblemKind::TwoClusters,
+            format!("etcd clusters {ids} are backed up under the same name"),
+        );
+    }
 }
 
 /// Returns the stored sizes of the snapshots before `newest`, newest first.

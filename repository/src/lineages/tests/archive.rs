@@ -157,3 +157,35 @@ fn clusters_are_interleaved_until_one_side_is_chosen() {
         assert_eq!(clusters.interleaved.is_empty(), !is_ambiguous, "{name}");
     }
 }
+
+#[test]
+fn change_of_an_earlier_cluster_disputes_the_handover_until_one_side_is_chosen() {
+    const ALL: &[u32] = &[1, 2, 3];
+    const COPY: (Counters, &[u32]) = ((10, 2, BUMPED, 4), &[7]);
+    // The snapshots after one of cluster 1 on all hosts, and the clusters that a change at minute
+    // 20 would show to be running next to the newest one.
+    type Case = (&'static str, &'static [(Counters, &'static [u32])], &'static [u64]);
+    let cases: [Case; 10] = [
+        ("one cluster", &[((10, 1, 110, 210), ALL)], &[]),
+        ("a rehearsal", &[COPY], &[1]),
+        ("at the same addresses", &[(COPY.0, ALL)], &[1]),
+        ("without a revision bump", &[((10, 2, 100, 4), &[7])], &[1]),
+        ("the copy saves again", &[COPY, ((30, 2, BUMPED, 4), &[7])], &[1]),
+        ("a second rehearsal", &[COPY, ((15, 3, 3 * BUMPED, 4), &[8])], &[2, 1]),
+        ("only the copy saved for a day", &[COPY, ((1500, 2, BUMPED, 4), &[7])], &[]),
+        ("restored since", &[COPY, ((30, 3, 3 * BUMPED, 4), ALL)], &[]),
+        ("stale hosts joined since", &[(COPY.0, &[1]), ((30, 2, BUMPED, 9), ALL)], &[]),
+        ("a reset, which has its own alarm", &[((10, 2, 1, 4), ALL)], &[]),
+    ];
+    for (name, later, expected) in cases {
+        let mut snapshots = Snapshots::default();
+        for (counters, hosts) in [((0, 1, 100, 200), ALL)].iter().chain(later) {
+            snapshots.save(*counters);
+            snapshots.last_state().hosts = hosts.to_vec();
+        }
+        let mut handovers = snapshots.lineages().handovers(&snapshots.candidates);
+        handovers.retain(|it| it.since.time() < minute(20) && it.is_recent(minute(20)));
+        let running: Vec<_> = handovers.iter().map(|handover| handover.from.0).collect();
+        assert_eq!(running, expected, "{name}");
+    }
+}
