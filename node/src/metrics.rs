@@ -21,6 +21,7 @@ const BACKEND_COMMIT_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_b
 const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// The gauge of the auth revision, which etcd exports since 3.4.8.
 const AUTH_REVISION_METRIC: &str = "etcd_debugging_auth_revision";
+const START_TIME_METRIC: &str = "process_start_time_seconds";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
 const RPCS_STARTED_METRIC: &str = "grpc_server_started_total";
@@ -194,9 +195,17 @@ impl Histogram {
 
 /// Returns the auth revision in a member's metrics, or `None` if it is missing or malformed.
 fn parse_auth_revision(text: &[u8]) -> Option<u64> {
+    float_to_count(find_metric_value(text, AUTH_REVISION_METRIC)?)
+}
+
+fn parse_start_time(text: &[u8]) -> Option<i64> {
+    float_to_count(find_metric_value(text, START_TIME_METRIC)?.ceil())?.try_into().ok()
+}
+
+fn find_metric_value(text: &[u8], name: &str) -> Option<f64> {
     let mut lines = text.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
-    let line = lines.find(|line| metric_name(line) == AUTH_REVISION_METRIC)?;
-    float_to_count(parse_metric_value(line)?)
+    let line = lines.find(|line| metric_name(line) == name)?;
+    parse_metric_value(line)
 }
 
 fn metric_name(line: &str) -> &str {
@@ -252,6 +261,18 @@ impl Metrics {
         url: Option<&str>,
     ) -> Result<Option<u64>, Error> {
         fetch_and_parse(options, url, |text| Ok(parse_auth_revision(text))).await
+    }
+
+    /// Fetches the time at which the member's process started, in Unix seconds, from the same place
+    /// as [`Metrics::read`]. Returns `None` if the member does not export it.
+    ///
+    /// # Errors
+    /// See [`Metrics::read`].
+    pub async fn read_start_time(
+        options: &ConnectOptions,
+        url: Option<&str>,
+    ) -> Result<Option<i64>, Error> {
+        fetch_and_parse(options, url, |text| Ok(parse_start_time(text))).await
     }
 }
 

@@ -16,6 +16,7 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
 use crate::archive::MomentName;
+use crate::backup::ancestor::LivingAncestor;
 use crate::readiness::install::InstallError;
 use crate::recovery::member::survivor::Survivor;
 use crate::recovery::recover::{POD_START_STOP_TIMEOUT, RecoverError};
@@ -537,6 +538,9 @@ pub enum Error {
         planned: ClusterId,
     },
 
+    /// The cluster is a restored copy of one that is still backed up under the same name.
+    #[error("refusing to take over the backups: {0}")]
+    AncestorRunning(Box<LivingAncestor>),
     /// The agent cannot be installed.
     #[error(transparent)]
     AgentInstall(#[from] InstallError),

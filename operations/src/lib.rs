@@ -96,7 +96,7 @@ mod snapshots;
 mod support;
 pub mod systemd;
 
-pub use backup::{capture, host_files, import};
+pub use backup::{ancestor, capture, host_files, import};
 pub use error::{Error, OperationKind};
 pub use kubernetes::kubeadm;
 pub use management::{

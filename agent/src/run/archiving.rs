@@ -49,7 +49,7 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
         let on_failure = |error: &Error| {
             shared.emit_event(&Event::Stream(ArchiveUpdate::Failed(error.to_string())));
         };
-        let may_begin = || election.should_start_timeline(&shared).boxed();
+        let may_begin = || may_start_timeline(&shared, &election, &pace).boxed();
         let take_base = || pace.take(take_base_snapshot(&shared)).boxed();
         let prune = || prune::delete_expired_changes(&settings, (shared.clock)()).boxed();
         let fallback = || fallback_members(&shared);
@@ -88,6 +88,18 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
             return;
         }
     }
+}
+
+async fn may_start_timeline(
+    shared: &SharedState,
+    election: &ArchiveWriterElection,
+    pace: &BaseSnapshotThrottle,
+) -> bool {
+    if shared.living_ancestor().is_some() {
+        pace.reset().await;
+        return false;
+    }
+    election.should_start_timeline(shared).await
 }
 
 fn report_archive_progress(shared: &SharedState, archived: ArchiveProgress) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::ancestor::{AncestorCheck, Initiator};
 use etcdr_operations::capture::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::{Error as OperationError, verify};
@@ -21,7 +22,7 @@ use tokio::time::sleep;
 
 use super::snapshot_turn::SnapshotTurn;
 use super::tasks::{self, NextScheduledRun, ScheduledRunTracker};
-use super::{SharedState, ShutdownPhase, heartbeat, monitor, pauses, trust};
+use super::{SharedState, ShutdownPhase, heartbeat, monitor, pauses, takeover, trust};
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
@@ -387,7 +388,8 @@ async fn save_with_retries(
         gate.check_cluster_id().await?;
 
         let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-        let result = save_snapshot(shared, destination, trigger.clone(), &progress, &gate).await;
+        let cause = (trigger.clone(), Initiator::Automatic);
+        let result = save_snapshot(shared, destination, cause, &progress, &gate).await;
         let error = match result {
             Ok(saved) => return Ok(saved.iter().map(|saved| saved.manifest.id).collect()),
             Err(error @ Error::OtherCluster { .. }) => return Err(error),
@@ -465,7 +467,7 @@ impl Drop for SnapshotInProgressGuard<'_> {
 async fn save_snapshot(
     shared: &SharedState,
     destination: SnapshotDestination<'_>,
-    trigger: Trigger,
+    (trigger, initiator): (Trigger, Initiator),
     progress: &Arc<dyn Progress>,
     gate: &impl Gate<Error: Into<Error>>,
 ) -> Result<Vec<SaveOutcome>, Error> {
@@ -490,8 +492,10 @@ async fn save_snapshot(
         trigger: Some(trigger),
         ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
     };
-    let save = capture::save(repository, request, &*shared.clock, progress, gate);
-    let mut saved = save.await.map_err(Into::into)?;
+    let check = AncestorCheck::new(&settings, initiator);
+    let save =
+        capture::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
+    let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;
 
     for snapshot in &saved {
         emit_snapshot_saved(shared, &schedule, snapshot, secondary_name.is_some());
@@ -615,7 +619,8 @@ pub(super) async fn run_snapshot_schedule(
         let Ok(schedule) = Schedule::parse(config, &settings.config.cluster) else { return };
 
         let now = (shared.clock)();
-        let next = if shared.is_paused_locally(&name) || shared.cluster_pause(&name).is_some() {
+        let is_paused = shared.is_paused_locally(&name) || shared.cluster_pause(&name).is_some();
+        let next = if is_paused || shared.living_ancestor().is_some() {
             NextScheduledRun::Never
         } else {
             ticks.next_run(&schedule, config.on_start, now)
@@ -647,12 +652,36 @@ pub(super) async fn run_snapshot_schedule(
 
 // Unscheduled snapshots: on demand, and at shutdown.
 
-/// Takes a snapshot immediately, outside any schedule.
+/// Takes the snapshot that an operator has asked for.
+pub(super) async fn take_requested_snapshot(
+    shared: &SharedState,
+    progress: &Arc<dyn Progress>,
+) -> Result<Vec<SaveOutcome>, Error> {
+    take_unscheduled_snapshot(
+        shared,
+        Initiator::Operator,
+        None,
+        None,
+        progress,
+        ShutdownPhase::Draining,
+    )
+    .await
+}
+
+/// Takes a snapshot that the agent needs immediately, outside any schedule.
 pub(super) async fn take_on_demand_snapshot(
     shared: &SharedState,
     progress: &Arc<dyn Progress>,
 ) -> Result<Vec<SaveOutcome>, Error> {
-    take_unscheduled_snapshot(shared, None, None, progress, ShutdownPhase::Draining).await
+    take_unscheduled_snapshot(
+        shared,
+        Initiator::Automatic,
+        None,
+        None,
+        progress,
+        ShutdownPhase::Draining,
+    )
+    .await
 }
 
 /// Like [`take_on_demand_snapshot`], but saves nothing if another agent has just started one.
@@ -661,7 +690,15 @@ pub(super) async fn take_snapshot_in_turn(
     turn: &SnapshotTurn,
 ) -> Result<Vec<SaveOutcome>, Error> {
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    take_unscheduled_snapshot(shared, None, Some(turn), &progress, ShutdownPhase::Draining).await
+    take_unscheduled_snapshot(
+        shared,
+        Initiator::Automatic,
+        None,
+        Some(turn),
+        &progress,
+        ShutdownPhase::Draining,
+    )
+    .await
 }
 
 /// Takes a final snapshot before the agent stops, if any schedule sets `on_shutdown`.
@@ -674,8 +711,14 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
 
     let name = Some(schedule.name.clone());
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    let snapshot =
-        take_unscheduled_snapshot(shared, name, None, &progress, ShutdownPhase::Aborting);
+    let snapshot = take_unscheduled_snapshot(
+        shared,
+        Initiator::Automatic,
+        name,
+        None,
+        &progress,
+        ShutdownPhase::Aborting,
+    );
     if let Err(error) = snapshot.await {
         shared.report_snapshot_failure(Some(&schedule.name), &error, false);
     }
@@ -685,6 +728,7 @@ pub(super) async fn take_shutdown_snapshot(shared: &SharedState) {
 /// for a running defragmentation when the shutdown reaches `abort_phase`.
 async fn take_unscheduled_snapshot(
     shared: &SharedState,
+    initiator: Initiator,
     schedule: Option<String>,
     turn: Option<&SnapshotTurn>,
     progress: &Arc<dyn Progress>,
@@ -714,7 +758,7 @@ async fn take_unscheduled_snapshot(
         wait_for_defragmentation(shared, repository, schedule, progress, abort_phase).await?;
         let _capture_guard = shared.snapshot_defragment_mutex.lock().await;
         let destination = SnapshotDestination { repository, secondary_name: None };
-        save_snapshot(shared, destination, trigger, progress, &AlwaysCommit).await
+        save_snapshot(shared, destination, (trigger, initiator), progress, &AlwaysCommit).await
     };
     tokio::pin!(work);
     let result = tokio::select! {

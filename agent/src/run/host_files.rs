@@ -94,7 +94,7 @@ fn rank_delay_units(shared: &SharedState) -> u32 {
 /// serving. The files of a host whose etcd is down may be incomplete, so they must not become the
 /// host's latest backup.
 fn can_take_snapshot(shared: &SharedState) -> bool {
-    let has_schedule = shared.has_active_schedule();
+    let has_schedule = shared.has_active_schedule() && shared.living_ancestor().is_none();
     let members = shared.members.borrow();
     let is_serving = members.iter().any(|member| member.own && member.state.is_ok())
         && quorum_of(&members).is_some_and(|quorum| quorum.held);

@@ -162,6 +162,9 @@ impl MembershipWatcher {
 
 /// Returns `true` if a schedule is active, or if the agent has none and archives changes.
 fn takes_snapshots_unasked(shared: &SharedState) -> bool {
+    if shared.living_ancestor().is_some() {
+        return false;
+    }
     let config = &shared.settings().config;
     shared.has_active_schedule() || (config.schedules.is_empty() && config.stream.enabled)
 }

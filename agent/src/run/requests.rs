@@ -30,7 +30,7 @@ async fn execute_command(shared: &Arc<SharedState>, command: Command) {
     // If the caller is no longer waiting, the reply is discarded.
     match command {
         Command::Save { progress, reply, notices } => {
-            let result = capturing::take_on_demand_snapshot(shared, &progress).await;
+            let result = capturing::take_requested_snapshot(shared, &progress).await;
             if let Err(error) = &result {
                 shared.report_snapshot_failure(None, error, false);
             }

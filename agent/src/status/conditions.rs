@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::ancestor::LivingAncestor;
 use etcdr_schemas::report::StatusWarning;
 use etcdr_schemas::{Message, Subcommand, message};
 
@@ -211,9 +212,15 @@ pub(super) static MULTIPLE_CLUSTERS: WarningKind = urgent_kind("cluster.interlea
         "Give each cluster a unique ",
         Message::code("cluster"),
         " name in the configuration. Until then, each cluster keeps its own scheduled runs, \
-         snapshot chain and retention. To restore, specify the cluster: now@<cluster ID>."
+         snapshot chain and retention. To restore, specify the cluster: now@<cluster ID>. If one \
+         of them is a rehearsal, see docs/how-to/rehearse.md."
     ]
 });
+
+/// This cluster is a restored copy of one that has stored new backups since the restore. The agent
+/// backs up nothing until you change the `cluster` name, or take over with `etcdr snapshot save`.
+pub(super) static ANCESTOR_RUNNING: WarningKind =
+    urgent_kind("cluster.ancestor_running", LivingAncestor::advice);
 
 /// Hosts that a recovery gave up have formed their old cluster again, next to the restored one. Run
 /// `etcdr recover` on any etcd host.

@@ -33,8 +33,11 @@ pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
     let message =
         warning.map_or_else(|| describe_health_state(state, report).into(), StatusWarning::message);
     let advice = warning.map(StatusWarning::advice).unwrap_or_default();
-    let command =
-        suggest_command(state, report, agent).or_else(|| advice.commands().next().cloned());
+    // A restored copy needs a decision, so no single command is the next step.
+    let needs_decision = warning.is_some_and(|warning| warning.code == "cluster.ancestor_running");
+    let command = suggest_command(state, report, agent)
+        .or_else(|| advice.commands().next().cloned())
+        .filter(|_| !needs_decision);
 
     let (text, text_parts) = message.into_fields();
     let (next, next_parts) = advice.into_fields();
@@ -68,6 +71,7 @@ pub(super) fn health_state_for_warning(
         "revision.went_back" => HealthState::WentBack,
         "store.failed" => HealthState::StoreFailed,
         "snapshots.missing" => HealthState::SnapshotsMissing,
+        "cluster.ancestor_running" => HealthState::NoSnapshot,
         "age.over_target" if report.newest.id.is_none() => HealthState::NoSnapshot,
         "age.over_target" => HealthState::OverTarget,
         "drill.backup_bad" | "verify.failed" => HealthState::BackupBad,

@@ -15,9 +15,10 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Message, Subcommand, file_watch, message};
 
 use super::conditions::{
-    ARCHIVE_FORKED, AUDIT_DAMAGED, CANNOT_OVERWRITE, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE,
-    LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE,
-    ROLLED_BACK, SNAPSHOT_CORRUPT, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
+    ANCESTOR_RUNNING, ARCHIVE_FORKED, ARCHIVE_LATE, AUDIT_DAMAGED, CANNOT_OVERWRITE, ETCD_ALARM,
+    FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
+    MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT,
+    SNAPSHOT_FAILED, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -52,6 +53,7 @@ pub(super) fn build_report(
     warnings.extend(host_file_warnings(upkeep, now));
     warnings.extend(overwrite_warning(upkeep, now));
     put_first(&mut warnings, split_brain);
+    explain_wait(&mut warnings, upkeep, now);
 
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
@@ -105,6 +107,18 @@ fn put_first(warnings: &mut Vec<StatusWarning>, cause: Option<StatusWarning>) {
         warnings.retain(|warning| warning.code != cause.code);
         warnings.insert(0, cause);
     }
+}
+
+/// Reports that the agent waits for an operator, in place of the consequences. Their advice is to
+/// save a snapshot, which would take over the cluster name.
+fn explain_wait(warnings: &mut Vec<StatusWarning>, upkeep: &KnownUpkeep, now: DateTime<Utc>) {
+    let Some(found) = upkeep.living_ancestor.borrow().clone() else { return };
+    let consequences =
+        [SNAPSHOT_OVERDUE.code, ROLLED_BACK.code, SNAPSHOT_FAILED.code, ARCHIVE_LATE.code];
+    warnings.retain(|warning| !consequences.contains(&warning.code.as_str()));
+
+    let text = format!("This cluster is not being backed up: {found}.");
+    warnings.insert(0, ANCESTOR_RUNNING.build_warning(found.seen_at, now, text));
 }
 
 fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWarning> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::ancestor::LivingAncestor;
 use etcdr_operations::archive::ForkedChanges;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep;
@@ -36,6 +37,8 @@ pub(crate) struct KnownUpkeep {
     pub(crate) accounts_note: watch::Sender<Option<Notice>>,
     /// The forks that the last check of the change archive found.
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
+    /// The cluster of which this one is a restored copy, while the agent waits for an operator.
+    pub(crate) living_ancestor: watch::Sender<Option<LivingAncestor>>,
 }
 
 impl KnownUpkeep {

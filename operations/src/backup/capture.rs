@@ -28,6 +28,7 @@ use etcdr_schemas::{
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::backup::ancestor::{AncestorCheck, LivingAncestor};
 use crate::backup::host_files;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
@@ -212,12 +213,33 @@ pub async fn save<G: Gate>(
     progress: &Arc<dyn Progress>,
     gate: &G,
 ) -> Result<Vec<SaveOutcome>, G::Error> {
+    save_with_check(repository, request, None, clock, progress, gate).await
+}
+
+/// Like [`save`], but applies `check` before the first snapshot of a restored cluster.
+///
+/// # Errors
+/// Fails like [`save`], and with [`Error::AncestorRunning`] if the save must wait for an operator.
+pub async fn save_with_check<G: Gate>(
+    repository: &Repository,
+    request: SaveRequest,
+    check: Option<&AncestorCheck>,
+    clock: &Clock,
+    progress: &Arc<dyn Progress>,
+    gate: &G,
+) -> Result<Vec<SaveOutcome>, G::Error> {
     let examine_start = Instant::now();
     let source = source::choose_source_member(request.endpoints.clone(), request.max_lag).await?;
     let cluster_id = source.status().map(|status| status.cluster_id);
     // The earlier snapshots are read before the linearizable read, so that the new snapshot must
     // include all of them unless the history broke.
     let recent = lineage::read_recent_manifests(repository, &request.cluster, clock()).await;
+    let is_first = recent.iter().all(|manifest| manifest.cluster_id != cluster_id);
+    let mut ancestor = None;
+    if let Some((check, status)) = check.zip(source.status()).filter(|_| is_first) {
+        ancestor = Box::pin(check.admit(repository, (&source.options, status), clock())).await?;
+    }
+
     let health = health::query_health(&source).await;
     let previous = PreviousHashComparison::find(&recent, cluster_id);
     let examine = examine_start.elapsed();
@@ -245,6 +267,9 @@ pub async fn save<G: Gate>(
     for (index, (source, comparison)) in sources.into_iter().enumerate() {
         let image = context.store_snapshot_data(&source, index).await?;
         snapshots.push(context.write_manifest(image, &source, comparison, gate).await?);
+    }
+    if let Some(first) = snapshots.first_mut() {
+        first.add_notices(ancestor.as_ref().map(LivingAncestor::takeover_warning));
     }
     Ok(snapshots)
 }

@@ -13,6 +13,7 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 
 use super::Error;
 use crate::archive::MomentName;
+use crate::backup::ancestor::LivingAncestor;
 use crate::recovery::recover::NOTHING_DELETED_NOTE;
 use crate::setup::trust::memory::changes::MissingChanges;
 use crate::snapshots::verify::use_another;
@@ -464,6 +465,9 @@ impl Diagnose for Error {
                  recovery plan may have been tampered with. In that case, delete its `plan.json` \
                  file from the repository.",
             ),
+            Self::AncestorRunning(_) => {
+                permanent_diagnosis(NotCovered, SNAPSHOT_NOT_SAVED, LivingAncestor::advice())
+            }
             Self::AgentInstall(error) => error.diagnosis(),
             Self::Recover(error) => error.diagnosis(),
             Self::DuringRecovery(error) => error.diagnosis().with_safe(NOTHING_DELETED_NOTE),

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
+use etcdr_operations::ancestor::{AncestorCheck, Initiator};
 use etcdr_operations::capture::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::key_pairs;
 use etcdr_operations::trust::memory::Memory;
@@ -252,8 +253,18 @@ pub(in crate::commands) async fn try_save_snapshot(
     // every message. Dropping the set cancels the task.
     let mut tasks = JoinSet::new();
     let repository = Arc::clone(repository);
+    let check = AncestorCheck::new(&global.settings, Initiator::Operator);
     tasks.spawn(async move {
-        capture::save(&repository, request, &context::now, &progress, &AlwaysCommit).await
+        let check = Some(&check);
+        capture::save_with_check(
+            &repository,
+            request,
+            check,
+            &context::now,
+            &progress,
+            &AlwaysCommit,
+        )
+        .await
     });
 
     let saved = tasks

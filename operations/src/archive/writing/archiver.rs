@@ -66,6 +66,11 @@ const BASE_SNAPSHOT_PAUSE_FACTOR: u32 = 10;
 pub struct BaseSnapshotThrottle(Mutex<Option<Instant>>);
 
 impl BaseSnapshotThrottle {
+    /// Allows the next snapshot at once, because the last attempt put no load on etcd.
+    pub async fn reset(&self) {
+        *self.0.lock().await = None;
+    }
+
     /// Runs `snapshot`, unless the previous snapshot was taken too recently.
     ///
     /// # Errors
