@@ -83,6 +83,8 @@ pub struct Request {
     pub is_update: bool,
     /// `true` to make an update without `signing_key` turn signing off.
     pub is_unsigned: bool,
+    /// `true` to back up a restored cluster under the name of an ancestor that is still running.
+    pub takes_over: bool,
     /// The sandbox, or `None` for the installed one. A new agent gets the strict one.
     pub sandbox: Option<Sandbox>,
     /// The [`NETWORK_VARIABLES`] of this process, which the services get too.
@@ -160,6 +162,9 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     let changes = changes::Changes::find(&planned, request.is_update)?;
     let settings = &configuration::settings_for_checks(&text, request, host)?;
     let has_repository = Box::pin(store::check(settings, context, host)).await?;
+    if has_repository && !request.takes_over {
+        Box::pin(store::check_ancestor_ended(settings, context, host)).await?;
+    }
 
     let mut report = report::describe_plan(request, context, host, &config, &views, has_repository);
     report.files = changes.paths();

@@ -61,6 +61,13 @@ pub(super) struct Args {
     #[arg(long)]
     update: bool,
 
+    /// Back up a restored cluster under this name although the original is still running
+    ///
+    /// `latest` and `now` are ambiguous while both store backups. For a rehearsal, choose another
+    /// name with `--cluster` instead.
+    #[arg(long)]
+    take_over: bool,
+
     /// Confinement of an agent that needs private files [default: the installed one, or strict]
     ///
     /// In the weak sandbox, the agent can read every file. Use it if the strict one cannot start.
@@ -157,6 +164,7 @@ impl Args {
         request.etcd.login = self.user.zip(absolute(self.password_file)?);
         request.is_confirmed = self.yes;
         request.is_update = self.update;
+        request.takes_over = self.take_over;
         request.is_unsigned = self.unsigned;
         request.sandbox =
             self.sandbox.map(|it| if it == "weak" { Sandbox::Weak } else { Sandbox::Strict });

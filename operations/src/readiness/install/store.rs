@@ -20,6 +20,7 @@ use super::paths::{HEADER, STATE_DIR};
 use super::probe::HostFacts;
 use super::trusted_keys::report_distrusted;
 use crate::Error;
+use crate::backup::ancestor::{AncestorCheck, Initiator, REHEARSAL_GUIDE};
 use crate::readiness::doctor;
 use crate::recovery::recover::{Event, Overlap, PeerAddresses, was_restored_after_revision};
 use crate::setup::settings::Settings;
@@ -79,10 +80,34 @@ fn has_used_location(planned: &Settings, host: &HostFacts) -> Result<bool, Error
     let is_installed = installed.is_some_and(|it| {
         it.text.contains(HEADER) && it.config.repository.url == planned.config.repository.url
     });
-    let mut settings = planned.clone();
-    settings.config.agent.state_dir =
-        installed.and_then(|it| it.config.agent.state_dir.clone()).or(Some(STATE_DIR.to_owned()));
+    let settings = with_agent_state(planned, host);
     Ok(is_installed || settings.state()?.is_some_and(|state| state.has_seen_backups()))
+}
+
+/// Returns the planned settings with the state directory of this host's agent.
+fn with_agent_state(planned: &Settings, host: &HostFacts) -> Settings {
+    let installed = host.installed.as_ref().and_then(|it| it.config.agent.state_dir.clone());
+    let mut settings = planned.clone();
+    settings.config.agent.state_dir = installed.or(Some(STATE_DIR.to_owned()));
+    settings
+}
+
+/// Checks that the member is not a restored copy of a cluster that still uses the cluster name.
+pub(super) async fn check_ancestor_ended(
+    planned: &Settings,
+    context: &Context<'_>,
+    host: &HostFacts,
+) -> Result<(), Error> {
+    let check = AncestorCheck::new(&with_agent_state(planned, host), Initiator::Operator);
+    let repository = planned.open().await?;
+    let found = check.find_at(&repository, &planned.own_member()?, (context.clock)()).await?;
+    let Some(found) = found else { return Ok(()) };
+
+    let next = format!(
+        "For a rehearsal, choose another name with --cluster. If this cluster replaces the other \
+         one, stop that one, and add --take-over. See {REHEARSAL_GUIDE}."
+    );
+    Err(refusal(ExitCode::NotCovered, found, next))
 }
 
 /// Calls the planned heartbeat URL, because a task or the agent may not do so for a while.
