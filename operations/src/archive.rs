@@ -58,6 +58,7 @@ pub use reading::restorable_periods::{
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
 pub use reading::{check, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
+pub(crate) use retention::expiration::delete_timelines;
 pub use retention::expiration::{infer_agent_retention, prune};
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
 pub(crate) use retention::holds::{copy_hold_if_stronger, is_archive_hold};

@@ -206,6 +206,14 @@ pub enum Error {
         /// A description of the hold that starts with `held` and includes the owner and reason.
         why: String,
     },
+    /// The backups of an etcd cluster cannot be deleted as a whole.
+    #[error("cannot delete the backups of etcd cluster {cluster_id}: {why}")]
+    EtcdClusterKept {
+        /// The ID of the etcd cluster.
+        cluster_id: ClusterId,
+        /// The reason for the refusal.
+        why: &'static str,
+    },
     /// The snapshot is protected because a restore would use it.
     #[error("cannot delete snapshot {id} because it is needed for recovery: {why}")]
     NewestSnapshot {

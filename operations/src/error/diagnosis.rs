@@ -245,6 +245,15 @@ impl Diagnose for Error {
                     ", or pass --force to delete the snapshot anyway."
                 ],
             ),
+            Self::EtcdClusterKept { .. } => permanent_diagnosis(
+                Failed,
+                NOTHING_DELETED,
+                message![
+                    "Check the ID with ",
+                    Subcommand::SnapshotList,
+                    ". Stop that cluster's agents, and save a snapshot of the cluster that you keep."
+                ],
+            ),
             Self::NewestSnapshot { .. } => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED,

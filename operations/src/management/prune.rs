@@ -11,6 +11,7 @@
 
 mod changes;
 mod earlier;
+mod etcd_cluster;
 mod hosts;
 mod manual;
 mod old_versions;
@@ -48,6 +49,7 @@ use hosts::HostHistory;
 
 pub use changes::delete_expired_changes;
 pub(crate) use earlier::find_kept_on_purpose;
+pub use etcd_cluster::{delete_etcd_cluster, snapshots_of_etcd_cluster};
 pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
 pub use record::record_policy;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use etcdr_operations::{OperationKind, prune};
-use etcdr_repository::SnapshotName;
+use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
-use etcdr_schemas::{ExitCode, HasNotices as _};
+use etcdr_schemas::{ClusterId, ExitCode, HasNotices as _, SnapshotId};
 
 use crate::commands::prune::prune_action_label;
 use crate::exit::CliError;
@@ -24,8 +24,15 @@ use crate::{context, output, resolve};
 pub(in crate::commands) struct Args {
     /// Snapshots to delete. Each is latest, latest~N, a snapshot ID or a unique part of one, @TIME
     /// or @rREVISION
-    #[arg(required = true, value_name = "NAME")]
+    #[arg(required_unless_present = "etcd_cluster", value_name = "NAME")]
     names: Vec<SnapshotName>,
+
+    /// Delete all snapshots and archived changes of the etcd cluster with this ID. Needs --force
+    ///
+    /// Use this to remove the backups that a rehearsal stored under another cluster's name. The
+    /// newest snapshot must be from another etcd cluster. Archived changes have no grace period.
+    #[arg(long, value_name = "ID", conflicts_with = "names", requires = "force")]
+    etcd_cluster: Option<ClusterId>,
 
     /// Delete the snapshots instead of only listing them
     ///
@@ -66,27 +73,30 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let repository =
             global.open_unaliased_repository().await?.with_signer(global.settings.signing_key()?);
-        let mut ids = Vec::new();
-        for name in &self.names {
-            let (id, _) = resolve::find_snapshot_in(global, &repository, name).await?;
-            if !ids.contains(&id) {
-                ids.push(id);
-            }
-        }
+        let ids = self.find_snapshots(global, &repository).await?;
 
         if !self.yes {
-            let list: Vec<_> = ids.iter().map(ToString::to_string).collect();
+            let changes =
+                self.etcd_cluster.map(|id| format!("all archived changes of etcd cluster {id}"));
+            let list: Vec<_> = ids.iter().map(ToString::to_string).chain(changes).collect();
             let what =
                 format!("this command would delete {}, so it requires --yes", list.join(", "));
             return Err(CliError::usage(what, "Add --yes to confirm.").into());
         }
 
         let cluster = &global.cluster;
+        let settings = &global.settings;
         let now = context::now();
-        let report =
-            prune::delete_and_forget(&global.settings, &repository, cluster, &ids, self.force, now)
-                .await
-                .map_err(Failure::during_operation(OperationKind::Delete))?;
+        let deleted = match self.etcd_cluster {
+            Some(id) => {
+                Box::pin(prune::delete_etcd_cluster(settings, &repository, cluster, id, now)).await
+            }
+            None => {
+                prune::delete_and_forget(settings, &repository, cluster, &ids, self.force, now)
+                    .await
+            }
+        };
+        let report = deleted.map_err(Failure::during_operation(OperationKind::Delete))?;
 
         output::print_notices(&report.notices(), false);
         let is_deleted = |outcome: Option<PruneOutcome>| outcome == Some(PruneOutcome::Deleted);
@@ -101,6 +111,28 @@ impl Args {
         let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
         output::print(global.output, report, render_text)?;
         Ok(code)
+    }
+
+    async fn find_snapshots(
+        &self,
+        global: &Global,
+        repository: &Repository,
+    ) -> Result<Vec<SnapshotId>> {
+        if let Some(id) = self.etcd_cluster {
+            let now = context::now();
+            return Ok(
+                prune::snapshots_of_etcd_cluster(repository, &global.cluster, id, now).await?
+            );
+        }
+
+        let mut ids = Vec::new();
+        for name in &self.names {
+            let (id, _) = resolve::find_snapshot_in(global, repository, name).await?;
+            if !ids.contains(&id) {
+                ids.push(id);
+            }
+        }
+        Ok(ids)
     }
 }
 

@@ -11,7 +11,7 @@ use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::report::PrunedStream;
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments};
@@ -21,7 +21,7 @@ use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::graph::coverage;
 use crate::archive::graph::retained::{ExpiredChanges, retention_period};
 use crate::archive::graph::timeline_records::is_corruption;
-use crate::backup_cache::{is_unavailable, merge_listings};
+use crate::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
 
 /// The number of keys beyond which those of short segments are left out of [`OldSegments`].
 const MAX_EXPIRED_KEYS: usize = 250_000;
@@ -133,6 +133,42 @@ pub async fn prune(
         }
     }
     Ok(Some((pruner.stats, pruner.expired_keys)))
+}
+
+/// Deletes all timelines and forks of an etcd cluster. Returns `false` if the storage backend
+/// denies a deletion.
+pub(crate) async fn delete_timelines(
+    repository: &Repository,
+    cluster: &ClusterName,
+    cluster_id: ClusterId,
+    now: DateTime<Utc>,
+) -> Result<bool, RepositoryError> {
+    let mut histories = repository.forks(cluster).await?;
+    histories.extend(repository.histories(cluster).await?);
+    histories.retain(|history| history.cluster_id == cluster_id);
+
+    for history in histories {
+        let end = BackupCacheLoader::decide(repository, cluster, |cache| {
+            Ok(cache.last_segment_header(history)?.map(|head| head.last))
+        });
+        if let Some(end) = end.await?.filter(|_| !history.is_fork())
+            && !record_in_deletion_log(repository, cluster, history, end, now).await?
+        {
+            return Ok(false);
+        }
+
+        let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
+        let mut passes = ShortSegmentPasses::new(repository, cluster, history);
+        let mut withheld = 0;
+        while let Some(pass) = passes.next().await? {
+            let segments: Vec<_> = pass.own_packs(&packs).iter().chain(&pass.short).collect();
+            withheld += repository.delete_segments(&segments).await?;
+        }
+        if withheld > 0 || !repository.delete_history(cluster, history).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Deletes the segments of a cluster that have expired or been merged, and counts all segments.
