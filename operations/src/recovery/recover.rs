@@ -26,6 +26,7 @@ mod wait;
 // The stages.
 mod cause;
 mod confirm;
+mod copies;
 mod diagnosis;
 mod execute;
 mod omissions;
@@ -132,10 +133,12 @@ async fn run_request(
         if is_refused {
             outcome.code = ExitCode::NotCovered;
         }
+        Box::pin(copies::offer_backup_choices(request, context, &facts, &mut outcome.report)).await;
         return Ok((outcome, facts, omissions));
     };
 
     outcome.report.instructions.extend(repetition);
+    Box::pin(copies::offer_backup_choices(request, context, &facts, &mut outcome.report)).await;
     if let Some(restored) = agent_config::awaiting_installation().filter(|_| outcome.report.running)
     {
         let step = report::reinstall::reinstall_instruction(&restored, &settings.config);

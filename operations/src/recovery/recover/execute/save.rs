@@ -4,30 +4,53 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
-use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
+use etcdr_schemas::{Diagnose as _, NoProgress, Notice, NoticeKind, Progress};
 
 use crate::Error;
+use crate::backup::ancestor::REHEARSAL_GUIDE;
 use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::recovery::recover::context::{AgentFailure, Context};
+use crate::recovery::recover::copies::find_living_ancestor;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::wait::PollTimer;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 
-/// Saves a snapshot and reports its warnings. Returns the error message if the save fails.
+/// The reason why a recovery has saved no snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unsaved {
+    /// The snapshot would take over the name of another cluster, which only an operator may do.
+    #[error("{0}. See {REHEARSAL_GUIDE}")]
+    NameInUse(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Saves a snapshot and reports its warnings.
 pub(crate) async fn save_snapshot(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     connect: &ConnectOptions,
     agent_timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), Unsaved> {
     if facts.foreign_backups.is_some() {
-        return Err("the configured cluster name belongs to another cluster".to_owned());
+        let reason = "the configured cluster name belongs to another cluster";
+        return Err(Unsaved::NameInUse(reason.to_owned()));
     }
     if let Some(outage) = context.repository_outage().await {
-        return Err(format!("the repository is unreachable: {outage}"));
+        return Err(Unsaved::Failed(format!("the repository is unreachable: {outage}")));
     }
-    let mut notices = save_via_agent_or_directly(context, connect, agent_timeout).await?;
+    match Box::pin(find_living_ancestor(context, connect)).await {
+        Ok(Some(found)) => return Err(Unsaved::NameInUse(found.to_string())),
+        Err(Error::Repository(error)) if !error.is_permanent() => {
+            return Err(Unsaved::Failed(error.to_string()));
+        }
+        // The agent may have credentials that this process lacks.
+        Ok(None) | Err(_) => {}
+    }
+
+    let saved = save_via_agent_or_directly(context, connect, agent_timeout).await;
+    let mut notices = saved.map_err(Unsaved::Failed)?;
     // Drop the notices about alarms, because the findings already list them.
     notices.retain(|notice| !notice.is(NoticeKind::EtcdAlarm));
     context.report_warnings(&notices);

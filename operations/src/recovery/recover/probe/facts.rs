@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
 use super::addresses::{Overlap, PeerAddresses};
@@ -195,7 +196,10 @@ impl RecoveryFacts {
             own_uid.is_some_and(|it| it.is_some() && *it == self.backups.cluster_uid);
 
         match own.overlap(&newest) {
-            _ if self.member.is_none() || newest.is_empty() => false,
+            _ if newest.is_empty() => false,
+            // A copy of a Kubernetes cluster counts as a clone instead.
+            Overlap::None if self.serves_ancestor_of_backups() => !has_same_uid,
+            _ if self.member.is_none() => false,
             Overlap::Shared => false,
             Overlap::OtherPorts => true,
             Overlap::None => {
@@ -205,6 +209,14 @@ impl RecoveryFacts {
                     && runs_elsewhere()
             }
         }
+    }
+
+    /// Returns `true` if the backups are from a restored copy of the cluster that this host serves.
+    fn serves_ancestor_of_backups(&self) -> bool {
+        let record = self.backups.snapshot_manifest.as_ref().and_then(Manifest::lineage);
+        let ancestor = record.and_then(|record| record.origin?.previous_cluster_id);
+        let serving = self.own_member_state.status_if_serving().map(|own| own.cluster_id);
+        serving.is_some() && serving == ancestor && serving != self.backups.cluster_id
     }
 
     /// Forgets the backups if they are another cluster's. Returns `true` if they are.

@@ -93,8 +93,9 @@ impl RecoveryAdviser<'_> {
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, own_has_writes)]
             }
             Diagnosis::Replaced => {
-                let why = "A recovery replaced this host's cluster, so this host may \
-                           be serving stale data. Join the restored cluster now. Any writes that \
+                let why = "Another host serves a restored copy of this cluster. If that is a \
+                           rehearsal, see docs/how-to/rehearse.md. If it replaces this cluster, \
+                           this host may be serving stale data, so join it now. Any writes that \
                            exist only on this host remain in its old data directory:";
                 vec![self.rejoin_instruction(&facts.member_name, serving_url, why, true)]
             }

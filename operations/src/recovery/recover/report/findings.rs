@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
+use crate::backup::ancestor::REHEARSAL_GUIDE;
 use crate::recovery::recover::host::journal::Origin;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::omissions::Omissions;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::plan::target::was_restored_after_revision;
+use crate::recovery::recover::probe::addresses::Overlap;
 use crate::recovery::recover::probe::facts::{JournalState, RecoveryFacts};
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
@@ -77,8 +79,20 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     if facts.are_backups_from_clone {
         findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
+    if may_involve_rehearsal(facts) {
+        findings.push(format!("For a rehearsal on another machine, see {REHEARSAL_GUIDE}"));
+    }
     findings.extend(facts.backups.notes.iter().cloned());
     findings
+}
+
+/// Returns `true` if the newest backups are from other machines than this host's cluster.
+fn may_involve_rehearsal(facts: &RecoveryFacts) -> bool {
+    let saved = facts.saved_addresses();
+    let is_other_machine = facts.member.is_some()
+        && !saved.is_empty()
+        && facts.own_addresses().overlap(&saved) == Overlap::None;
+    is_other_machine || facts.foreign_backups.is_some() || facts.are_backups_from_clone
 }
 
 /// Describes an interrupted recovery and its source, and what remains of an abandoned one.

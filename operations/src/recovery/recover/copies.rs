@@ -1,0 +1,71 @@
+//! Offers a choice if this host serves a restored copy of a cluster that is still running.
+
+use etcdr_node::ConnectOptions;
+use etcdr_schemas::Subcommand;
+use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
+
+use super::context::Context;
+use super::probe::connect_options;
+use super::probe::facts::RecoveryFacts;
+use super::report::manual::instruction_without_host;
+use super::request::RecoveryRequest;
+use super::wait::PollTimer;
+use crate::Error;
+use crate::backup::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
+use crate::backup::host_files::agent_config;
+use crate::setup::settings::secondaries::open_optional;
+
+/// Returns the living ancestor of the cluster at `member`, unless that cluster has backups.
+pub(super) async fn find_living_ancestor(
+    context: &Context<'_>,
+    member: &ConnectOptions,
+) -> Result<Option<LivingAncestor>, Error> {
+    let repository = open_optional(context.settings).await?;
+    let check = AncestorCheck::new(context.settings, Initiator::Automatic);
+    let search = Box::pin(check.find_at(&repository, member, (context.clock)()));
+    let waiting_for = "new changes in the archive, in case the original cluster is running";
+    PollTimer::start(context.on_event).run_attempt(waiting_for, search).await
+}
+
+/// Adds both ways to give a restored copy backups, if it has a living ancestor. A failed search
+/// adds nothing, because every writer repeats it.
+pub(super) async fn offer_backup_choices(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    report: &mut RecoverReport,
+) {
+    let has_backups = facts.backups.cluster_id.is_some() || facts.foreign_backups.is_some();
+    let serving = facts.own_member_state.status_if_serving();
+    let is_new_cluster =
+        serving.is_some_and(|own| Some(own.cluster_id) != facts.backups.cluster_id);
+    let has_work_left = !report.next.is_empty() || agent_config::awaiting_installation().is_some();
+    let may_lack_snapshot = if report.running { has_work_left } else { is_new_cluster };
+    if !has_backups || !may_lack_snapshot {
+        return;
+    }
+
+    let Ok((member, _credentials)) = connect_options(context, facts) else { return };
+    if let Ok(Some(found)) = find_living_ancestor(context, &member).await {
+        let agent = &context.settings.config.agent.admin.listen;
+        report.instructions.extend(backup_choices(request, &found, agent));
+    }
+}
+
+fn backup_choices(
+    request: &RecoveryRequest,
+    found: &LivingAncestor,
+    agent: &str,
+) -> [RecoverInstruction; 2] {
+    let rehearse = format!(
+        "This cluster is not being backed up: {found}. For a rehearsal, leave it so, or give its \
+         agent another cluster name. See {REHEARSAL_GUIDE}."
+    );
+    let take_over = "Or, if this cluster replaces the other one, stop that one and take over its \
+                     name. Add --take-over to `etcdr agent install`, or if an agent is running:";
+    let save = Subcommand::SnapshotSave.args(["--agent"]).value(agent);
+    [
+        instruction_without_host(&rehearse, []),
+        instruction_without_host(take_over, [request.render_command(save)]),
+    ]
+}
