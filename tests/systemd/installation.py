@@ -21,6 +21,7 @@ from harness import (
     check,
     check_cluster,
     cluster,
+    continuous_writes,
     diagnose,
     follow,
     power_cycle,
@@ -399,11 +400,54 @@ def update_and_uninstall():
         run(host, "systemctl disable --now etcd-events; rm /etc/systemd/system/etcd-events.service")
 
 
+def install_on_a_rehearsal():
+    """A fourth host runs a restored copy, while production keeps serving."""
+    start_store()
+    for host in ALL:
+        install(host)
+    cluster("wipe", "e4")
+    peer, client = f"http://{address('e4')}:2380", f"http://{address('e4')}:2379"
+    settings = f"""ETCD_LISTEN_PEER_URLS={peer}
+ETCD_LISTEN_CLIENT_URLS={client},http://127.0.0.1:2379
+ETCD_INITIAL_ADVERTISE_PEER_URLS={peer}
+ETCD_ADVERTISE_CLIENT_URLS={client}
+ETCD_INITIAL_CLUSTER=e4={peer}"""
+    flags = " ".join(re.findall(r"--(?:repository|cluster) \S+", INSTALL))
+    reader = "cd /shared; set -a; . ./store.env; ETCDR_IDENTITY=keys/identity.txt"
+    run(
+        "e4",
+        f"""echo '{settings}' > /etc/default/etcd; {reader}
+        etcdr restore now {flags} --data-dir {DATA_DIR} --name e4 --initial-cluster e4={peer}
+        chown -R etcd: {DATA_DIR}; systemctl start etcd""",
+    )
+
+    with continuous_writes():
+        await_archive()
+        run("e4", f"cd /shared; {INSTALL}", (NOT_COVERED,))
+        run("e4", f"test ! -e {CONFIG}")
+        recover = f"{reader}; etcdr recover {flags} --restore --to now --yes"
+        report = json.loads(run("e4", f"{recover} -o json", (3,)).stdout)
+        check("--take-over" in json.dumps(report["instructions"]), f"no choice: {report}")
+        run("e4", f"cd /shared; {INSTALL} --take-over", (3,))
+        retry("e1", "! etcdr status")
+        diagnose("e1", ["healthy"])
+
+    copy = json.loads(run("e4", "etcdr status -o json", None).stdout)["cluster_id"]
+    cluster("power-off", "e4")
+    run("e1", f"{SAVE} --warnings-ok")
+    run(
+        "e1",
+        f"""{reader}; ETCDR_CONFIG=/dev/null AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=admin-secret
+        etcdr snapshot delete {flags} --etcd-cluster {copy} --signing-key keys/signing.key --force --yes""",
+    )
+
+
 FROM_SCRATCH = (
     install_on_debian,
     install_on_kubespray,
     install_with_a_local_repository,
     install_refusals,
+    install_on_a_rehearsal,
     install_on_unusual_hosts,
     update_and_uninstall,
 )

@@ -5,6 +5,7 @@ mod disasters;
 mod generator;
 mod history;
 mod judge;
+mod rehearsal;
 mod site;
 
 use std::sync::Arc;
