@@ -78,8 +78,7 @@ pub(super) fn build_report(
         stored: state.repository_totals.clone(),
         timeline: state.snapshot_history.entries().to_vec(),
         schedules: schedules.collect(),
-        paused: !state.schedules.is_empty()
-            && state.schedules.iter().all(|schedule| schedule.paused),
+        paused: !state.schedules.is_empty() && state.schedules.iter().all(|it| it.paused),
         members: state.members.iter().map(|member| member_status(state, member)).collect(),
         members_at: state.members_polled_at,
         quorum: state.quorum,

@@ -251,7 +251,7 @@ impl Diagnose for Error {
                 message![
                     "Check the ID with ",
                     Subcommand::SnapshotList,
-                    ". Stop that cluster's agents, and save a snapshot of the cluster that you keep."
+                    ". Stop that cluster's agents, and save a snapshot of the cluster to keep."
                 ],
             ),
             Self::NewestSnapshot { .. } => permanent_diagnosis(

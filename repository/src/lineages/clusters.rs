@@ -120,8 +120,8 @@ impl Lineages {
         }
     }
 
-    /// Returns a handover from each other etcd cluster in the recent snapshots, if a save found that
-    /// the newest cluster started with existing data.
+    /// Returns a handover from each other etcd cluster in the recent snapshots, if a save found
+    /// that the newest cluster started with existing data.
     pub(crate) fn handovers(&self, candidates: &[Candidate]) -> Vec<Handover> {
         let mut seen = BTreeSet::new();
         let mut last_runs = newest::recent_snapshots(candidates)

@@ -278,12 +278,8 @@ async fn check_metadata(
     );
 
     facts.timelines = read_timelines(repository, cluster).await;
-    findings.extend(sequence::manifest_sequence_findings(
-        cluster,
-        &facts.manifests,
-        (ledger.as_ref(), &facts.timelines),
-        now,
-    ));
+    let history = (ledger.as_ref(), &facts.timelines[..]);
+    findings.extend(sequence::manifest_sequence_findings(cluster, &facts.manifests, history, now));
 
     let listing = inventory.objects.listing();
     findings.extend(segments::check_handover(repository, cluster, &listing, &facts, now).await);

@@ -273,7 +273,7 @@ async fn read_snapshots(
     Ok(())
 }
 
-/// Returns the last snapshot before a restore raised the revision. Its cluster may still be running.
+/// Returns the last snapshot before a restore raised the revision. Its cluster may be running.
 fn last_before_restore(newest_first: &[SnapshotId]) -> Option<&SnapshotId> {
     let state = |id: &SnapshotId| State::new(None, id.revision(), None);
     let newest = state(newest_first.first()?);
