@@ -9,7 +9,7 @@ use etcdr_repository::{
 };
 use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
 use crate::management::{audit, list};
 use crate::setup::settings::Settings;
@@ -46,6 +46,8 @@ pub struct Backups {
     pub lineages: Lineages,
     /// The breaks between the lineages, oldest first.
     pub breaks: Vec<BreakReport>,
+    /// The etcd clusters that are being backed up, if there are several.
+    pub(crate) live_clusters: Vec<ClusterId>,
 }
 
 /// Reads the restorable periods, the snapshots and the breaks between them.
@@ -71,7 +73,7 @@ pub async fn read_backups(
     let periods = Box::pin(finder.restorable_periods(&listed.list.snapshots, keep)).await?;
 
     let (breaks, snapshots) = (lineages.breaks(), listed.list.snapshots);
-    Ok(Backups { periods, snapshots, lineages, breaks })
+    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters: listed.list.live_clusters })
 }
 
 /// The latest backups of a cluster.

@@ -114,7 +114,7 @@ const fn describe_cluster_situation(situation: Situation) -> &'static str {
         Situation::NoSpace => "etcd has reached its quota",
         Situation::CorruptAlarm => "etcd has raised a CORRUPT alarm",
         Situation::MemberLost => "the cluster is serving without this member",
-        Situation::Replaced => "a recovery has replaced this host's cluster",
+        Situation::Replaced => "another host serves a restored copy of this host's cluster",
         Situation::Stopped => "this host was stopped for a recovery",
         Situation::QuorumLost => "the cluster has no quorum",
         Situation::EmptyCluster => "a member is serving without the cluster's data",

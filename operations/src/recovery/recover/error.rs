@@ -18,6 +18,8 @@ const DUPLICATE_ADVICE: &str =
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
 const NO_PEER_URL_ADVICE: &str = "To restore the saved settings, add --repository and --identity, \
     as `etcdr agent install` printed them. Otherwise, set this member's URLs in etcd's settings.";
+const FOREIGN_ADVICE: &str = "Check --repository and --cluster. To restore a copy of that cluster \
+    on this machine, see docs/how-to/rehearse.md.";
 const UNRELATED_ADVICE: &str =
     "Check the URL and --unit. To move this member to that cluster anyway, add --restore.";
 const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
@@ -68,6 +70,9 @@ pub enum RecoverError {
     /// There is neither a backup nor an intact local database.
     #[error("cannot restore: there is no backup or intact local database with any writes")]
     NoSource,
+    /// There is no intact local database, and the backups are those of another cluster.
+    #[error("refusing to restore: the backups belong to a cluster at other addresses")]
+    OnlyForeignBackups,
     /// No source is left, but there may be one that cannot be read.
     #[error("cannot restore: {} cannot be used: {}", .0.name, .0.error)]
     NoReadableSource(Box<Unevaluated>),
@@ -187,6 +192,7 @@ impl Diagnose for RecoverError {
             Self::NoSource | Self::NoReadableSource(_) => {
                 (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice())
             }
+            Self::OnlyForeignBackups => (NotCovered, NOTHING_CHANGED_NOTE, FOREIGN_ADVICE.into()),
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CannotJoin { .. } => (Failed, NOTHING_DELETED_NOTE, CHECK_URL_ADVICE.into()),

@@ -16,6 +16,7 @@ use super::diagnosis::{Diagnosis, diagnose};
 use super::error::RecoverError;
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
+use super::probe::backups::LiveCluster;
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::Peer;
 use super::probe::split::{Holder, Side, Split};
@@ -70,6 +71,8 @@ pub(crate) enum SourceChoiceReason {
     Split,
     /// Data was lost more than once, and no backup has all of it.
     SeveralLostEnds,
+    /// Several live clusters share the cluster name, and any of them may be this host's.
+    SeveralLiveClusters,
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
     CorruptAlarm,
     /// Many objects were deleted recently, so they are missing from the newest data.
@@ -367,6 +370,10 @@ fn source_choice_reason(
         ),
         (has_source && discards_client_writes, SourceChoiceReason::Split),
         (!facts.backups.other_lost_ends.is_empty(), SourceChoiceReason::SeveralLostEnds),
+        (
+            LiveCluster::need_choice(&facts.backups.live_clusters),
+            SourceChoiceReason::SeveralLiveClusters,
+        ),
         (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
         (
             has_source && facts.backups.recent_mass_deletion.is_some(),

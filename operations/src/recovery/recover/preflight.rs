@@ -89,6 +89,9 @@ async fn check_task(
 ) -> Result<Option<CheckedSource>, Error> {
     let SourceSearch { context, facts, .. } = *search;
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
+        if facts.foreign_backups.is_some() {
+            return Err(RecoverError::OnlyForeignBackups.into());
+        }
         let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
         return Err(unreadable
             .map_or(RecoverError::NoSource, RecoverError::NoReadableSource)

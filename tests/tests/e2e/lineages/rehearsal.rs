@@ -32,7 +32,7 @@ fn rehearsal_cannot_replace_production() {
     // An operator's snapshot ends the wait.
     let config = agent.config_file().display().to_string();
     backup.use_cluster(&copy);
-    let diagnosis = backup.run(&["recover", "--config", &config, "--output=json"]).json();
+    let diagnosis = diagnose(&backup, &agent);
     assert!(diagnosis["instructions"].to_string().contains("--take-over"), "{diagnosis:#}");
     let save = backup.run(&["snapshot", "save", "--config", &config, "--output=json"]);
     save.assert_code(3).assert_notice(TWO_CLUSTERS);
@@ -42,6 +42,8 @@ fn rehearsal_cannot_replace_production() {
     agent.kill();
 
     backup.use_cluster(&production);
+    // Production has stored nothing since, but it is serving.
+    assert_eq!(diagnose(&backup, &agents[0])["situation"], "other_cluster");
     check_readers(&backup, (&production, &agents[0]), &copy_id);
     check_removal(&backup, &agents[0], &copy_id);
 }
@@ -110,6 +112,10 @@ fn check_readers(backup: &BackupFixture, (production, agent): (&Cluster, &Agent)
         let report = backup.run(&[command, &["--output=json"]].concat()).stdout_text();
         assert!(report.contains(code), "{report}");
     }
+    let offered = diagnose(backup, agent)["moments"].to_string();
+    for id in [&*cluster_id(agent), copy_id] {
+        assert!(offered.contains(id), "{offered}");
+    }
     let warns = || has_urgent_warning(&request_status(backup, agent), TWO_CLUSTERS);
     wait_until("production's agent warns", warns, || agent.log());
 
@@ -142,6 +148,11 @@ fn read_owner(backup: &BackupFixture, name: &str) -> Result<String, i32> {
 /// Runs `etcdr status`, which makes the agent list the repository again.
 fn request_status(backup: &BackupFixture, agent: &Agent) -> Value {
     backup.run(&["status", "--agent", address(agent), "--output=json"]).json()
+}
+
+fn diagnose(backup: &BackupFixture, agent: &Agent) -> Value {
+    let config = agent.config_file().to_str().unwrap();
+    backup.run(&["recover", "--config", config, "--output=json"]).json()
 }
 
 fn address(agent: &Agent) -> &str {

@@ -35,6 +35,10 @@ use crate::snapshots::resolve::{Locate, Reference, Source};
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
+mod live_clusters;
+
+pub(crate) use live_clusters::LiveCluster;
+
 /// The maximum age of a mass deletion that is considered recent.
 const MAX_MASS_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
 /// The maximum number of etcd clusters to compare if several save under one cluster name.
@@ -53,6 +57,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) recovery_points: Vec<RecoverMoment>,
     /// The last recovery points before the other losses whose alarms are active.
     pub(crate) other_lost_ends: Vec<RecoverMoment>,
+    /// The etcd clusters that are being backed up under the cluster name, if there are several.
+    pub(crate) live_clusters: Vec<LiveCluster>,
     /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
     pub(crate) pinned_newest: Option<String>,
     /// The etcd cluster ID of the first recovery point, or `None` if its snapshot is imported or
@@ -154,7 +160,10 @@ impl AvailableBackups {
             revision: Some(deletion.before),
             what: format!("before {} were deleted", describe_deleted_objects(deletion)),
         });
-        let points = self.pinned_recovery_points().into_iter();
+        let live: Vec<_> = self.live_clusters.iter().map(|it| it.last_point.clone()).collect();
+        let mut points = self.pinned_recovery_points();
+        points.retain(|point| live.iter().all(|other| other.name != point.name));
+        let points = points.into_iter().chain(live);
         points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
     }
 
@@ -320,6 +329,8 @@ impl AvailableBackups {
         self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
         if snapshots.iter().all(|summary| summary.other_cluster) {
             let is_own = |member: &Member| runs_on_this_host(context, host, member);
+            self.live_clusters =
+                LiveCluster::read_all(finder, &candidates, &listed.live_clusters, is_own).await;
             let clusters: Vec<_> = candidates
                 .iter()
                 .map(|manifest| (manifest.revision, &manifest.members[..]))

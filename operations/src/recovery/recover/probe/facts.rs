@@ -225,8 +225,14 @@ impl RecoveryFacts {
         if is_foreign {
             self.foreign_backups = Some(PeerAddresses::of(&self.backups.members));
             // The files are this host's, whichever cluster they were saved with.
-            let AvailableBackups { host_files, highest_revision, .. } = take(&mut self.backups);
-            self.backups = AvailableBackups { host_files, highest_revision, ..Default::default() };
+            let AvailableBackups { host_files, highest_revision, live_clusters, .. } =
+                take(&mut self.backups);
+            self.backups = AvailableBackups {
+                host_files,
+                highest_revision,
+                live_clusters,
+                ..Default::default()
+            };
         }
         is_foreign
     }

@@ -79,6 +79,10 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     if facts.are_backups_from_clone {
         findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
+    findings.extend(facts.backups.live_clusters.iter().map(|cluster| {
+        let point = &cluster.last_point;
+        format!("Several live clusters share this name: {} is {}", point.name, point.what)
+    }));
     if may_involve_rehearsal(facts) {
         findings.push(format!("For a rehearsal on another machine, see {REHEARSAL_GUIDE}"));
     }
@@ -86,13 +90,16 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     findings
 }
 
-/// Returns `true` if the newest backups are from other machines than this host's cluster.
+/// Returns `true` if recent backups may be from other machines than this host's cluster.
 fn may_involve_rehearsal(facts: &RecoveryFacts) -> bool {
     let saved = facts.saved_addresses();
     let is_other_machine = facts.member.is_some()
         && !saved.is_empty()
         && facts.own_addresses().overlap(&saved) == Overlap::None;
-    is_other_machine || facts.foreign_backups.is_some() || facts.are_backups_from_clone
+    is_other_machine
+        || facts.foreign_backups.is_some()
+        || facts.are_backups_from_clone
+        || !facts.backups.live_clusters.is_empty()
 }
 
 /// Describes an interrupted recovery and its source, and what remains of an abandoned one.

@@ -336,6 +336,7 @@ pub(crate) fn source_choice_instructions(
         SourceChoiceReason::SeveralLostEnds => {
             "The cluster lost data more than once, and no backup has all of it."
         }
+        SourceChoiceReason::SeveralLiveClusters => "Several live clusters share this cluster name.",
         SourceChoiceReason::CorruptAlarm => {
             "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
         }

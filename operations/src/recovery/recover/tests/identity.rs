@@ -1,6 +1,7 @@
 //! Decisions about clusters and backups that may not be this member's.
 
 use super::*;
+use crate::recovery::recover::probe::backups::LiveCluster;
 
 /// Returns the members of a cluster on these hosts and this peer port.
 pub(super) fn members_at(hosts: &str, port: u16) -> Vec<Member> {
@@ -98,4 +99,21 @@ fn default_settings_are_moved_aside_first() {
         (&[NO_DATA, defaults], Diagnosis::SettingsDiffer, commands),
         (&[EMPTY, PEERS_DOWN, defaults], Diagnosis::SettingsDiffer, commands),
     ]);
+}
+
+#[test]
+fn one_of_two_live_clusters_is_restored_unasked_only_on_its_own_hosts() {
+    let choice = Some(TaskObjection::SourceChoiceRequired(SourceChoiceReason::SeveralLiveClusters));
+    let cases = [([true, false], None), ([false, false], choice), ([true, true], choice)];
+    for (memberships, expected) in cases {
+        let mut facts = facts_with(&[DOWN, PEERS_DOWN, NO_DATA]);
+        for (name, has_this_host) in ["now@a", "now@b"].into_iter().zip(memberships) {
+            let last_point =
+                RecoverMoment { name: name.into(), ..facts.backups.recovery_points[0].clone() };
+            facts.backups.live_clusters.push(LiveCluster { last_point, has_this_host });
+        }
+        let plan = plan_recovery(&request(Action::Recover), &facts).unwrap();
+        assert_eq!(plan.objection, expected, "{memberships:?}");
+        assert!(facts.backups.offered_recovery_points().iter().any(|it| it.name == "now@b"));
+    }
 }
