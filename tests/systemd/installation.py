@@ -424,7 +424,7 @@ ETCD_INITIAL_CLUSTER=e4={peer}"""
     with continuous_writes():
         await_archive()
         run("e4", f"cd /shared; {INSTALL}", (NOT_COVERED,))
-        run("e4", f"test ! -e {CONFIG}")
+        run("e4", "! systemctl is-active etcdr-agent")
         recover = f"{reader}; etcdr recover {flags} --restore --to now --yes"
         report = json.loads(run("e4", f"{recover} -o json", (3,)).stdout)
         check("--take-over" in json.dumps(report["instructions"]), f"no choice: {report}")
@@ -440,6 +440,10 @@ ETCD_INITIAL_CLUSTER=e4={peer}"""
         f"""{reader}; ETCDR_CONFIG=/dev/null AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=admin-secret
         etcdr snapshot delete {flags} --etcd-cluster {copy} --signing-key keys/signing.key --force --yes""",
     )
+    for host in ALL:
+        audit = run(host, "etcdr audit --no-report", (0, 3))
+        for accept in set(re.findall(r"`(etcdr repository accept .*?)`", audit.stdout + audit.stderr)):
+            run(host, accept)
 
 
 FROM_SCRATCH = (
