@@ -21,6 +21,7 @@ use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};
 use crate::support::download_cache::with_cache;
+use crate::support::skipped::is_about_skipped_data;
 
 mod access;
 mod depth;
@@ -157,10 +158,11 @@ impl Resolver<'_> {
             }
         };
 
-        let (Selection { secondary, name, mut notices }, left_behind) =
+        let (Selection { secondary, name, mut notices }, mut left_behind) =
             self.select_and_compare(name).await;
         let lookup = if self.settings.config.repository.has_files() {
             let fetched = Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await;
+            left_behind.0.extend(fetched.iter().flat_map(|file| file.skipped.clone()));
             Lookup::without_choice(fetched.map(|it| Source::External(Box::new(it))))
         } else {
             let lookup = Box::pin(self.look_up_in(secondary.as_deref(), &name, depth)).await;
@@ -244,7 +246,7 @@ impl Resolver<'_> {
         let fetcher = Fetcher { repository, settings, scratch, progress };
         let fetched = fetcher.fetch_by_name(&cluster, name).await?;
 
-        notices.extend(fetched.notices());
+        notices.extend(fetched.notices().into_iter().filter(|it| !is_about_skipped_data(it)));
         let description = fetched.file.describe();
         notices
             .push(NoticeKind::ExternalResolved.with(format!("{name} resolves to {description}")));

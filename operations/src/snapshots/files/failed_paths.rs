@@ -26,19 +26,25 @@ impl ClusterFiles {
     /// Returns a warning for each failed path that may be a backup from after `chosen`, and a note
     /// for each other one.
     pub(super) fn failed_path_notices(&self, chosen: Option<&FoundFile>) -> Vec<Notice> {
-        let describe = |FailedPath { name, error, .. }: &FailedPath| {
-            let is_older =
-                chosen.is_some_and(|it| predates(name, &it.facts.name, it.facts.taken_at));
-            let is_other_file = names::is_sidecar_file(name) && !names::is_snapshot_name(name)
-                || names::is_metadata_or_upload_chunk(name);
-            if is_older || is_other_file {
-                NoticeKind::ExternalInaccessible.with(format!("cannot examine {name}: {error}"))
-            } else {
-                SkippedData::unreadable_file(name, error).notice()
-            }
-        };
-        self.failed_paths.iter().map(describe).collect()
+        let older = self.failed_paths.iter().filter(|path| !may_be_newer(&path.name, chosen));
+        let notes = older.map(|FailedPath { name, error, .. }| {
+            NoticeKind::ExternalInaccessible.with(format!("cannot examine {name}: {error}"))
+        });
+        self.skipped_paths(chosen).iter().map(SkippedData::notice).chain(notes).collect()
     }
+
+    /// Returns the failed paths that may be backups from after `chosen`.
+    pub(super) fn skipped_paths(&self, chosen: Option<&FoundFile>) -> Vec<SkippedData> {
+        let newer = self.failed_paths.iter().filter(|path| may_be_newer(&path.name, chosen));
+        newer.map(|path| SkippedData::unreadable_file(&path.name, &path.error)).collect()
+    }
+}
+
+fn may_be_newer(name: &str, chosen: Option<&FoundFile>) -> bool {
+    let is_older = chosen.is_some_and(|it| predates(name, &it.facts.name, it.facts.taken_at));
+    let is_other_file = names::is_sidecar_file(name) && !names::is_snapshot_name(name)
+        || names::is_metadata_or_upload_chunk(name);
+    !is_older && !is_other_file
 }
 
 /// Returns `true` if every reading of the time in `name` is before the file `chosen` was taken.

@@ -17,6 +17,7 @@ use super::identify::classify_truncated_file;
 use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, MAX_RECENT_FILES};
 use crate::setup::settings::Settings;
 use crate::snapshots::verify;
+use crate::support::skipped::SkippedData;
 use crate::support::stop::StopFlag;
 
 /// Downloads and unpacks external snapshots.
@@ -44,6 +45,8 @@ pub struct FetchedFile {
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
+    /// The paths that could not be examined, and may be newer. `notices` has their warnings.
+    pub(crate) skipped: Vec<SkippedData>,
     /// The temporary copy, or `None` for a plain local file, which is read in place.
     temporary_copy: Option<OutFile>,
 }
@@ -95,11 +98,12 @@ impl Fetcher<'_> {
         name: &SnapshotName,
     ) -> Result<FetchedFile, Error> {
         let min_complete = if name.is_latest() { MAX_RECENT_FILES } else { MAX_FILES };
-        self.resolve_and_fetch(
-            &mut self.repository.examine_files(cluster, min_complete).await?,
-            name,
-        )
-        .await
+        let mut files = self.repository.examine_files(cluster, min_complete).await?;
+        let mut fetched = self.resolve_and_fetch(&mut files, name).await?;
+        if name.is_relative() {
+            fetched.skipped = files.skipped_paths(Some(&fetched.file));
+        }
+        Ok(fetched)
     }
 
     /// Fetches the file that `name` refers to among `cluster_files`. A file that turns out to be
@@ -175,6 +179,7 @@ impl Fetcher<'_> {
             None => Some(self.download(file).await?),
         };
         let stored = FetchedFile {
+            skipped: Vec::new(),
             file: file.clone(),
             passed_over: Vec::new(),
             notes: Vec::new(),

@@ -180,7 +180,7 @@ impl AvailableBackups {
         let found = resolver
             .look_up(&Reference::Name(SnapshotName::latest()), Locate)
             .await
-            .into_resolution();
+            .record_in(&mut self.skipped);
         context.report_warnings(&found.notices);
         let Source::External(file) = found.result? else { return Ok(()) };
 
