@@ -210,13 +210,18 @@ impl RecoveryPointSearch<'_> {
         (point, mut chosen): (&FoundMoment, RevisionsByKey),
         history: &KeyHistoryReport,
     ) -> Result<bool, Error> {
-        let Some(client) = self.target else { return Ok(false) };
         let changes = LastChanges::new(&history.changes);
         // So far, only the key of the namespace itself has been read.
         if self.selector.is_whole_namespace() && chosen.keys().any(|it| changes.should_exist(it)) {
             chosen = self.restorable_keys_at(point).await?;
         }
-        let lost = absent_keys(client, changes.surviving_keys(&chosen)).await?;
+        let surviving = changes.surviving_keys(&chosen);
+        let lost = match self.target {
+            Some(client) => absent_keys(client, surviving).await?,
+            // If all keys have come back, only a later deletion explains why any is missing.
+            None if chosen.keys().all(|key| changes.should_exist(key)) => surviving,
+            None => return Ok(false),
+        };
         if lost.is_empty() {
             return Ok(false);
         }
@@ -224,13 +229,15 @@ impl RecoveryPointSearch<'_> {
         let at_end = self.restorable_keys_at(end).await?;
         let later = later_values(&lost, &chosen, &at_end);
         let Some(first) = later.first() else { return Ok(false) };
-        if chosen.keys().all(|key| at_end.contains_key(key)) {
+        if self.target.is_some() && chosen.keys().all(|key| at_end.contains_key(key)) {
             return Ok(true);
         }
 
         let name = end.pinned_name();
         let keys = counted(later.len(), "key");
-        let error = format!("it has later values of {keys}, such as {first}, but lacks others");
+        let error = format!(
+            "it follows the archived deletion, but has later values of {keys}, such as {first}"
+        );
         let fix = format!("To restore those values, pass {name} before the names.");
         self.record(SkippedData::unreadable(name, error, fix));
         Ok(false)

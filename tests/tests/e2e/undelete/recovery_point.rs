@@ -138,6 +138,10 @@ fn deletion_that_is_not_archived_never_restores_outdated_values_silently() {
         delete(&cluster, path);
     }
 
+    // An export cannot tell whether the object has been deleted again.
+    let export = ["undelete", "cm/gone", "-n", "a", "--to", "-"];
+    backup.run(&export).assert_code(3).assert_stderr(&end);
+
     for (selection, path, code, value) in [
         ("cm/gone -n a", "configmaps/a/gone", 0, "current"),
         ("-n b", "configmaps/b/gone", 0, "current"),
