@@ -241,9 +241,13 @@ fn evaluate_backup_ages(
     };
     status.loss_seconds = potential_data_loss([backups], now).map(|loss| loss.period.as_secs());
 
+    let is_archive_ahead = status.archived_until.is_some() && age(status.archived_until).is_none();
+    let doubt = if is_archive_ahead { ", or this host's clock is behind" } else { "" };
     match status.age_seconds {
         Some(age) if age <= status.target_age_seconds => {}
-        Some(_) => status.add(ProblemKind::Stale, format!("no snapshot in the last {target_age}")),
+        Some(_) => {
+            status.add(ProblemKind::Stale, format!("no snapshot in the last {target_age}{doubt}"))
+        }
         None => status.add(ProblemKind::Stale, "no usable snapshot with a known time"),
     }
 
