@@ -8,7 +8,7 @@ use etcdr_repository::SealedSegment;
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
-use etcdr_schemas::{NoticeKind, Subcommand, message};
+use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::Error;
 use crate::archive::graph::seen::{Place, Position, Seen};
@@ -18,8 +18,15 @@ use crate::support::skipped::SkippedData;
 /// The maximum number of unusable files at the end of a timeline that are read.
 const MAX_UNUSABLE_FILES: usize = 3;
 
-/// Returns the names of the segments in the spool `dir`, in order, by their timelines.
-pub(in crate::archive) fn list_spool(dir: &Path) -> io::Result<BTreeMap<HistoryId, Vec<String>>> {
+/// The files in a spool.
+pub(in crate::archive) struct SpoolListing {
+    /// The names of the segments, in order, by their timelines.
+    pub(in crate::archive) timelines: BTreeMap<HistoryId, Vec<String>>,
+    /// The note about the segments that the agent could not use, and has renamed.
+    pub(in crate::archive) set_aside: Option<Notice>,
+}
+
+pub(in crate::archive) fn list_spool(dir: &Path) -> io::Result<SpoolListing> {
     let list = |dir: &Path| -> io::Result<Vec<_>> {
         dir.read_dir()?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
     };
@@ -31,13 +38,21 @@ pub(in crate::archive) fn list_spool(dir: &Path) -> io::Result<BTreeMap<HistoryI
     };
     names.sort();
 
+    let is_set_aside =
+        |name: &&String| name.starts_with(".unread-") || name.starts_with(".foreign-");
+    let set_aside = names.iter().rfind(is_set_aside).map(|last| {
+        let path = dir.join(last);
+        NoticeKind::SpoolNotUsed
+            .with(format!("The agent has set spooled changes aside, up to {}", path.display()))
+    });
+
     let mut timelines = BTreeMap::<_, Vec<_>>::new();
     for name in names {
         if let Some(Ok(history)) = name.rsplit_once('-').map(|(history, _)| history.parse()) {
             timelines.entry(history).or_default().push(name);
         }
     }
-    Ok(timelines)
+    Ok(SpoolListing { timelines, set_aside })
 }
 
 /// Reads a spooled segment, and verifies its checksums.
@@ -56,10 +71,11 @@ pub(in crate::archive) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 /// Records how far the spool `dir` reaches. A spool can be large, so only the ends of its timelines
 /// are read.
 pub(super) fn add_spool(seen: &mut Seen, dir: &Path, chosen: Position) {
-    let timelines = match list_spool(dir) {
-        Ok(timelines) => timelines,
+    let SpoolListing { timelines, set_aside } = match list_spool(dir) {
+        Ok(listing) => listing,
         Err(error) => return seen.skipped.push(SkippedData::unreadable_spool(dir, &error)),
     };
+    seen.notes.extend(set_aside);
 
     let name = dir.display().to_string();
     for (history, files) in timelines {

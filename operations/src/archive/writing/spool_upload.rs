@@ -26,11 +26,12 @@ pub async fn upload_spool(
     let repository = settings.open().await?.with_signer(settings.signing_key()?);
     let mut is_empty = true;
     for dir in Memory::from_settings(settings).spool_dirs(&settings.config.cluster) {
-        let timelines = list_spool(&dir).map_err(|source| Error::Local {
+        let listing = list_spool(&dir).map_err(|source| Error::Local {
             what: format!("cannot list the spool {}", dir.display()),
             source,
         })?;
-        for (history, mut files) in timelines {
+        notices.extend(listing.set_aside);
+        for (history, mut files) in listing.timelines {
             is_empty = false;
             notices.extend(drop_unusable_files(&repository, &dir, &mut files));
 

@@ -136,7 +136,8 @@ impl SourceSearch<'_> {
     ) -> Option<SkipReason> {
         let is_at_fault = error.exit_code() == ExitCode::Damaged
             || error.repository_error().is_some_and(is_unreadable_object)
-            || matches!(error, Error::NotCovered { .. }) && !skipped.is_empty();
+            || matches!(error, Error::NotCovered { .. } | Error::Gone { .. })
+                && !skipped.is_empty();
         if is_at_fault && skipped.is_empty() {
             let failed = SkippedData::from_error(source.name(), error);
             let reaches = source.revision.filter(|_| !failed.is_unreadable());

@@ -135,6 +135,7 @@ impl Scene {
         self.shell(&format!(
             "etcdr snapshot show latest --config spooling.yaml
              spool=$(dirname $(find spooling -name newest.json))/stream/default
+             find spooling -name changes.json -delete
              mkdir -p $spool; cp repository/{key} $spool/{name}"
         ));
     }
