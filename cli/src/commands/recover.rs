@@ -132,8 +132,8 @@ pub(super) struct Args {
     /// `etcdr-recovery` directory, next to the static pod manifest directory.
     ///
     /// Until the data has been replaced, resuming repeats the checks. If this member, another
-    /// member or the backups have advanced since the stop, etcdr abandons the recovery and
-    /// diagnoses the host again.
+    /// member or the backups have advanced since the stop, or if this member has run on other
+    /// data, etcdr abandons the recovery and diagnoses the host again.
     ///
     /// If the restore had already finished, repeating the command restores again, and `--undo`
     /// reverts only that last run. In a later outage, the same command is a recovery of its own.
