@@ -428,6 +428,9 @@ impl RecoveryRun<'_> {
             Ok(()) => self.steps.record("Saved a snapshot"),
             // The installation, which is the last instruction, saves one.
             Err(_) if agent_config::awaiting_installation().is_some() => {}
+            Err(reason @ save::Unsaved::NameInUse(_)) => {
+                self.report.next.push(format!("No snapshot was saved, because {reason}"));
+            }
             Err(reason) => self.report.next.push(format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
             )),
