@@ -284,7 +284,7 @@ impl Seen {
         self.states.extend(other.states.clone());
     }
 
-    /// Drops the repository's positions, because a failed replay explains why they are out of reach.
+    /// Drops the repository's positions, because a failed replay explains why they are unusable.
     pub(in crate::archive) fn forget_repository(&mut self) {
         self.sightings.retain(|sighting| sighting.place != Place::Repository);
     }

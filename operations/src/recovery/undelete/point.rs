@@ -235,9 +235,7 @@ impl RecoveryPointSearch<'_> {
 
         let name = end.pinned_name();
         let keys = counted(later.len(), "key");
-        let error = format!(
-            "it follows the archived deletion, but has later values of {keys}, such as {first}"
-        );
+        let error = format!("it has later values of {keys}, such as {first}");
         let fix = format!("To restore those values, pass {name} before the names.");
         self.record(SkippedData::unreadable(name, error, fix));
         Ok(false)
