@@ -60,6 +60,16 @@ impl From<&FoundMoment> for Position {
 }
 
 impl Position {
+    /// Returns `false` if the save of `snapshot` compared it with timelines, and did not find the
+    /// changes after the base. Both sides of a split continue the same base.
+    fn may_precede(&self, snapshot: &State) -> bool {
+        let Some(timeline) = self.timeline else { return true };
+        let timeline = ArchivedTimeline::new(timeline, self.base, false, None);
+        self.revision == self.base.revision()
+            || snapshot.timeline_checks.is_empty()
+            || timeline.answer(snapshot, TimelineAnswer::Contains) >= Some(self.revision)
+    }
+
     /// Returns the name that always restores this revision.
     pub(crate) fn pinned_name(&self) -> SnapshotName {
         match self.timeline {
@@ -170,7 +180,9 @@ impl Seen {
                 let start = self.states.get(&timeline.base);
                 base.cluster_id == Some(timeline.id.cluster_id)
                     && !timeline.is_apart
-                    && start.is_none_or(|start| !relate(base, start).is_break())
+                    && start.is_none_or(|start| {
+                        !relate(base, start).is_break() && chosen.may_precede(start)
+                    })
             }
             // Changes from before the snapshot may have been rolled back.
             SightedData::Changes(timeline) => {
@@ -181,6 +193,7 @@ impl Seen {
             SightedData::Snapshot { id, is_in_future } => {
                 let Some(state) = self.states.get(&id) else { return false };
                 match base.record().zip(state.record()) {
+                    _ if !chosen.may_precede(state) => false,
                     // The numbers order the saves even if a clock was wrong.
                     Some((own, other)) if own.id == other.id => {
                         id > chosen.base || other.number > own.number

@@ -430,6 +430,13 @@ fn cluster_that_was_cloned_was_not_rolled_back() {
     }
 }
 
+#[test]
+fn snapshot_from_the_other_side_of_a_split_is_not_newer_data() {
+    let split = [Run(0), Split, Write(1, 2), Run(1), Write(0, 20), Run(0)];
+    let world = tell(&[&split, &[EndSplit(1), Run(0)], &more(1)]);
+    assert_eq!(restore_now(&world.store).unwrap().data.revision().0, 6);
+}
+
 /// Returns the steps in which an agent archives a few more writes.
 const fn more(agent: usize) -> [Step; 2] {
     [Write(agent, 3), Run(agent)]
