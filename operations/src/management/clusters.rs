@@ -246,7 +246,7 @@ fn evaluate_backup_ages(
     match status.age_seconds {
         Some(age) if age <= status.target_age_seconds => {}
         Some(_) => {
-            status.add(ProblemKind::Stale, format!("no snapshot in the last {target_age}{doubt}"))
+            status.add(ProblemKind::Stale, format!("no snapshot in the last {target_age}{doubt}"));
         }
         None => status.add(ProblemKind::Stale, "no usable snapshot with a known time"),
     }
