@@ -70,18 +70,7 @@ pub async fn snapshots_with_lineages(
     drill_keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<(Listed, Lineages), Error> {
-    let mut manifests: BTreeMap<SnapshotId, ManifestSummary> = BTreeMap::new();
-    let inventory = Inventory::read(repository, cluster, |id, examined| {
-        if let Ok(examined) = examined
-            && let Ok(manifest) = &examined.manifest
-        {
-            manifests.insert(*id, ManifestSummary::from_manifest(manifest));
-        }
-    });
-    let inventory = inventory.await?;
-    if inventory.objects.count == 0 {
-        repository.require_cluster(cluster).await?;
-    }
+    let (inventory, mut manifests) = read_inventory(repository, cluster).await?;
 
     let mut notes = Vec::new();
     let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
@@ -142,6 +131,26 @@ pub async fn snapshots_with_lineages(
     missing.extend(missing_changes.into_iter().map(Missing::from));
     let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
     Ok((listed.with_notices(notes), lineages))
+}
+
+/// Lists the objects of a cluster, and summarizes its usable manifests.
+async fn read_inventory(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<(Inventory, BTreeMap<SnapshotId, ManifestSummary>), Error> {
+    let mut manifests = BTreeMap::new();
+    let inventory = Inventory::read(repository, cluster, |id, examined| {
+        if let Ok(examined) = examined
+            && let Ok(manifest) = &examined.manifest
+        {
+            manifests.insert(*id, ManifestSummary::from_manifest(manifest));
+        }
+    });
+    let inventory = inventory.await?;
+    if inventory.objects.count == 0 {
+        repository.require_cluster(cluster).await?;
+    }
+    Ok((inventory, manifests))
 }
 
 fn damage_reason(has_image: bool, proof: Option<VerificationStatus>) -> Option<&'static str> {

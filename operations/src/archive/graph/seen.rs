@@ -83,7 +83,7 @@ impl Position {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Place {
     /// The repository that the result comes from.
-    Repository,
+    ChosenRepository,
     /// Another repository with this name.
     OtherRepository(String),
     /// This host's record of a repository that cannot be read now, because of this error.
@@ -162,8 +162,8 @@ impl Seen {
     /// Returns `true` if a failed read already accounts for a sighting. The changes after a corrupt
     /// segment are lost with it, and must not stop a recovery either.
     fn is_explained(&self, sighting: &Sighting) -> bool {
-        let is_archived =
-            sighting.place == Place::Repository && matches!(sighting.data, SightedData::Changes(_));
+        let is_archived = sighting.place == Place::ChosenRepository
+            && matches!(sighting.data, SightedData::Changes(_));
         let before = Revision(sighting.revision.0.saturating_sub(1));
         self.skipped.iter().any(|skipped| {
             skipped.entry.name == sighting.name
@@ -299,6 +299,6 @@ impl Seen {
 
     /// Drops the repository's positions, because a failed replay explains why they are unusable.
     pub(in crate::archive) fn forget_repository(&mut self) {
-        self.sightings.retain(|sighting| sighting.place != Place::Repository);
+        self.sightings.retain(|sighting| sighting.place != Place::ChosenRepository);
     }
 }

@@ -18,7 +18,7 @@ impl Sighting {
                 format!("it reaches revision {revision}, but is only in repository {repository}"),
                 format!("Run the command with `--repository {repository}`."),
             ),
-            (Place::Repository, SightedData::Snapshot { id, is_in_future }) => {
+            (Place::ChosenRepository, SightedData::Snapshot { id, is_in_future }) => {
                 let date = if is_in_future { "in the future" } else { "too early" };
                 SkippedData::unreadable(
                     name,
@@ -29,7 +29,7 @@ impl Sighting {
                     ),
                 )
             }
-            (Place::Repository, SightedData::Changes(_)) => SkippedData::unreadable(
+            (Place::ChosenRepository, SightedData::Changes(_)) => SkippedData::unreadable(
                 name,
                 format!(
                     "it reaches revision {revision}, but no changes lead there from revision {}",

@@ -44,13 +44,13 @@ impl Seen {
         // The result counts too, because another repository's may be preferred to it.
         let base = chosen.base;
         if let Some(state) = self.states.get(&base).cloned() {
-            self.add_snapshot((Place::Repository, &base.to_string()), base, state, false);
+            self.add_snapshot((Place::ChosenRepository, &base.to_string()), base, state, false);
         }
         for id in higher {
             let is_healthy = cache.manifest(&id)?.iter().any(|it| it.manifest.suspect.is_empty());
             if is_healthy && let Some(state) = cache.state(&id)? {
                 let taken = SnapshotTime::captured(&id, stored_at(&id), cache.now);
-                let source = (Place::Repository, &*id.to_string());
+                let source = (Place::ChosenRepository, &*id.to_string());
                 self.add_snapshot(source, id, state.clone(), taken.time().is_none());
             }
         }
@@ -88,7 +88,7 @@ impl Seen {
 
         let archived = timeline.archived(None);
         for segment in &segments {
-            let source = (Place::Repository, segment.key());
+            let source = (Place::ChosenRepository, segment.key());
             if let Ok(Ok(head)) = cache.segment_header(segment) {
                 if name != MomentName::Now || end.contains(&head) {
                     self.add_segment(source, archived, head);

@@ -28,7 +28,7 @@ fn saved(snapshot: SnapshotId, number: u64) -> State {
 }
 
 fn snapshot(seen: &mut Seen, id: SnapshotId, number: u64) {
-    seen.add_snapshot((Place::Repository, "snapshot"), id, saved(id, number), false);
+    seen.add_snapshot((Place::ChosenRepository, "snapshot"), id, saved(id, number), false);
 }
 
 fn change(seen: &mut Seen, source: (Place, &str), revision: i64) {
@@ -39,7 +39,7 @@ fn change(seen: &mut Seen, source: (Place, &str), revision: i64) {
 /// Adds revision 90 of another timeline, which starts with `base`.
 fn other_timeline(seen: &mut Seen, cluster_id: ClusterId, base: SnapshotId, is_apart: bool) {
     let timeline = ArchivedTimeline::new(HistoryId { cluster_id, number: 2 }, base, is_apart, None);
-    seen.add_change((Place::Repository, "timeline"), timeline, (Revision(90), base.time()));
+    seen.add_change((Place::ChosenRepository, "timeline"), timeline, (Revision(90), base.time()));
 }
 
 /// Revision 20, built from the fifth snapshot, which has revision 10 and is from second 100.
@@ -60,8 +60,8 @@ fn in_replica(seen: &mut Seen, change: Change) {
     seen.add_repository("replica", &other, &chosen());
 }
 
-const END: Change = |it| change(it, (Place::Repository, "end"), 20);
-const SEGMENT: Change = |it| change(it, (Place::Repository, "segment"), 21);
+const END: Change = |it| change(it, (Place::ChosenRepository, "end"), 20);
+const SEGMENT: Change = |it| change(it, (Place::ChosenRepository, "segment"), 21);
 const SPOOL: Change = |it| change(it, (Place::Spool, "spool"), 22);
 const CORRUPT: Change = |it| it.skipped.push(SkippedData::corrupt("corrupt", ""));
 const DENIED_END: Change = |it| it.skipped.push(SkippedData::unreadable_file("end", ""));
@@ -77,10 +77,18 @@ fn newest_data_of_each_source_counts_within_the_lineage() {
         // A later save with a slow clock, and a concurrent one.
         (&[|it| snapshot(it, id(50, 30), 6)], "snapshot"),
         (&[|it| snapshot(it, id(99, 30), 5)], ""),
-        (&[|it| it.add_snapshot_id((Place::Repository, "id"), id(200, 30), Some(CLUSTER))], "id"),
-        (&[|it| it.add_snapshot_id((Place::Repository, "id"), id(50, 30), Some(CLUSTER))], ""),
         (
-            &[|it| it.add_snapshot_id((Place::Repository, "id"), id(200, 30), Some(ClusterId(8)))],
+            &[|it| it.add_snapshot_id((Place::ChosenRepository, "id"), id(200, 30), Some(CLUSTER))],
+            "id",
+        ),
+        (
+            &[|it| it.add_snapshot_id((Place::ChosenRepository, "id"), id(50, 30), Some(CLUSTER))],
+            "",
+        ),
+        (
+            &[|it| {
+                it.add_snapshot_id((Place::ChosenRepository, "id"), id(200, 30), Some(ClusterId(8)))
+            }],
             "",
         ),
         (&[|it| other_timeline(it, CLUSTER, id(200, 20), false)], "timeline"),
