@@ -31,6 +31,10 @@ fn snapshot(seen: &mut Seen, id: SnapshotId, number: u64) {
     seen.add_snapshot((Place::ChosenRepository, "snapshot"), id, saved(id, number), false);
 }
 
+fn snapshot_id(seen: &mut Seen, id: SnapshotId, cluster_id: ClusterId) {
+    seen.add_snapshot_id((Place::ChosenRepository, "id"), id, Some(cluster_id));
+}
+
 fn change(seen: &mut Seen, source: (Place, &str), revision: i64) {
     let timeline = ArchivedTimeline::new(OWN, id(100, 10), false, None);
     seen.add_change(source, timeline, (Revision(revision), time(300)));
@@ -77,20 +81,9 @@ fn newest_data_of_each_source_counts_within_the_lineage() {
         // A later save with a slow clock, and a concurrent one.
         (&[|it| snapshot(it, id(50, 30), 6)], "snapshot"),
         (&[|it| snapshot(it, id(99, 30), 5)], ""),
-        (
-            &[|it| it.add_snapshot_id((Place::ChosenRepository, "id"), id(200, 30), Some(CLUSTER))],
-            "id",
-        ),
-        (
-            &[|it| it.add_snapshot_id((Place::ChosenRepository, "id"), id(50, 30), Some(CLUSTER))],
-            "",
-        ),
-        (
-            &[|it| {
-                it.add_snapshot_id((Place::ChosenRepository, "id"), id(200, 30), Some(ClusterId(8)))
-            }],
-            "",
-        ),
+        (&[|it| snapshot_id(it, id(200, 30), CLUSTER)], "id"),
+        (&[|it| snapshot_id(it, id(50, 30), CLUSTER)], ""),
+        (&[|it| snapshot_id(it, id(200, 30), ClusterId(8))], ""),
         (&[|it| other_timeline(it, CLUSTER, id(200, 20), false)], "timeline"),
         (&[|it| other_timeline(it, CLUSTER, id(200, 20), true)], ""),
         (&[|it| other_timeline(it, ClusterId(8), id(200, 20), false)], ""),
