@@ -15,14 +15,16 @@ use etcdr_schemas::report::{FileState, FindingKind};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
+use self::recover::RecoverError;
 use crate::archive::MomentName;
 use crate::backup::ancestor::LivingAncestor;
 use crate::readiness::install::InstallError;
 use crate::recovery::member::survivor::Survivor;
-use crate::recovery::recover::{POD_START_STOP_TIMEOUT, RecoverError};
 use crate::setup::trust::memory::changes::MissingChanges;
+use crate::support::wait::POD_START_STOP_TIMEOUT;
 
 mod diagnosis;
+pub(crate) mod recover;
 
 pub use diagnosis::OperationKind;
 

@@ -20,6 +20,7 @@
 //! | `archive` | The change archive for point-in-time recovery | [`archive`] |
 //! | `snapshots` | Finds and reads individual snapshots | [`resolve`] |
 //! | `management` | Lists, audits, prunes and copies a repository | [`prune`] |
+//! | `platform` | Detects and controls what runs etcd on this host | [`LocalControlPlane`] |
 //! | `recovery` | Restores data and repairs clusters | [`restore`] |
 //! | `readiness` | Installation, checks and drills | [`drill`] |
 //!
@@ -89,6 +90,7 @@ mod error;
 pub mod exit_code;
 mod kubernetes;
 mod management;
+mod platform;
 mod readiness;
 mod recovery;
 mod setup;
@@ -102,6 +104,7 @@ pub use kubernetes::kubeadm;
 pub use management::{
     audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline, upkeep,
 };
+pub use platform::LocalControlPlane;
 pub use readiness::{doctor, drill, install};
 pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};
 pub use setup::{alias, key_pairs, settings, state, trust, write_condition};

@@ -29,6 +29,7 @@ const KUBE_FILES: &[&str] = &[
     "tests/kube",
     "charts",
     "scripts/kube-packages",
+    "operations/src/platform*",
     "operations/src/recovery/recover/host*",
 ];
 const SYSTEMD_FILES: &[&str] = &[
@@ -38,6 +39,7 @@ const SYSTEMD_FILES: &[&str] = &[
     "scripts/dist-deb",
     "scripts/dist-root",
     "operations/src/systemd*",
+    "operations/src/platform*",
     "operations/src/recovery/recover/host*",
 ];
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use etcdr_operations::LocalControlPlane;
 use etcdr_operations::get::{EncryptionConfig, KeyMatches, Values};
-use etcdr_operations::kubeadm::Host;
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
@@ -191,9 +191,10 @@ pub(super) fn similar_names_suffix(search: &KeyMatches) -> String {
 /// Reads the file of `--encryption-config`, or else the one that this host's API server uses.
 pub(super) fn read_encryption_config_or_default(
     path: Option<&Path>,
-    host: Option<&Host>,
+    host: Option<&LocalControlPlane>,
 ) -> Result<EncryptionConfig, CliError> {
-    let host_path = host.and_then(Host::encryption_config_on_host).filter(|path| path.exists());
+    let host_path =
+        host.and_then(|host| host.encryption_config.clone()).filter(|path| path.exists());
     read_encryption_config(path.or(host_path.as_deref()))
 }
 

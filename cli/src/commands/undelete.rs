@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etcdr_operations::LocalControlPlane;
 use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
-use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::undelete::{self, ExtendedOptions, Options, Outcome, Plan, Rejection};
 use etcdr_schemas::escape::shortened;
@@ -203,7 +203,7 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
+        let host = LocalControlPlane::detect();
         if let Some(receipt) = &self.undo {
             return undo::run(global, host.as_ref(), receipt, self.yes).await;
         }

@@ -14,7 +14,7 @@ use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message}
 use super::Error;
 use crate::archive::MomentName;
 use crate::backup::ancestor::LivingAncestor;
-use crate::recovery::recover::NOTHING_DELETED_NOTE;
+use crate::error::recover::NOTHING_DELETED_NOTE;
 use crate::setup::trust::memory::changes::MissingChanges;
 use crate::snapshots::verify::use_another;
 use crate::support::stop;

@@ -105,11 +105,6 @@ impl Host {
         format_initial_cluster(&self.name, &self.peer_urls)
     }
 
-    /// Returns `true` if `member` has one of this host's peer URLs.
-    pub(crate) fn runs_member(&self, member: &Member) -> bool {
-        has_any_peer_url(member, &self.peer_urls)
-    }
-
     /// Returns the client URL at which other hosts can reach this member.
     pub(crate) fn client_url(&self) -> String {
         let advertised = self.etcd.flag("advertise-client-urls");

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use crate::kubernetes::kubeadm::MANIFESTS;
-use crate::systemd::{UnitProblem, UnitSearch, is_systemd_running, run_program};
+use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::systemd::{UnitProblem, is_systemd_running, run_program};
 
 pub(super) async fn is_in_use(unit: &str) -> bool {
     run_program("systemctl", &["is-active", unit]).await.is_ok()
@@ -12,18 +13,19 @@ pub(super) async fn is_in_use(unit: &str) -> bool {
 
 /// Returns the static pod or the unit that runs etcd. A package's disabled unit does not count.
 pub(super) async fn find_member(host_name: &str) -> Option<String> {
-    let pod = Path::new(MANIFESTS).join("etcd.yaml");
-    if pod.exists() {
-        return Some(pod.display().to_string());
-    }
-    if !is_systemd_running() {
-        return None;
-    }
-    let search = UnitSearch { name: None, data_dir: None, endpoint: None };
-    let units = match search.find_on_host(host_name) {
-        Ok(unit) => Vec::from_iter(unit.map(|unit| unit.name)),
-        Err(UnitProblem::Ambiguous(units)) => units,
-        Err(UnitProblem::Unusable { unit, .. }) => vec![unit],
+    let Ok(Detection { member, problem }) = detect(MemberSearch::new(host_name), HostView::OnDisk)
+    else {
+        // A manifest that etcdr cannot use still runs a member.
+        let pod = Path::new(MANIFESTS).join("etcd.yaml");
+        return pod.exists().then(|| pod.display().to_string());
+    };
+    let units = match (member.map(|member| member.profile.runner), problem) {
+        (Some(runner), _) if runner.unit.is_none() => return Some(format!("a {}", runner.name)),
+        _ if !is_systemd_running() => return None,
+        (Some(runner), _) => Vec::from_iter(runner.unit),
+        (None, Some(UnitProblem::Ambiguous(units))) => units,
+        (None, Some(UnitProblem::Unusable { unit, .. } | UnitProblem::Masked(unit))) => vec![unit],
+        (None, None) => Vec::new(),
     };
     // The etcd of a running drill is no member.
     let units = units.into_iter().filter(|unit| !unit.contains("etcdr-drill"));

@@ -12,16 +12,19 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 use crate::backup::host_files::agent_config;
 use crate::exit_code::with_warnings;
+use crate::support::steps::StepRecorder;
 
 pub use crate::Error;
+pub use crate::error::recover::RecoverError;
+pub use crate::platform::health::MIN_FREE_BYTES;
+pub use crate::platform::saved::SavedFiles;
 pub use crate::snapshots::resolve::DATABASE;
+pub use crate::support::wait::Event;
 
 // Inputs and shared types.
 mod context;
-mod error;
 mod host;
 mod request;
-mod wait;
 
 // The stages.
 mod cause;
@@ -43,27 +46,20 @@ mod tests;
 pub use api::{
     Conclusion, Options, Request, Situation, Verdict, run, run_to_conclusion, run_with_diagnosis,
 };
-pub use context::{AgentFailure, Context, Event, NewFile, SaveWithAgent};
+pub use context::{AgentFailure, Context, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{
     Answer, Etcd, Members, Survey, advice, checklist, end_kubelet, run_with_options,
 };
-pub(crate) use error::NOTHING_DELETED_NOTE;
-pub use error::RecoverError;
 pub use host::host_control::Recovery;
 pub use host::journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use host::local::{WalReplay, database_in, databases, revision_of};
-pub(crate) use host::member::LocalMember;
 pub(crate) use plan::target::was_restored_after_revision;
 pub(crate) use probe::addresses::{Overlap, PeerAddresses};
 pub use probe::backups::skip_unresponsive_primary;
-pub use probe::files::SavedFiles;
-pub use probe::health::MIN_FREE_BYTES;
 pub use request::{Action, JoinOptions, LeaseChoice, Mode};
-pub(crate) use wait::{POD_START_STOP_TIMEOUT, PollTimer};
 
 use execute::RecoveryRun;
-use execute::steps::StepRecorder;
 use execute::unfinished::UnfinishedRecovery;
 use omissions::Omissions;
 use plan::{RecoveryPlan, RecoveryTask, TaskObjection};

@@ -32,6 +32,8 @@ pub(crate) enum UnitProblem {
     Ambiguous(Vec<String>),
     /// The settings of a unit cannot be determined, or do not meet the criteria.
     Unusable { unit: String, reason: String },
+    /// This unit describes a member, but something else may run that member now.
+    Masked(String),
 }
 
 /// An etcd process of a system service.
@@ -47,6 +49,7 @@ impl fmt::Display for UnitProblem {
         match self {
             Self::Ambiguous(units) => write!(f, "select one of {} with --unit", units.join(", ")),
             Self::Unusable { unit, reason } => write!(f, "cannot use {unit}: {reason}"),
+            Self::Masked(unit) => write!(f, "{unit} is masked. If it runs this member, unmask it"),
         }
     }
 }

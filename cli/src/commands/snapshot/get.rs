@@ -3,8 +3,8 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
+use etcdr_operations::LocalControlPlane;
 use etcdr_operations::get::{Values, Version};
-use etcdr_operations::kubeadm::{Host, MANIFESTS};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -91,7 +91,7 @@ impl Args {
         }
 
         if self.decode {
-            let host = Host::read(&[MANIFESTS.as_ref()]).ok().flatten();
+            let host = LocalControlPlane::detect();
             let path = self.encryption_config.as_deref();
             let encryption = objects::read_encryption_config_or_default(path, host.as_ref())?;
             let has_skipped = decode::print_decoded_objects(&search, &encryption, global.output)?;

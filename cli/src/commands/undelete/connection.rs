@@ -1,9 +1,9 @@
 //! Connects to the target cluster, and provides the flags that later commands need to reach it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use etcdr_node::{Client, ConnectOptions, Status};
-use etcdr_operations::kubeadm::Host;
+use etcdr_operations::LocalControlPlane;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::config::Config;
 
@@ -12,34 +12,31 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 
-/// The path of the administrator's kubeconfig on a kubeadm host.
-const ADMIN_KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
-
 /// A connection to the etcd cluster into which objects are restored.
 pub(super) struct TargetEtcdConnection {
     pub(super) client: Client,
     /// etcd's status at connection time, before any comparison or write.
     pub(super) initial_status: Status,
     options: ConnectOptions,
-    /// Whether the endpoint comes from this host's static pod manifest.
-    is_local_member: bool,
+    /// The administrator's kubeconfig, if the endpoint is that of this host's control plane.
+    kubeconfig: Option<PathBuf>,
 }
 
 impl TargetEtcdConnection {
-    /// Connects to the configured endpoint, or else to the etcd member of this kubeadm host.
-    pub(super) async fn open(global: &Global, host: Option<&Host>) -> Result<Self> {
+    /// Connects to the configured endpoint, or else to the etcd member of this host.
+    pub(super) async fn open(global: &Global, host: Option<&LocalControlPlane>) -> Result<Self> {
         let settings = &global.settings;
         let is_configured =
             settings.config.etcd != Config::default().etcd || !settings.typed.endpoints.is_empty();
-        let local_options = host.filter(|_| !is_configured).map(Host::connect_options);
-        let is_local_member = local_options.is_some();
+        let local = if is_configured { None } else { host.cloned() };
+        let (local_options, kubeconfig) = local.map(|it| (it.connect, it.kubeconfig)).unzip();
 
         let options = local_options.or(settings.endpoints()?.into_iter().next());
         let options = options
             .ok_or_else(|| CliError::usage("no etcd endpoint specified", "Pass --endpoints."))?;
         let client = Client::connect(&options).await?;
         let status = client.status().await?;
-        Ok(Self { client, initial_status: status, options, is_local_member })
+        Ok(Self { client, initial_status: status, options, kubeconfig })
     }
 
     /// Returns the unquoted flags that connect to this cluster from any working directory.
@@ -63,12 +60,13 @@ impl TargetEtcdConnection {
         Ok(flags)
     }
 
-    /// Returns the kubectl command for this cluster, with kubeadm's kubeconfig if it applies.
+    /// Returns the kubectl command for this cluster, with this host's kubeconfig if it applies.
     pub(super) fn kubectl_command(&self) -> String {
-        if self.is_local_member && Path::new(ADMIN_KUBECONFIG).exists() {
-            format!("kubectl --kubeconfig {}", quote(ADMIN_KUBECONFIG))
-        } else {
-            "kubectl".to_owned()
+        match &self.kubeconfig {
+            Some(path) if path.exists() => {
+                format!("kubectl --kubeconfig {}", quote(&path.to_string_lossy()))
+            }
+            _ => "kubectl".to_owned(),
         }
     }
 }

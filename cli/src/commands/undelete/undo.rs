@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use etcdr_operations::kubeadm::Host;
+use etcdr_operations::LocalControlPlane;
 use etcdr_operations::undelete::{Reversal, WrongCluster};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;
@@ -24,7 +24,7 @@ const MAX_RECEIPT_BYTES: u64 = 256 << 20;
 /// Reverts the writes in the receipt at `path`. Unless `apply` is set, only prints a preview.
 pub(super) async fn run(
     global: &Global,
-    host: Option<&Host>,
+    host: Option<&LocalControlPlane>,
     path: &Path,
     apply: bool,
 ) -> Result<ExitCode> {

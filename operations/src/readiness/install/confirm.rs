@@ -9,8 +9,8 @@ use etcdr_schemas::{NoticeKind, Revision, SnapshotId};
 
 use super::Context;
 use super::probe::HostFacts;
-use crate::recovery::recover::{Event, PollTimer};
 use crate::setup::settings::Settings;
+use crate::support::wait::{Event, PollTimer};
 
 /// The maximum time for the agent to become ready, and then for the change archive to catch up.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions};
+use etcdr_node::Client;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
@@ -12,9 +12,10 @@ use super::error::refusal;
 use super::installed::Installed;
 use super::{EtcdAccess, Request};
 use crate::Error;
-use crate::recovery::recover::{LocalMember, Recovery};
+use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::platform::member::LocalMember;
 use crate::setup::settings::Settings;
-use crate::systemd::{UnitProblem, UnitSearch, serves_endpoint};
+use crate::systemd::{UnitProblem, UnitSearch};
 
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,33 +34,33 @@ pub(super) fn find(
     installed: Option<&Installed>,
     host_name: &str,
 ) -> Result<Option<LocalMember>, Error> {
-    if request.unit.is_none()
-        && let Some(host) = Recovery::new(&request.manifests).host()?
-    {
-        return Ok(Some(LocalMember::from_kubeadm(&host)));
-    }
-
     let endpoint =
         request.etcd.endpoint.as_deref().or(installed.map(|it| &*it.config.etcd.endpoint));
-    let search = UnitSearch { name: request.unit.as_deref(), data_dir: None, endpoint };
-    let mut found = search.find_on_host(host_name);
-    if let (Err(UnitProblem::Ambiguous(names)), Some(endpoint)) = (&found, endpoint) {
-        let read = |name: &String| {
-            UnitSearch { name: Some(name), ..search }.find_on_host(host_name).ok()?
+    let find_with_unit = |name: Option<&str>| {
+        let search = MemberSearch {
+            manifests: name.is_none().then_some(&request.manifests),
+            units: Some(UnitSearch { name, data_dir: None, endpoint }),
+            ..MemberSearch::new(host_name)
         };
-        let serving =
-            names.iter().filter_map(read).find(|it| serves_endpoint(it, endpoint, host_name));
-        found = serving.map_or(found, |unit| Ok(Some(unit)));
+        detect(search, HostView::OnDisk)
+    };
+    let Detection { mut member, problem } = find_with_unit(request.unit.as_deref())?;
+    if let (Some(UnitProblem::Ambiguous(names)), Some(endpoint)) = (&problem, endpoint) {
+        let mut members = names.iter().filter_map(|name| find_with_unit(Some(name)).ok()?.member);
+        member = members.find(|member| member.platform.may_serve(endpoint, host_name));
     }
-    let reason = match found {
-        Ok(Some(unit)) => return Ok(Some(LocalMember::from_unit(unit, &ConnectOptions::new("")))),
-        Err(problem @ UnitProblem::Ambiguous(_)) => {
+    if member.is_some() {
+        return Ok(member);
+    }
+
+    let reason = match problem {
+        Some(problem @ UnitProblem::Ambiguous(_)) => {
             let next = "Run the command again with the unit of the cluster to back up.";
             return Err(refusal(ExitCode::Usage, problem, next));
         }
         _ if endpoint.is_some() && request.unit.is_none() => return Ok(None),
-        Err(problem) => problem.to_string(),
-        Ok(None) => "this host has neither kubeadm's etcd.yaml nor a unit that runs etcd".into(),
+        Some(problem) => problem.to_string(),
+        None => "this host has neither kubeadm's etcd.yaml nor a unit that runs etcd".into(),
     };
     let next = "Run this on an etcd host. To describe the member yourself, pass --endpoint, and \
                 --cacert, --cert and --key if etcd uses TLS.";
@@ -69,19 +70,14 @@ pub(super) fn find(
 /// Returns the ways to connect to `member`, best first. A server certificate is the last resort.
 pub(super) fn candidates(given: &EtcdAccess, member: Option<&LocalMember>) -> Vec<EtcdAccess> {
     let Some(member) = member else { return vec![given.clone()] };
-    let unit = member.unit();
-    let mut endpoints = unit
-        .map_or_else(|| vec![member.connect.endpoint.clone()], |unit| unit.settings.client_urls());
+    let mut endpoints = member.profile.client_urls.clone();
     endpoints.sort_by_key(|url| !url.contains("//127.0.0.1:"));
 
     let pair = |prefix: &str| {
         let path = |name: &str| member.setting_path(&format!("{prefix}{name}"));
         path("cert-file").zip(path("key-file"))
     };
-    let for_clients = match unit {
-        Some(unit) => unit.etcdctl_certificate.clone(),
-        None => member.connect.cert.clone().zip(member.connect.key.clone()),
-    };
+    let for_clients = member.profile.client_certificate.clone();
     let mut certificates: Vec<_> = match &given.certificate {
         Some(given) => vec![Some(given.clone())],
         None => [for_clients, pair("peer-"), pair("")].into_iter().flatten().map(Some).collect(),
@@ -117,8 +113,7 @@ pub(super) async fn connect(
     let Some(installed) = installed else { return prove(detected).await };
 
     let (given, current) = (given.clone(), installed.etcd_access());
-    let unit = member.and_then(LocalMember::unit);
-    let is_served = |url: &String| unit.is_none_or(|unit| serves_endpoint(unit, url, host_name));
+    let is_served = |url: &String| member.is_none_or(|it| it.platform.may_serve(url, host_name));
     let kept = EtcdAccess {
         endpoint: given.endpoint.or(current.endpoint.filter(is_served)),
         cacert: given.cacert.or(current.cacert),

@@ -20,20 +20,9 @@ use super::units::{AGENT_UNIT, Program, unit_path};
 use super::{Context, Request, Sandbox};
 use crate::Error;
 use crate::backup::host_files::agent_config::CONFIG_PATH;
-use crate::recovery::recover::LocalMember;
+use crate::platform::member::LocalMember;
 use crate::setup::settings::Settings;
 use crate::systemd::{run_program, unit_using_port};
-
-const KUBEADM_FILES: [&str; 6] = [
-    "pki",
-    "admin.conf",
-    "super-admin.conf",
-    "controller-manager.conf",
-    "scheduler.conf",
-    "kubelet.conf",
-];
-const KUBELET_FILES: [&str; 4] =
-    ["config.yaml", "instance-config.yaml", "kubeadm-flags.env", "pki"];
 
 /// The facts about this host, and the contents of the files that the request names.
 pub(super) struct HostFacts {
@@ -117,8 +106,7 @@ pub(super) async fn read_host(
     let member =
         member::connect(&request.etcd, runner.as_ref(), installed.as_ref(), host_name).await?;
     let saved = runner.as_ref().filter(|_| !request.omits_host_files);
-    let mut host_files =
-        saved.map(|it| select_host_files(it, &request.manifests)).unwrap_or_default();
+    let mut host_files = saved.map(|it| it.profile.existing_host_files()).unwrap_or_default();
     host_files.extend(saved.map(|_| CONFIG_PATH.into()));
 
     let drop_in = read_existing_text(unit_path(&access_drop_in_name(AGENT_UNIT)))?;
@@ -263,19 +251,6 @@ fn read_location(
         return Ok(location);
     };
     Err(refusal(ExitCode::Usage, reason, next))
-}
-
-/// Returns the paths from which a snapshot finds all that a replacement machine needs.
-fn select_host_files(runner: &LocalMember, manifests: &Path) -> Vec<PathBuf> {
-    if let Some(unit) = runner.unit() {
-        let client = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
-        let listed = unit.definition_files.iter().take(1).cloned().chain(client);
-        return listed.filter(|it| it.exists()).collect();
-    }
-    let kubernetes = manifests.parent().unwrap_or(manifests);
-    let own = KUBEADM_FILES.map(|name| kubernetes.join(name));
-    let kubelet = KUBELET_FILES.map(|name| Path::new("/var/lib/kubelet").join(name));
-    [manifests.to_owned()].into_iter().chain(own).chain(kubelet).filter(|it| it.exists()).collect()
 }
 
 fn find_other_http_address() -> Option<(String, String)> {

@@ -103,12 +103,12 @@ fn describe_member(host: &HostFacts) -> Vec<String> {
     let access = &host.member.access;
     let endpoint = access.endpoint.as_deref().unwrap_or_default();
     let name = host.runner.as_ref().map_or(String::new(), |runner| {
-        let runs_as = runner.unit().map_or("static pod", |unit| &unit.name);
+        let runs_as = &runner.profile.runner.name;
         format!(" {} ({runs_as})", runner.name)
     });
     let mut lines = vec![format!("etcd{name} permits snapshots at {endpoint}")];
     if let Some((certificate, _)) = &access.certificate {
-        let is_etcds = |runner: &crate::recovery::recover::LocalMember| {
+        let is_etcds = |runner: &crate::platform::member::LocalMember| {
             let mut own = ["cert-file", "peer-cert-file"].iter();
             own.any(|name| runner.setting_path(name).as_ref() == Some(certificate))
         };

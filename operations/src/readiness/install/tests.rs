@@ -18,7 +18,7 @@ use super::probe::HostFacts;
 use super::storage::Credentials;
 use super::{EtcdAccess, Request, Sandbox};
 use crate::kubernetes::kubeadm::{Host, StaticPod};
-use crate::recovery::recover::LocalMember;
+use crate::platform::kubeadm;
 
 fn host() -> HostFacts {
     let access = EtcdAccess { endpoint: Some("https://a:2379".into()), ..EtcdAccess::default() };
@@ -127,7 +127,7 @@ fn client_certificate_is_preferred_and_flags_override_it() {
     let etcd = "[--name=a, --data-dir=/d, '--initial-advertise-peer-urls=https://a:2380', \
         --trusted-ca-file=/p/ca.crt, --cert-file=/p/server.crt, --key-file=/p/server.key]";
     let member = Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap();
-    let member = LocalMember::from_kubeadm(&member);
+    let member = kubeadm::member(&member, &kubeadm::pods::StaticPods::new("/manifests".as_ref()));
     let certificates = |given: EtcdAccess| -> Vec<PathBuf> {
         let found = candidates(&given, Some(&member)).into_iter();
         found.filter_map(|access| Some(access.certificate?.0)).collect()

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use etcdr_schemas::Revision;
 
 use super::diagnosis::Diagnosis;
-use super::host::etcd_log::{rejected_flag, shows_lost_entries};
 use super::host::local::LocalDatabase;
-use super::host::status::ProcessState;
 use super::plan::target::was_restored_after_revision;
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::{MemberState, Peer};
 use super::probe::split::Split;
+use crate::platform::etcd_log::{rejected_flag, shows_lost_entries};
+use crate::platform::status::ProcessState;
 
 /// The flags that a restore or a join sets itself.
 const REPLACED_FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-state"];
@@ -230,7 +230,7 @@ pub(crate) fn find_cause(facts: &RecoveryFacts, diagnosis: Diagnosis) -> Option<
     if !is_intact || facts.local_restorable_revision() <= Some(Revision::FIRST) {
         return None;
     }
-    let held = facts.is_etcd_manifest_parked.then_some(Cause::Held);
+    let held = facts.is_held.then_some(Cause::Held);
     let cause = held.or(service_causes(facts).next()).unwrap_or_else(|| cause_in_cluster(facts));
     match facts.service.as_ref()?.time_to_start {
         Some(time) if cause == Cause::Unknown => {
@@ -280,7 +280,7 @@ fn cause_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Caus
             let Some((flag, value)) = rejected_flag(&error) else {
                 return Some(Cause::Exited(error));
             };
-            let current = facts.member.as_ref().and_then(|member| member.argument(flag));
+            let current = facts.member.as_ref().and_then(|member| member.platform.argument(flag));
             if current.is_some_and(|current| value.is_none_or(|value| value == current)) {
                 Cause::FlagRejected { flag: flag.to_owned(), error }
             } else {
@@ -356,7 +356,7 @@ pub(crate) fn check_start(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
     let has_stopped_peer = facts.peers.iter().any(is_declared);
     // A hold is the first step for moved data, possibly on every host.
     let is_moved = matches!(cause, Cause::DataMoved(_));
-    let is_held = facts.is_etcd_manifest_parked || has_stopped_peer;
+    let is_held = facts.is_held || has_stopped_peer;
     if is_held && !is_moved || facts.unfinished_journal().is_some() {
         return StartCheck::Held;
     }

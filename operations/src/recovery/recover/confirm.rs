@@ -1,23 +1,17 @@
 //! Confirms the result of a recovery. Success is reported only after these checks pass.
 
-use std::path::Path;
-
 use etcdr_node::{Client, Error as NodeError};
 use etcdr_schemas::report::OfflineHash;
 use etcdr_schemas::{ClusterId, Revision};
 
-use super::error::RecoverError;
-use super::host::api_server::ApiServerClient;
-use super::host::member::LocalMember;
-use super::host::service::Service;
-use super::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
+use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
+use crate::platform::member::LocalMember;
+use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
 pub(crate) async fn wait_for_etcd(
     host: &LocalMember,
-    service: &Service<'_>,
     on_event: EventCallback<'_>,
 ) -> Result<Client, Error> {
     let mut wait = PollTimer::start(on_event);
@@ -33,9 +27,9 @@ pub(crate) async fn wait_for_etcd(
             Err(error) => error,
         };
         if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
-            return Err(service.not_ready_error(error.to_string()));
+            return Err(host.platform.not_ready_error(error.to_string()));
         }
-        service.keep_running().await?;
+        host.platform.keep_running().await?;
     }
 }
 
@@ -73,33 +67,4 @@ pub(crate) async fn compare_hash_kv(client: &Client, expected: OfflineHash) -> R
         return Err(Error::OtherData { revision, found: response.hash, wanted });
     }
     Ok(true)
-}
-
-/// Wraps an error that occurred after the data directory was replaced in
-/// [`RecoverError::Unconfirmed`].
-pub(crate) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
-    RecoverError::Unconfirmed(error.to_string()).into()
-}
-
-/// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.
-pub(crate) async fn wait_for_api_server(
-    host: &Host,
-    kubernetes_dir: &Path,
-    on_event: EventCallback<'_>,
-) -> Result<ApiServerClient, Error> {
-    let api_server = ApiServerClient::new(host, kubernetes_dir).map_err(|error| {
-        unconfirmed_recovery_error(format!("cannot query the API server: {error}"))
-    })?;
-
-    let mut wait = PollTimer::start(on_event);
-    let waiting_for = "the API server to become ready";
-    for path in ["/readyz", "/api/v1/secrets?limit=20"] {
-        while let Err(error) = wait.run_attempt(waiting_for, api_server.get(path)).await {
-            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
-                let reason = error.to_string();
-                return Err(Error::PodSilent { program: "the API server", reason });
-            }
-        }
-    }
-    Ok(api_server)
 }

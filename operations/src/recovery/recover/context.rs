@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_schemas::report::RecoverStep;
 use etcdr_schemas::{Diagnose as _, NoProgress, Notice};
 use futures_util::future::LocalBoxFuture;
 
@@ -13,6 +12,7 @@ use crate::setup::settings::secondaries::open_optional;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{Locate, Reference, Resolver, Scope};
 use crate::support::stop::StopFlag;
+use crate::support::wait::Event;
 use crate::{Clock, Error};
 
 /// A callback that creates a private temporary file. If a directory is given, the file is created
@@ -53,19 +53,6 @@ pub enum AgentFailure {
     Unreachable(String),
     /// The agent tried to save a snapshot and failed. Contains the error message.
     Failed(String),
-}
-
-/// A progress event of a recovery.
-#[derive(Debug, Clone, Copy)]
-pub enum Event<'a> {
-    /// An informational message, such as a finding.
-    Info(&'a str),
-    /// A wait has lasted more than a few seconds. The text names the thing being waited for.
-    Waiting(&'a str),
-    /// A step of the recovery has finished.
-    Step(&'a RecoverStep),
-    /// A warning or a note for the operator.
-    Notice(&'a Notice),
 }
 
 impl Context<'_> {

@@ -7,13 +7,13 @@ use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use super::context::Context;
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
-use super::report::manual::instruction_without_host;
 use super::request::RecoveryRequest;
-use super::wait::PollTimer;
 use crate::Error;
 use crate::backup::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
 use crate::backup::host_files::agent_config;
 use crate::setup::settings::secondaries::open_optional;
+use crate::support::instructions::instruction_without_host;
+use crate::support::wait::PollTimer;
 
 /// Returns the living ancestor of the cluster at `member`, unless that cluster has backups.
 pub(super) async fn find_living_ancestor(

@@ -15,17 +15,14 @@ use super::api::{Options, Request, Verdict, run_to_conclusion};
 use super::context::Context;
 use super::diagnosis::{Diagnosis, diagnose};
 use super::execute::join::ClusterJoin;
-use super::host::api_server::ApiServerClient;
 use super::host::host_control::Recovery;
 use super::host::local::{LocalDatabase, revision_of};
-use super::host::member::LocalMember;
-use super::host::service::Service;
 use super::plan::target::ExpectedCluster;
 use super::preflight::admission::check_can_join_cluster;
 use super::probe::addresses::PeerAddresses;
 use super::probe::declarations::StopDeclarations;
 use super::probe::facts::RecoveryFacts;
-use super::probe::health::{HostHealth, free_disk_bytes};
+use super::probe::health::free_disk_bytes;
 use super::probe::members::{self, MemberState, MemberStatus, Peer};
 use super::report::advice::RecoveryAdviser;
 use super::report::findings;
@@ -33,6 +30,10 @@ use super::request::RecoveryRequest;
 use super::{Outcome, confirm};
 use crate::Error;
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::platform::health::HostHealth;
+use crate::platform::kubeadm::api_server::ApiServerClient;
+use crate::platform::kubeadm::pods::StaticPods;
+use crate::platform::kubeadm::{self, control_plane};
 use crate::setup::settings::Settings;
 use crate::snapshots::resolve::DATABASE;
 
@@ -290,7 +291,7 @@ impl Survey {
     /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
     pub fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
         let mut health = self.facts().host_health;
-        health.check_kubeadm_host(host, now);
+        kubeadm::health::check_kubeadm_host(&mut health, host, now);
         self.kubelet = matches!(self.etcd, Etcd::Serves { .. }) || !health.is_kubelet_stopped;
         (self.expired, self.missing) = (health.expired_certificates, health.missing_files);
     }
@@ -338,7 +339,7 @@ impl Survey {
         facts.member = StaticPod::parse(etcd)
             .and_then(|pod| Host::new(pod, None).ok())
             .as_ref()
-            .map(LocalMember::from_kubeadm);
+            .map(|host| kubeadm::member(host, &StaticPods::new(MANIFESTS.as_ref())));
         facts.database = self.data.map(|revision| LocalDatabase {
             path: self.data_dir.join(DATABASE),
             revision: Some(revision),
@@ -404,9 +405,9 @@ pub async fn checklist(host: &Host) -> Vec<String> {
     if host.api_url().is_none() {
         return Vec::new();
     }
-    match ApiServerClient::new(host, Recovery::new(Path::new(MANIFESTS)).kubernetes_dir()) {
-        Ok(api_server) => super::execute::checklist::run(host, &api_server).await,
-        Err(error) => vec![super::execute::checklist::manual_checklist_advice(host, &error)],
+    match ApiServerClient::new(host, StaticPods::new(Path::new(MANIFESTS)).kubernetes_dir()) {
+        Ok(api_server) => kubeadm::checklist::run(host, &api_server).await,
+        Err(error) => vec![kubeadm::checklist::manual_checklist_advice(host, &error)],
     }
 }
 
@@ -426,7 +427,8 @@ impl Recovery {
     pub fn resume(&self, host: &Host, members: &Members) -> Result<(), Error> {
         let own = old_member(&host.data_dir, host.wal_dir.as_deref());
         members.check_same_cluster(own.and_then(|own| own.cluster_id))?;
-        self.unpark_manifests()
+        self.pods.unpark_manifests()?;
+        self.finish_untouched_journal()
     }
 
     /// Stops the API server and etcd.
@@ -436,7 +438,7 @@ impl Recovery {
     /// process does not exit.
     #[deprecated(note = "use `recover::run`")]
     pub async fn stop(&self, host: &Host) -> Result<(), Error> {
-        self.stop_pods(host, &|_| {}).await
+        self.pods.stop_pods(host, &|_| {}).await
     }
 
     /// Starts etcd as the only member, and compares its HashKV with `restored`.
@@ -449,10 +451,9 @@ impl Recovery {
         host: &Host,
         restored: Option<OfflineHash>,
     ) -> Result<(), Error> {
-        self.install_etcd_manifest(&host.single_member_initial_cluster())?;
-        let host = &LocalMember::from_kubeadm(host);
-        let service = &Service::new(self, host);
-        let client = confirm::wait_for_etcd(host, service, &|_| {}).await?;
+        self.pods.install_etcd_manifest(&host.single_member_initial_cluster())?;
+        let host = &kubeadm::member(host, &self.pods);
+        let client = confirm::wait_for_etcd(host, &|_| {}).await?;
         match restored {
             Some(hash) => confirm::compare_hash_kv(&client, hash).await.map(drop),
             None => Ok(()),
@@ -470,16 +471,16 @@ impl Recovery {
         url: &str,
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
-        let on_event = &|_: super::context::Event<'_>| {};
-        let host = &LocalMember::from_kubeadm(host);
-        let service = &Service::new(self, host);
+        let on_event = &|_: super::Event<'_>| {};
+        let host = &kubeadm::member(host, &self.pods);
         check_can_join_cluster(host, &host.connect, url, &ExpectedCluster::default(), on_event)
             .await?;
-        service.stop(on_event).await?;
+        host.platform.hold(on_event).await?;
 
-        let join = ClusterJoin { service, host, cluster_url: url, cluster_id: None, on_event };
-        join.retire_old_member(now).await?;
-        join.become_voter(now).await
+        let join =
+            ClusterJoin { clock: &move || now, host, cluster_url: url, cluster_id: None, on_event };
+        join.retire_old_member().await?;
+        host.platform.join(&join).await
     }
 
     /// Waits until the member that [`Recovery::add_member`] added serves as a voter.
@@ -488,13 +489,17 @@ impl Recovery {
     /// Returns an error if the member does not catch up.
     #[deprecated(note = "use `recover::run`")]
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
-        let host = &LocalMember::from_kubeadm(host);
-        let service = &Service::new(self, host);
+        let host = &kubeadm::member(host, &self.pods);
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
-        let join =
-            ClusterJoin { service, host, cluster_url: url, cluster_id: None, on_event: &|_| {} };
-        join.become_voter(started).await?;
-        confirm::wait_for_etcd(host, service, &|_| {}).await.map(drop)
+        let join = ClusterJoin {
+            clock: &move || started,
+            host,
+            cluster_url: url,
+            cluster_id: None,
+            on_event: &|_| {},
+        };
+        host.platform.join(&join).await?;
+        confirm::wait_for_etcd(host, &|_| {}).await.map(drop)
     }
 
     /// Starts the API server, and waits until it is ready.
@@ -503,9 +508,9 @@ impl Recovery {
     /// Returns an error if the API server does not become ready.
     #[deprecated(note = "use `recover::run`")]
     pub async fn start_api_server(&self, host: &Host) -> Result<(), Error> {
-        self.install_api_server_manifest()?;
+        self.pods.install_api_server_manifest()?;
         if host.api_url().is_some() {
-            confirm::wait_for_api_server(host, self.kubernetes_dir(), &|_| {}).await?;
+            control_plane::wait_for_api_server(host, self.pods.kubernetes_dir(), &|_| {}).await?;
         }
         Ok(())
     }

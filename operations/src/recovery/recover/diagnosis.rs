@@ -4,7 +4,6 @@ use etcdr_schemas::lineage::{BreakKind, relate};
 
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::{MemberState, MemberStatus, Peer};
-use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// The problem that must be fixed first. The public `Situation` and `Verdict` describe each
 /// variant.
@@ -125,10 +124,7 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Diagnosis> {
 
     let problems = [
         (facts.member.is_none() && has_only_shared_files, Diagnosis::NoSavedFiles),
-        (
-            health.missing_files.iter().any(|file| is_shared_across_hosts(file)),
-            Diagnosis::FilesMissing,
-        ),
+        (health.lacks_shared_file(), Diagnosis::FilesMissing),
         (
             !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none(),
             Diagnosis::OtherAuthorities,

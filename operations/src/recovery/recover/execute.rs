@@ -1,14 +1,10 @@
 //! Executes a recovery plan. Restores and joins are recorded in the journal, and each of their
 //! steps is safe to repeat.
 
-pub(super) mod checklist;
-mod components;
 pub(super) mod join;
-mod node_role;
 mod restore;
 mod save;
 mod space;
-pub(super) mod steps;
 pub(super) mod unfinished;
 
 use std::fs;
@@ -22,22 +18,15 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use etcdr_schemas::{NoticeKind, Revision, Subcommand};
 
-use self::checklist::run as run_checklist;
-use self::components::ComponentRestarts;
 use self::join::ClusterJoin;
-use self::node_role::restore_role;
 use self::restore::restore_in_place;
 use self::save::save_snapshot;
 use self::space::reclaim_space;
-use self::steps::StepRecorder;
 use super::confirm;
-use super::context::{Context, Event};
-use super::error::{RecoverError, wrap_error_after_changes};
+use super::context::Context;
 use super::host::host_control::Recovery;
 use super::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
 use super::host::local::{LocalDatabase, WalReplayState, database_in, revision_of};
-use super::host::member::LocalMember;
-use super::host::service::Service;
 use super::omissions::Omissions;
 use super::plan::target::ExpectedCluster;
 use super::plan::{
@@ -52,15 +41,19 @@ use super::probe::facts::RecoveryFacts;
 use super::probe::members::is_same_host;
 use super::probe::replay;
 use super::probe::split::Split;
-use super::report::findings::{describe_restore_source, format_paths};
-use super::report::manual::{host_instruction, instruction_without_host};
+use super::report::findings::describe_restore_source;
 use super::request::{Action, JoinOptions, RecoveryRequest};
-use super::wait::{POD_START_STOP_TIMEOUT, PollTimer};
 use crate::Error;
 use crate::archive::BuiltMoment;
 use crate::backup::host_files::agent_config;
+use crate::error::recover::{RecoverError, unconfirmed_recovery_error, wrap_error_after_changes};
+use crate::platform::control::Recovered;
+use crate::platform::member::LocalMember;
 use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::{DATABASE, Source};
+use crate::support::instructions::{format_paths, host_instruction, instruction_without_host};
+use crate::support::steps::StepRecorder;
+use crate::support::wait::{Event, POD_START_STOP_TIMEOUT, PollTimer};
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -181,7 +174,7 @@ impl RecoveryRun<'_> {
             }
             RecoveryTask::ResumeInterrupted(journal) => *journal,
             RecoveryTask::AlreadyJoined => {
-                self.start_control_plane(host, false).await?;
+                self.confirm_platform(host, false).await?;
                 self.report.running = true;
                 return Ok(());
             }
@@ -243,22 +236,22 @@ impl RecoveryRun<'_> {
         }
     }
 
-    /// Restores the missing host files, and restarts the kubelet if its kubeconfig was among them.
+    /// Restores the missing host files, and makes the services use them.
     async fn restore_host_files(&self) -> Result<(), Error> {
         let Some(saved) = &self.facts.backups.host_files else { return Ok(()) };
         let health = &self.facts.host_health;
         if let Some(host) = self.facts.member.as_ref().filter(|_| health.needs_restorable_files) {
             let missing =
                 saved.files.iter().filter(|it| health.restorable_files.contains(&it.path));
-            Service::new(self.host_control, host).prepare_for_settings(missing).await?;
+            host.platform.hold_for_files(&missing.collect::<Vec<_>>()).await?;
         }
         let count = self.host_control.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(());
         }
 
-        if health.restorable_files.iter().any(|file| file.ends_with("kubelet.conf")) {
-            self.host_control.restart_kubelet().await;
+        if let Some(host) = &self.facts.member {
+            host.platform.reload(&health.restorable_files).await?;
         }
         let files = counted(count, "host file");
         self.steps.record(format!("Restored {files} from snapshot {}", saved.snapshot));
@@ -270,8 +263,8 @@ impl RecoveryRun<'_> {
         let can_start =
             self.facts.local_revision().is_some() && self.facts.unfinished_journal().is_none();
         let restored_settings =
-            self.facts.host_health.needs_restorable_files && !self.facts.is_etcd_manifest_parked;
-        if can_start && Service::new(self.host_control, host).is_held_for_files(restored_settings) {
+            self.facts.host_health.needs_restorable_files && !self.facts.is_held;
+        if can_start && host.platform.is_held_for_files(restored_settings) {
             self.start_parked_pods(host).await?;
         }
 
@@ -323,14 +316,14 @@ impl RecoveryRun<'_> {
     /// Starts the pods with unchanged manifests, and waits for the etcd process. etcd may still
     /// need the other members before it can serve.
     async fn start_parked_pods(&self, host: &LocalMember) -> Result<(), Error> {
-        let service = Service::new(self.host_control, host);
-        service.release().await?;
+        host.platform.release().await?;
+        self.host_control.finish_untouched_journal()?;
 
         let mut wait = PollTimer::start(self.context.on_event);
-        while !service.is_running().await {
-            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, service.start_description()).await {
+        while !host.platform.is_running().await {
+            if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, host.profile.phrases.start).await {
                 let reason = "no etcd process is running".to_owned();
-                return Err(service.not_ready_error(reason));
+                return Err(host.platform.not_ready_error(reason));
             }
         }
         self.steps.record("Started etcd on its existing data");
@@ -338,9 +331,8 @@ impl RecoveryRun<'_> {
     }
 
     async fn stop_pods(&self, host: &LocalMember) -> Result<(), Error> {
-        let service = Service::new(self.host_control, host);
-        service.stop(self.context.on_event).await?;
-        self.steps.record(service.describe_stop());
+        host.platform.hold(self.context.on_event).await?;
+        self.steps.record(&host.profile.phrases.held);
         Ok(())
     }
 
@@ -405,21 +397,16 @@ impl RecoveryRun<'_> {
         mut journal: Journal,
     ) -> Result<(), Error> {
         let is_restore = !matches!(journal.origin, Origin::Cluster(_));
-        let service = Service::new(self.host_control, host);
         match journal.origin.clone() {
             _ if journal.done == RecoveryPhase::Confirmed => {
-                service.release().await?;
-                confirm::wait_for_etcd(host, &service, self.context.on_event).await?;
+                host.platform.release().await?;
+                confirm::wait_for_etcd(host, self.context.on_event).await?;
             }
             Origin::Cluster(url) => Box::pin(self.join_cluster(host, &url, &mut journal)).await?,
             _ => Box::pin(self.restore_and_start_etcd(host, &mut journal)).await?,
         }
 
-        service.finish().await?;
-        self.start_control_plane(host, is_restore).await?;
-        if is_restore && !journal.is_plain_etcd {
-            self.report.next.extend(service.kubernetes_advice().map(str::to_owned));
-        }
+        self.confirm_platform(host, is_restore && !journal.is_plain_etcd).await?;
         if is_restore {
             self.report_missing_members(host, &journal).await;
         }
@@ -467,14 +454,13 @@ impl RecoveryRun<'_> {
         journal: &mut Journal,
     ) -> Result<(), Error> {
         let Self { context, host_control, .. } = *self;
-        let service = Service::new(host_control, host);
         let mut restore_receipt = receipt_in(&host.data_dir, journal);
 
         if journal.done == RecoveryPhase::Decided {
             self.stop_for_journal(host, journal).await?;
             Box::pin(self.stage_source_database(host, journal)).await?;
             if restore_receipt.is_none() {
-                service.prepare_directories().await?;
+                host.platform.prepare_directories().await?;
                 let work =
                     Box::pin(restore_in_place(context, host, journal, self.built_source.take()));
                 restore_receipt = Some(
@@ -493,8 +479,8 @@ impl RecoveryRun<'_> {
         let missing_receipt =
             || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
         let restore_receipt = restore_receipt.ok_or_else(missing_receipt)?;
-        service.start_restored(&host.single_member_initial_cluster()).await?;
-        let client = confirm::wait_for_etcd(host, &service, context.on_event).await?;
+        host.platform.start_restored().await?;
+        let client = confirm::wait_for_etcd(host, context.on_event).await?;
         confirm::check_cluster_identity(
             &client,
             restore_receipt.plan.cluster_id,
@@ -563,11 +549,10 @@ impl RecoveryRun<'_> {
     ) -> Result<(), Error> {
         let Self { context, host_control, .. } = *self;
         let on_event = context.on_event;
-        let service = Service::new(host_control, host);
         let mut join = ClusterJoin {
-            service: &service,
             host,
             cluster_url: url,
+            clock: &*context.clock,
             cluster_id: journal.joined_cluster,
             on_event,
         };
@@ -588,7 +573,7 @@ impl RecoveryRun<'_> {
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
             host_control.write_journal(journal)?;
-            join.retire_old_member((context.clock)()).await?;
+            join.retire_old_member().await?;
             journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!(
@@ -597,12 +582,12 @@ impl RecoveryRun<'_> {
             ));
         }
 
-        join.become_voter((context.clock)()).await?;
-        let client = confirm::wait_for_etcd(host, &service, on_event).await?;
+        host.platform.join(&join).await?;
+        let client = confirm::wait_for_etcd(host, on_event).await?;
         if let Some(cluster_id) = join.cluster_id {
             confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
         }
-        join.disarm_stale_alarms().await.map_err(confirm::unconfirmed_recovery_error)?;
+        join.disarm_stale_alarms().await.map_err(unconfirmed_recovery_error)?;
 
         self.record_completed_phase(journal, RecoveryPhase::Confirmed)?;
         self.steps.record("Joined the cluster as a voting member");
@@ -640,51 +625,19 @@ impl RecoveryRun<'_> {
         Ok(expectation)
     }
 
-    /// Starts the API server and waits until it is ready, then restarts the other control-plane
-    /// components. After a restore, also runs the post-restore checklist.
-    async fn start_control_plane(
+    /// Starts and checks whatever depends on etcd, and reports what is left to do.
+    async fn confirm_platform(
         &mut self,
         host: &LocalMember,
-        is_restore: bool,
+        is_kubernetes_restore: bool,
     ) -> Result<(), Error> {
-        let Some(host) = host.kubeadm_host() else { return Ok(()) };
-        let host_control = self.host_control;
-        let mut api_server = None;
-        if host.api_server.is_some() {
-            host_control.install_api_server_manifest()?;
-            let directory = host_control.kubernetes_dir();
-            api_server =
-                Some(confirm::wait_for_api_server(host, directory, self.context.on_event).await?);
-            self.steps.record("The API server is ready, and can list Secrets");
-        }
-
-        let ComponentRestarts { restarted, pending } =
-            components::restart_controllers_and_kubelet(host_control, self.context.on_event)
-                .await?;
-        if !restarted.is_empty() {
-            self.steps.record(format!("Restarted {}", restarted.join(", ")));
-        }
-        if !pending.is_empty() {
-            self.report.next.push(format!(
-                "Restart {} manually. etcdr could not confirm the restart, and an old process may \
-                 act on stale data",
-                pending.join(", ")
-            ));
-        }
-
-        let Some(api_server) = api_server else { return Ok(()) };
-        let peers: Vec<_> = self.facts.peers.iter().map(|peer| &peer.member).collect();
-        match restore_role(&api_server, &host.name, &peers, self.context.on_event).await {
-            Ok(false) => {}
-            Ok(true) => self.steps.record("Marked the Node as a control-plane node again"),
-            Err(error) => self.report.next.push(format!(
-                "Check that this host's Node has the control-plane role ({error}). To restore the \
-                 role, run: kubeadm init phase mark-control-plane"
-            )),
-        }
-        if is_restore {
-            self.report.next.extend(run_checklist(host, &api_server).await);
-        }
+        let recovered = Recovered {
+            is_kubernetes_restore,
+            peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
+            steps: &self.steps,
+            on_event: self.context.on_event,
+        };
+        self.report.next.extend(host.platform.confirm(&recovered).await?);
         Ok(())
     }
 

@@ -13,7 +13,6 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use self::target::was_restored_after_revision;
 use super::diagnosis::{Diagnosis, diagnose};
-use super::error::RecoverError;
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
 use super::probe::backups::LiveCluster;
@@ -22,6 +21,7 @@ use super::probe::members::Peer;
 use super::probe::split::{Holder, Side, Split};
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
+use crate::error::recover::RecoverError;
 
 /// The diagnosis, and the task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
@@ -433,7 +433,7 @@ pub(crate) fn check_no_split_brain(
         // Once the restored etcd has been started, responding members may have joined it.
         RecoveryTask::ResumeInterrupted(journal)
             if !matches!(journal.origin, Origin::Cluster(_))
-                && (journal.done == RecoveryPhase::Decided || facts.is_etcd_manifest_parked) =>
+                && (journal.done == RecoveryPhase::Decided || facts.is_held) =>
         {
             &journal.stopped
         }
@@ -465,7 +465,7 @@ fn check_cluster_not_replaced(facts: &RecoveryFacts, task: &RecoveryTask) -> Res
     // Restoring host files starts etcd only if the static pod manifests are among the files.
     let starts_etcd = *task == RecoveryTask::StartPods
         || facts.host_health.needs_restorable_files
-        || facts.is_etcd_manifest_parked;
+        || facts.is_held;
     let replacement = facts.peers.iter().find(|peer| {
         peer.state.status().is_some_and(|status| {
             facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)

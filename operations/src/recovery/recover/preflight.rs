@@ -15,20 +15,17 @@ use self::source::{CheckedSource, SourceSearch};
 use self::space::check_space_for_restore;
 use super::cause::find_blocker;
 use super::context::Context;
-use super::error::RecoverError;
-use super::host::host_control::pod_for_existing_cluster;
 use super::host::journal::Origin;
-use super::host::member::LocalMember;
-use super::host::member::Runner;
 use super::omissions::Omissions;
 use super::plan::RecoveryTask;
 use super::plan::target::ExpectedCluster;
 use super::probe::connect_options;
 use super::probe::facts::{JournalState, RecoveryFacts};
-use super::probe::health::MIN_FREE_BYTES;
-use super::probe::unit_probe::check_unit;
 use super::request::RecoveryRequest;
 use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::platform::health::MIN_FREE_BYTES;
+use crate::platform::member::LocalMember;
 use crate::support::skipped::SkippedData;
 
 /// The results of the checks.
@@ -142,9 +139,7 @@ async fn check_task(
                 return Ok(Some(checked));
             }
         }
-        RecoveryTask::ResumeInterrupted(_) => {
-            host.unit().map(|unit| check_unit(facts, unit)).transpose()?;
-        }
+        RecoveryTask::ResumeInterrupted(_) => check_settings(facts, host)?,
         _ => {}
     }
     Ok(None)
@@ -159,12 +154,7 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
     if let Some(address) = facts.host_health.lost_address {
         return Err(RecoverError::AddressLost(address).into());
     }
-    match &host.runner {
-        Runner::StaticPod(pods) => {
-            pod_for_existing_cluster(&pods.etcd, &host.single_member_initial_cluster())?;
-        }
-        Runner::Systemd(unit) => check_unit(facts, unit)?,
-    }
+    check_settings(facts, host)?;
     if let Some(free) = facts.host_health.free_disk_bytes.filter(|free| *free < MIN_FREE_BYTES) {
         return Err(Error::NoRoom { needed: MIN_FREE_BYTES, free });
     }
@@ -176,4 +166,9 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
         Some(cause) => Err(RecoverError::EtcdCannotServe(cause.describe()).into()),
         None => Ok(()),
     }
+}
+
+fn check_settings(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
+    let saved = facts.backups.host_files.as_ref();
+    host.platform.check_settings(&facts.host_health, saved, !facts.peers.is_empty())
 }

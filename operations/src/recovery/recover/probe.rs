@@ -7,18 +7,15 @@ mod comparison;
 pub(super) mod declarations;
 mod deleted;
 pub(super) mod facts;
-pub(super) mod files;
 pub(super) mod former_data;
 pub(super) mod health;
 pub(super) mod members;
 mod obstacles;
 pub(super) mod overtaken;
-pub(super) mod platform;
 pub(super) mod replay;
 pub(super) mod spare_dir;
 pub(super) mod split;
 pub(super) mod startup;
-pub(super) mod unit_probe;
 mod writable;
 
 use std::io::Write as _;
@@ -37,26 +34,25 @@ use self::comparison::RecordReader;
 use self::declarations::StopDeclarations;
 use self::deleted::forget_undeleted_objects;
 use self::facts::{JournalState, RecoveryFacts};
-use self::files::{find_saved_tls_files, regular_file_content};
 use self::former_data::find_former_database;
-use self::health::HostHealth;
+use self::health::read_host_health;
 use self::members::{MemberState, is_same_host};
-use self::platform::default_data_dir;
-use self::unit_probe::find_unit;
 use super::context::Context;
 use super::host::host_control::Recovery;
 use super::host::journal::Journal;
 use super::host::local::{self, LocalDatabase, WalReplayState};
-use super::host::member::LocalMember;
-use super::host::service::Service;
 use super::request::{Action, JoinOptions, RecoveryRequest};
-use super::wait::PollTimer;
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::platform::member::LocalMember;
+use crate::platform::saved::{find_saved_tls_files, regular_file_content};
+use crate::platform::unmanaged::default_data_dir;
 use crate::recovery::restore::open_source;
 use crate::snapshots::resolve::{Source, snapshot_in_backup_directory};
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
+use crate::support::wait::PollTimer;
+use crate::systemd::{UnitSearch, is_systemd_running};
 
 /// Examines this host, the backups and the members, and returns the results.
 pub(crate) async fn gather_facts(
@@ -64,13 +60,15 @@ pub(crate) async fn gather_facts(
     context: &Context<'_>,
 ) -> Result<(RecoveryFacts, Recovery), Error> {
     let mut wait = PollTimer::start(context.on_event);
-    let host = Recovery::new(&request.manifests).host()?;
+    // A unit cannot be read without the saved files, because a package's defaults look valid.
+    let search = MemberSearch { units: None, ..member_search(request, context) };
+    let host = detect(search, HostView::OnDisk)?.member;
 
     // Revisions only increase. Query the members after reading the backups, so that a healthy
     // member never appears to be behind them.
     let backups = AvailableBackups::read(request, context, host.as_ref());
     let backups = wait.run_attempt("the repository", backups).await;
-    let (mut facts, recovery) = read_host_facts(request, context, host, backups)?;
+    let (mut facts, recovery) = read_host_facts(request, context, backups)?;
 
     facts.spare_dir = spare_dir::find_spare_dir(context, &facts);
     read_packed_source(context, &mut facts).await;
@@ -87,7 +85,7 @@ pub(crate) async fn gather_facts(
         }
     }
     drop_cloned_cluster_peers(&mut facts);
-    check_journal(request, &recovery, &mut facts).await;
+    check_journal(request, &mut facts).await;
     if facts.own_status_if_serving().is_some() || facts.serving_peer().is_some() {
         let search = Box::pin(facts.backups.finish_deletion_search(context));
         PollTimer::start(context.on_event).run_attempt("the repository", search).await;
@@ -99,7 +97,7 @@ pub(crate) async fn gather_facts(
         let mut wait = PollTimer::start(context.on_event);
         let comparison = Box::pin(find_splits(request, &reader, &mut facts));
         wait.run_attempt("the comparison of the data", comparison).await;
-        let inspection = Box::pin(inspect_service(request, context, &recovery, &mut facts));
+        let inspection = Box::pin(inspect_service(request, context, &mut facts));
         PollTimer::start(context.on_event).run_attempt("the state of etcd", inspection).await;
     }
 
@@ -111,7 +109,7 @@ pub(crate) async fn gather_facts(
 }
 
 /// Determines whether an interrupted recovery would still replace the data, and whether it may.
-async fn check_journal(request: &RecoveryRequest, recovery: &Recovery, facts: &mut RecoveryFacts) {
+async fn check_journal(request: &RecoveryRequest, facts: &mut RecoveryFacts) {
     let pending = facts.journal.as_ref().filter(|it| it.awaits_replacement(&facts.data_dir));
     let Some(journal) = pending else { return };
     if let Some(data) = facts.database.as_mut().filter(|data| data.raft_position.is_none()) {
@@ -120,9 +118,10 @@ async fn check_journal(request: &RecoveryRequest, recovery: &Recovery, facts: &m
 
     facts.journal_state = JournalState::Pending;
     if let Some(reason) = overtaken::find_overtaking(&request.action, facts, journal) {
-        let holds_api_server = recovery.is_api_server_stopped();
+        let holds_api_server =
+            facts.member.as_ref().is_some_and(|member| member.platform.is_api_server_held());
         facts.journal_state = JournalState::Abandoned { reason, holds_api_server };
-        facts.is_stopped_with_original_data &= facts.is_etcd_manifest_parked || holds_api_server;
+        facts.is_stopped_with_original_data &= facts.is_held || holds_api_server;
     }
 }
 
@@ -130,11 +129,10 @@ async fn check_journal(request: &RecoveryRequest, recovery: &Recovery, facts: &m
 async fn inspect_service(
     request: &RecoveryRequest,
     context: &Context<'_>,
-    recovery: &Recovery,
     facts: &mut RecoveryFacts,
 ) {
     let Some(member) = &facts.member else { return };
-    let mut service = Service::new(recovery, member).inspect().await;
+    let mut service = member.platform.inspect().await;
     if facts.own_member_state.status().is_none() {
         service.lock_holder = obstacles::find_lock_holder(member, &service);
     }
@@ -182,8 +180,13 @@ async fn read_cluster(
         if Box::pin(startup::wait_for_election(context, connect, facts)).await {
             listed = Box::pin(read_members(request, context, connect, facts)).await;
         }
-        facts.api_server_problems =
-            Box::pin(startup::check_api_servers(context, facts, recovery.kubernetes_dir())).await;
+        facts.api_server_problems = match &facts.member {
+            Some(member) if facts.own_status_if_serving().is_some() => {
+                let peers: Vec<_> = facts.current_peers().map(|peer| &peer.member).collect();
+                member.platform.api_server_problems(&peers, context.on_event).await
+            }
+            _ => Vec::new(),
+        };
     }
     if request.action.replaces_data() {
         let sampling = Box::pin(reader.sample_members(facts));
@@ -211,26 +214,34 @@ async fn read_packed_source(context: &Context<'_>, facts: &mut RecoveryFacts) {
     }
 }
 
+fn member_search<'a>(request: &'a RecoveryRequest, context: &'a Context<'_>) -> MemberSearch<'a> {
+    let units = UnitSearch {
+        name: request.unit.as_deref(),
+        data_dir: request.data_dir.as_deref(),
+        endpoint: Some(&context.settings.config.etcd.endpoint),
+    };
+    MemberSearch {
+        host_name: &context.host_name,
+        manifests: Some(&request.manifests),
+        units: (!request.ignores_systemd && is_systemd_running()).then_some(units),
+        settings: Some(context.settings),
+    }
+}
+
 /// Builds the facts from this host's manifests, data directory and journal.
 fn read_host_facts(
     request: &RecoveryRequest,
     context: &Context<'_>,
-    kubeadm: Option<Host>,
     mut backups: AvailableBackups,
 ) -> Result<(RecoveryFacts, Recovery), Error> {
-    let found = match &kubeadm {
-        Some(_) => Ok(None),
-        None => find_unit(request, context, &mut backups.host_files),
+    let view = HostView::Restored {
+        saved: &mut backups.host_files,
+        keeps_unknown_files: request.action == Action::RestoreFiles,
     };
+    let Detection { member: host, problem } = detect(member_search(request, context), view)?;
     let saved_files = backups.host_files.as_ref();
-    let host = match found.clone() {
-        Ok(Some(unit)) => Some(LocalMember::from_unit(unit, &context.settings.own_member()?)),
-        _ => kubeadm.or_else(|| saved_files?.host.clone()).as_ref().map(LocalMember::from_kubeadm),
-    };
-    let unit = host.as_ref().and_then(LocalMember::unit);
-    let recovery = unit
-        .map_or_else(|| Recovery::new(&request.manifests), |unit| Recovery::for_unit(&unit.name));
-    let is_held = host.as_ref().is_some_and(|host| Service::new(&recovery, host).is_held());
+    let recovery = Recovery::of(host.as_ref(), &request.manifests);
+    let is_held = host.as_ref().is_some_and(|host| host.platform.is_held());
     let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
     let data_dir = match (&host, &request.data_dir) {
         (Some(host), _) => host.data_dir.clone(),
@@ -239,22 +250,12 @@ fn read_host_facts(
     };
 
     let now = (context.clock)();
-    let kubeadm = host.as_ref().and_then(LocalMember::kubeadm_host);
-    let mut health = HostHealth::read(&request.manifests, kubeadm, &data_dir, saved_files, now);
-    if let Some(unit) = unit {
-        health.adapt_to_unit(unit, saved_files);
-    }
-    if let Some(member) = &host {
-        health.check_member(member, now);
-    }
+    let health = read_host_health(&recovery.layout, host.as_ref(), &data_dir, saved_files, now);
 
-    // A unit that failed to start, or that a package started, leaves a database without writes.
     let is_stub = |data: &LocalDatabase| {
-        let is_restorable = |file| health.restorable_files.contains(file);
+        let has_wal = data.wal_dir.is_some();
         data.revision == Some(Revision::FIRST)
-            && unit.is_some_and(|unit| {
-                data.wal_dir.is_none() || unit.definition_files.iter().any(is_restorable)
-            })
+            && host.as_ref().is_some_and(|it| it.platform.leaves_empty_database(has_wal, &health))
     };
     let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
     let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
@@ -269,11 +270,11 @@ fn read_host_facts(
     let facts = RecoveryFacts {
         is_stopped_with_original_data: is_untouched
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
-        is_etcd_manifest_parked: is_held,
+        is_held,
         is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
         member: host,
-        unit_problem: found.err(),
+        unit_problem: problem.map(|problem| problem.to_string()),
         host_health: health,
         database: data,
         backups,
@@ -314,15 +315,16 @@ pub(crate) fn connect_options(
         None => context.settings.own_member()?,
     };
 
-    let from_unit = facts
-        .unit()
+    let of_member = facts
+        .member
+        .as_ref()
         .and(facts.backups.host_files.as_ref())
         .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
     let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
     let replacements =
-        saved.or(from_unit.as_ref()).filter(|_| !has_credentials).into_iter().flatten();
+        saved.or(of_member.as_ref()).filter(|_| !has_credentials).into_iter().flatten();
 
     let mut handles = Vec::new();
     for (path, file) in paths.into_iter().zip(replacements) {
@@ -482,8 +484,7 @@ async fn check_local_databases(
     if !lists_sources {
         return;
     }
-    facts.database_copies =
-        local::find_database_copies(&facts.data_dir, recovery.kubernetes_dir()).await;
+    facts.database_copies = local::find_database_copies(&facts.data_dir, &recovery.layout).await;
 
     if let Some(requested) = &mut facts.requested_database {
         match facts.database.as_ref().filter(|data| data.path == requested.path) {

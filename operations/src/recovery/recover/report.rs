@@ -4,6 +4,5 @@ pub(super) mod advice;
 mod choice;
 pub(super) mod findings;
 pub(super) mod instructions;
-pub(super) mod manual;
 pub(super) mod reinstall;
 pub(super) mod remedy;

@@ -9,7 +9,6 @@ use etcdr_schemas::report::{RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
 use super::diagnosis::{Diagnosis, diagnose};
-use super::error::{RecoverError, wrap_error_after_changes};
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplayState, WalReplaySummary};
 use super::plan::target::{ExpectedCluster, JoinRejection};
@@ -18,7 +17,6 @@ use super::plan::{
     check_no_split_brain, plan_recovery,
 };
 use super::probe::facts::RecoveryFacts;
-use super::probe::files::SavedFiles;
 use super::probe::members::MemberState::{
     ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
 };
@@ -29,7 +27,11 @@ use super::report::instructions;
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
 use crate::archive::MassDeletion;
+use crate::error::recover::{RecoverError, wrap_error_after_changes};
 use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::platform::kubeadm;
+use crate::platform::member::LocalMember;
+use crate::platform::saved::SavedFiles;
 use crate::recovery::records::RecordEvidence;
 
 mod causes;
@@ -98,6 +100,11 @@ fn database(directory: &str, revision: i64) -> LocalDatabase {
     }
 }
 
+fn kubeadm_member(etcd: &str) -> LocalMember {
+    let host = Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap();
+    kubeadm::member(&host, &kubeadm::pods::StaticPods::new(MANIFESTS.as_ref()))
+}
+
 fn healthy_facts() -> RecoveryFacts {
     let etcd = "[--name=cp1, --data-dir=/d, '--initial-advertise-peer-urls=https://cp1:2380', \
         '--advertise-client-urls=https://cp1:2379']";
@@ -108,9 +115,7 @@ fn healthy_facts() -> RecoveryFacts {
     };
 
     let mut facts = RecoveryFacts::new("cp1".into(), "/d".into());
-    facts.member = Some(super::host::member::LocalMember::from_kubeadm(
-        &Host::new(StaticPod::parse(etcd).unwrap(), None).unwrap(),
-    ));
+    facts.member = Some(kubeadm_member(etcd));
     facts.backups.members = (1..=3).map(member).collect();
     facts.database = Some(database("/d", 100));
     facts.own_member_state = Serving(status(100));
@@ -601,8 +606,13 @@ fn same_request_resumes_journal() {
     for (done, action, changes, is_continued) in cases {
         let mut facts = facts_with(changes);
         let (key, origin) = (join(rollback).journal_key(), Origin::Cluster(url()));
-        let host = facts.kubeadm_host().unwrap();
-        let journal = Journal::new(host, key, origin, String::new(), DateTime::UNIX_EPOCH);
+        let journal = Journal::for_data_dir(
+            &facts.data_dir,
+            key,
+            origin,
+            String::new(),
+            DateTime::UNIX_EPOCH,
+        );
         facts.journal = Some(Journal { done, ..journal });
 
         let task = plan_recovery(&request(action.clone()), &facts).unwrap().task;
@@ -637,8 +647,13 @@ fn later_outage_is_not_a_repetition() {
             facts.requested_database = Some(database(&path.to_string_lossy(), 100));
         }
         let (origin, began) = (Origin::Moment(String::new()), DateTime::UNIX_EPOCH);
-        let host = facts.kubeadm_host().unwrap();
-        let journal = Journal::new(host, action.journal_key(), origin, String::new(), began);
+        let journal = Journal::for_data_dir(
+            &facts.data_dir,
+            action.journal_key(),
+            origin,
+            String::new(),
+            began,
+        );
         let before = Some("/d.old".into());
         facts.journal = Some(Journal { done: RecoveryPhase::Started, before, ..journal });
 

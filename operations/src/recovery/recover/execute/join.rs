@@ -3,29 +3,29 @@
 //! [`crate::recovery::member::join`] decides each membership change, as it does for the supervisor.
 //! Every step is derived from the current member list, so an interrupted join is safe to repeat.
 
-use chrono::{DateTime, Utc};
+use async_trait::async_trait;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::ClusterId;
 
-use crate::Error;
+use crate::platform::control::{Admission, Learner};
+use crate::platform::layout::host_file_error;
+use crate::platform::member::LocalMember;
 use crate::recovery::member::aside::move_aside;
 use crate::recovery::member::join::{Obstacle, Step};
-use crate::recovery::recover::host::host_control::host_file_error;
-use crate::recovery::recover::host::member::LocalMember;
-use crate::recovery::recover::host::service::Service;
 use crate::recovery::recover::preflight::admission::{
     LEARNER_CATCH_UP_TIMEOUT, query_membership, wait_out_obstacle,
 };
-use crate::recovery::recover::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::{Clock, Error};
 
 /// The process of joining this host to the cluster at `cluster_url`.
 pub(crate) struct ClusterJoin<'a> {
-    pub(crate) service: &'a Service<'a>,
     pub(crate) host: &'a LocalMember,
     /// The client URL of a member of the cluster to join.
     pub(crate) cluster_url: &'a str,
     /// The ID of the cluster at `cluster_url`, or `None` until it has been identified.
     pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) clock: &'a Clock,
     pub(crate) on_event: EventCallback<'a>,
 }
 
@@ -41,6 +41,41 @@ enum JoinProgress {
     BecameVoter,
 }
 
+#[async_trait]
+impl Admission for ClusterJoin<'_> {
+    async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), Error> {
+        let mut wait = PollTimer::start(self.on_event);
+        // The timeout restarts while the learner is catching up or is queued behind another
+        // learner.
+        let mut stalled_since = wait.elapsed();
+
+        loop {
+            let progress = self.run_next_step(learner).await?;
+            if matches!(progress, Ok(JoinProgress::CatchingUp) | Err(Obstacle::AnotherLearner(_))) {
+                stalled_since = wait.elapsed();
+            }
+            let timeout =
+                (stalled_since + POD_START_STOP_TIMEOUT).min(2 * LEARNER_CATCH_UP_TIMEOUT);
+
+            let waiting_for = match progress {
+                Ok(JoinProgress::BecameVoter) => return Ok(()),
+                Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
+                    self.host.profile.phrases.start
+                }
+                Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
+                Err(obstacle) => {
+                    wait_out_obstacle(&mut wait, timeout, self.cluster_url, &obstacle).await?;
+                    continue;
+                }
+            };
+            if !wait.sleep_before_retry(timeout, waiting_for).await {
+                let reason = format!("timed out waiting for {waiting_for}");
+                return Err(self.host.platform.not_ready_error(reason));
+            }
+        }
+    }
+}
+
 impl ClusterJoin<'_> {
     /// Returns the options for connecting to the cluster to join.
     fn connect_options(&self) -> ConnectOptions {
@@ -49,13 +84,13 @@ impl ClusterJoin<'_> {
 
     /// Removes this host's old member from the cluster, and moves its data aside. etcd on this host
     /// must already be stopped.
-    pub(crate) async fn retire_old_member(&self, now: DateTime<Utc>) -> Result<(), Error> {
+    pub(crate) async fn retire_old_member(&self) -> Result<(), Error> {
         let mut wait = PollTimer::start(self.on_event);
         while let Err(obstacle) = self.remove_old_member().await {
             wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
                 .await?;
         }
-        self.move_data_aside(now)
+        self.move_data_aside()
     }
 
     async fn remove_old_member(&self) -> Result<(), Obstacle> {
@@ -67,51 +102,18 @@ impl ClusterJoin<'_> {
         others.carry_out(&others.next(&own_member)?, &own_member).await
     }
 
-    fn move_data_aside(&self, now: DateTime<Utc>) -> Result<(), Error> {
+    fn move_data_aside(&self) -> Result<(), Error> {
         let LocalMember { data_dir, wal_dir, .. } = self.host;
         let reason = "the member joined a cluster, which gives it its data";
-        let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, now);
+        let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, (self.clock)());
         moved.map(drop).map_err(host_file_error(data_dir))
-    }
-
-    /// Adds this host as a learner, starts etcd, and promotes the learner once it has caught up.
-    pub(crate) async fn become_voter(&self, now: DateTime<Utc>) -> Result<(), Error> {
-        let mut wait = PollTimer::start(self.on_event);
-        // The timeout restarts while the learner is catching up or is queued behind another
-        // learner.
-        let mut stalled_since = wait.elapsed();
-
-        loop {
-            let progress = self.run_next_step(now).await?;
-            if matches!(progress, Ok(JoinProgress::CatchingUp) | Err(Obstacle::AnotherLearner(_))) {
-                stalled_since = wait.elapsed();
-            }
-            let timeout =
-                (stalled_since + POD_START_STOP_TIMEOUT).min(2 * LEARNER_CATCH_UP_TIMEOUT);
-
-            let waiting_for = match progress {
-                Ok(JoinProgress::BecameVoter) => return Ok(()),
-                Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
-                    self.service.start_description()
-                }
-                Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
-                Err(obstacle) => {
-                    wait_out_obstacle(&mut wait, timeout, self.cluster_url, &obstacle).await?;
-                    continue;
-                }
-            };
-            if !wait.sleep_before_retry(timeout, waiting_for).await {
-                let reason = format!("timed out waiting for {waiting_for}");
-                return Err(self.service.not_ready_error(reason));
-            }
-        }
     }
 
     /// Performs the next step of the join. The outer error is fatal, whereas the inner [`Obstacle`]
     /// may be retried.
     async fn run_next_step(
         &self,
-        now: DateTime<Utc>,
+        learner: &dyn Learner,
     ) -> Result<Result<JoinProgress, Obstacle>, Error> {
         let (others, own_member) =
             match query_membership(&self.connect_options(), self.host, self.cluster_id).await {
@@ -127,10 +129,10 @@ impl ClusterJoin<'_> {
         if let Some(member) =
             others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
         {
-            if self.service.is_held() {
-                self.service.release().await?;
+            if self.host.platform.is_held() {
+                self.host.platform.release().await?;
             }
-            self.service.keep_running().await?;
+            self.host.platform.keep_running().await?;
             if !member.learner {
                 return Ok(Ok(JoinProgress::BecameVoter));
             }
@@ -142,15 +144,15 @@ impl ClusterJoin<'_> {
 
         Ok(match others.next(&own_member) {
             Ok(Step::Start { initial_cluster, .. }) => {
-                self.service.start_joining(&initial_cluster).await?;
+                learner.start_joining(&initial_cluster).await?;
                 Ok(self.learner_progress().await)
             }
             Ok(step) => {
                 // If etcd is still running, it belongs to a learner that was removed. The next
                 // learner cannot use that data.
-                if !self.service.is_held() {
-                    self.service.stop(self.on_event).await?;
-                    self.move_data_aside(now)?;
+                if !self.host.platform.is_held() {
+                    self.host.platform.hold(self.on_event).await?;
+                    self.move_data_aside()?;
                 }
                 others.carry_out(&step, &own_member).await.map(|()| JoinProgress::MembershipChanged)
             }
@@ -161,7 +163,7 @@ impl ClusterJoin<'_> {
     /// Returns the learner's progress, based on whether its process is running. The member list
     /// does not show this, because a learner has no name until it has received all data.
     async fn learner_progress(&self) -> JoinProgress {
-        if self.service.is_running().await {
+        if self.host.platform.is_running().await {
             JoinProgress::CatchingUp
         } else {
             JoinProgress::MemberStarting

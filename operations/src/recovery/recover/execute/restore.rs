@@ -11,10 +11,10 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use crate::Error;
 use crate::archive::BuiltMoment;
+use crate::error::recover::RecoverError;
+use crate::platform::member::LocalMember;
 use crate::recovery::recover::context::Context;
-use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::journal::{Journal, Origin};
-use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::preflight::source::RESTORED_HISTORY;
 use crate::recovery::restore;
 use crate::snapshots::resolve::{BuildOptions, Reference, Source};

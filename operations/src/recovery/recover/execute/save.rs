@@ -12,9 +12,9 @@ use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::recovery::recover::context::{AgentFailure, Context};
 use crate::recovery::recover::copies::find_living_ancestor;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::wait::PollTimer;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
+use crate::support::wait::PollTimer;
 
 /// The reason why a recovery has saved no snapshot.
 #[derive(Debug, thiserror::Error)]

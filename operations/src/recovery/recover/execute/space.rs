@@ -9,15 +9,15 @@ use etcdr_repository::Identities;
 use etcdr_schemas::{NoticeKind, Revision};
 
 use super::save::save_snapshot;
-use super::steps::StepRecorder;
 use crate::Error;
 use crate::archive::Finder;
+use crate::error::recover::RecoverError;
 use crate::recovery::reclaim::{self, Outcome};
 use crate::recovery::recover::context::Context;
-use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::wait::PollTimer;
 use crate::support::byte_size::ByteSize;
+use crate::support::steps::StepRecorder;
+use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for the change archive to store the current revision.
 const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);

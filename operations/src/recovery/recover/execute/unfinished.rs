@@ -2,12 +2,12 @@
 
 use etcdr_schemas::plural::counted;
 
-use crate::recovery::recover::context::{Context, Event};
+use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::journal::{Journal, RecoveryPhase};
-use crate::recovery::recover::host::service::Service;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::support::wait::Event;
 
 /// A guard that reports what is stopped, and how to continue, unless the recovery finishes. A
 /// signal drops the recovery's future, so no error path would see it.
@@ -24,8 +24,8 @@ impl Drop for UnfinishedRecovery<'_> {
         let Self { request, context, facts, recovery, is_finished } = *self;
         let Some(member) = facts.member.as_ref().filter(|_| !is_finished) else { return };
 
-        let is_held = Service::new(recovery, member).is_held();
-        let state = match (is_held, recovery.is_api_server_stopped()) {
+        let is_held = member.platform.is_held();
+        let state = match (is_held, member.platform.is_api_server_held()) {
             (true, true) => Some("etcd and the API server are stopped on this host"),
             (true, false) => Some("etcd is stopped on this host"),
             (false, true) => Some("The API server is stopped on this host"),

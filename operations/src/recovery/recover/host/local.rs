@@ -1,7 +1,6 @@
 //! Finds and examines the etcd databases on this host.
 
 use std::cmp::Reverse;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, Snapsh
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
+use crate::platform::layout::{HostLayout, list_paths_with_prefix};
 use crate::recovery::records::RecordSummary;
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
@@ -29,8 +29,6 @@ use crate::support::skipped::SkippedData;
 /// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
 /// the same ID.
 pub(crate) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
-/// The maximum number of entries per directory that are searched for databases.
-const MAX_DIR_ENTRIES: usize = 1000;
 /// The maximum number of database copies to list. Each listed copy is read in full.
 const MAX_DATABASE_COPIES: usize = 8;
 
@@ -310,13 +308,13 @@ pub(crate) fn object_uid(value: &[u8]) -> Option<String> {
 }
 
 /// Finds and checks the databases on this host other than the member's own, highest revision first.
-/// These include the backups that `kubeadm upgrade` leaves in `kubernetes_dir`.
+/// These include the backups that `kubeadm upgrade` leaves.
 pub(crate) async fn find_database_copies(
     data_dir: &Path,
-    kubernetes_dir: &Path,
+    layout: &HostLayout,
 ) -> Vec<LocalDatabase> {
     let mut paths = databases(data_dir);
-    for backup in list_paths_with_prefix(&kubernetes_dir.join("tmp"), "kubeadm-backup-etcd-") {
+    for backup in layout.upgrade_backups() {
         paths.extend(database_in(&backup));
         paths.extend(
             list_paths_with_prefix(&backup, "").filter_map(|directory| database_in(&directory)),
@@ -350,20 +348,6 @@ pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
     paths.sort();
     paths.dedup();
     paths
-}
-
-/// Lists the directory entries whose name starts with `prefix`, skipping the staging directories of
-/// unfinished restores.
-pub(crate) fn list_paths_with_prefix(
-    directory: &Path,
-    prefix: &str,
-) -> impl Iterator<Item = PathBuf> + use<> {
-    let prefix = prefix.to_owned();
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
-    entries.filter_map(move |entry| {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        (name.starts_with(&prefix) && !name.contains(".etcdr-partial")).then(|| entry.path())
-    })
 }
 
 /// Returns the path of the database under `path`, which may be a data directory or its `member` or

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
-use crate::recovery::recover::error::RecoverError;
+use crate::error::recover::RecoverError;
 use crate::recovery::recover::probe::addresses::{Overlap, PeerAddresses};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberStatus;

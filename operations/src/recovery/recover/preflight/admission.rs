@@ -6,13 +6,13 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::{ClusterId, Revision};
 
 use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::platform::member::LocalMember;
 use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember};
-use crate::recovery::recover::error::RecoverError;
-use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::plan::target::{ExpectedCluster, JoinRejection};
 use crate::recovery::recover::probe::addresses::is_loopback_url;
 use crate::recovery::recover::probe::members::{self, MemberState, MemberStatus};
-use crate::recovery::recover::wait::{EventCallback, PollTimer};
+use crate::support::wait::{EventCallback, PollTimer};
 
 /// The peer URL of an etcd without settings.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

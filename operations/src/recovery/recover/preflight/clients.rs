@@ -8,7 +8,7 @@ use etcdr_schemas::escape::escape;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::recovery::recover::error::RecoverError;
+use crate::error::recover::RecoverError;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::request::{LeaseChoice, RecoveryRequest};

@@ -7,8 +7,7 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
-use crate::recovery::recover::host::host_control::host_file_error;
+use crate::platform::layout::host_file_error;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::snapshots::get::{EncryptionConfig, KeySource};
 
@@ -18,7 +17,7 @@ const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
 /// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
 /// file is missing. Returns the default if the API server does not use one.
 pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<EncryptionConfig, Error> {
-    let path = facts.kubeadm_host().and_then(Host::encryption_config_on_host);
+    let path = facts.control_plane().and_then(|it| it.encryption_config.clone());
     let Some(path) = path else { return Ok(EncryptionConfig::default()) };
 
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.content(&path));

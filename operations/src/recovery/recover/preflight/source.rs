@@ -14,8 +14,8 @@ use crate::Error;
 use crate::archive::accounts::stale_accounts_warning;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::backup_cache::is_unreadable_object;
+use crate::error::recover::RecoverError;
 use crate::recovery::recover::context::Context;
-use crate::recovery::recover::error::RecoverError;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::used_bytes_of;
 use crate::recovery::recover::omissions::means_newest;
@@ -24,11 +24,11 @@ use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::replay;
 use crate::recovery::recover::probe::spare_dir::has_ample_room;
 use crate::recovery::recover::request::Action;
-use crate::recovery::recover::wait::PollTimer;
 use crate::recovery::restore::{Fallback, OpenedSource, previous_snapshot};
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{self, BuildOptions, Locate, Reference};
 use crate::support::skipped::{SkipReason, SkippedData};
+use crate::support::wait::PollTimer;
 
 /// The history of a restored point in time: only the current version of each key. The restore marks
 /// all revision history as compacted, and replaying that history could exceed etcd's quota.
@@ -282,7 +282,7 @@ async fn verify_source(
         resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
     };
 
-    if facts.kubeadm_host().is_some_and(|host| host.api_server.is_some()) {
+    if facts.control_plane().is_some_and(|it| it.has_api_server) {
         let config = encryption::load_encryption_config(facts)?;
         encryption::check_decryptable(config, open_keys().await?).await?;
     }
@@ -293,9 +293,10 @@ async fn verify_source(
     };
     let source =
         RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
-    let impact = match facts.unit() {
-        Some(_) => ClientImpact::read(facts, &source, open_keys().await?).await?,
-        None => ClientImpact::default(),
+    let impact = if facts.has_remote_clients() {
+        ClientImpact::read(facts, &source, open_keys().await?).await?
+    } else {
+        ClientImpact::default()
     };
     let is_point_in_time = matches!(built, resolve::Source::PointInTime(..));
     let is_reusable = data_dir.is_some() && is_point_in_time;

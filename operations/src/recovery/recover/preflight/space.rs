@@ -8,9 +8,9 @@ use etcdr_restore_engine::restore::RequiredSpace;
 
 use super::source::CheckedSource;
 use crate::Error;
+use crate::platform::member::LocalMember;
 use crate::recovery::recover::host::host_control::Recovery;
 use crate::recovery::recover::host::local::database_in;
-use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::plan::SourceLocation;
 use crate::recovery::recover::request::RecoveryRequest;
 use crate::snapshots::resolve::Source;
@@ -41,11 +41,7 @@ pub(super) fn check_space_for_restore(
     if let SourceLocation::Database { file, replay, .. } = &checked.source.location
         && (replay.is_some() || database_in(&host.data_dir).as_ref() == Some(file))
     {
-        let recovery = host.unit().map_or_else(
-            || Recovery::new(&request.manifests),
-            |unit| Recovery::for_unit(&unit.name),
-        );
-        let copy = recovery.copied_database();
+        let copy = Recovery::of(Some(host), &request.manifests).copied_database();
         let device =
             |path: &Path| path.ancestors().flat_map(Path::metadata).next().map(|it| it.dev());
         let is_linked = checked.is_complete_file && device(file) == device(&copy);

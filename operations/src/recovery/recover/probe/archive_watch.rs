@@ -11,7 +11,7 @@ use super::members::MemberState;
 use crate::archive::Finder;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::request::{Action, RecoveryRequest};
-use crate::recovery::recover::wait::PollTimer;
+use crate::support::wait::PollTimer;
 
 /// The change archive is watched only if its last change is more recent than this.
 const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);

@@ -13,16 +13,18 @@ use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
-use super::files::{SavedFiles, is_same_host_name};
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
     forked_changes, last_mass_deletion, read_loss_before,
 };
-use crate::kubernetes::kubeadm::Host;
+use crate::kubernetes::kubeadm::{Host, has_any_peer_url};
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
+use crate::platform::member::LocalMember;
+use crate::platform::saved::SavedFiles;
+use crate::platform::saved_search::is_same_host_name;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{cluster_uid, members_of};
 use crate::recovery::recover::request::{Action, Mode, RecoveryRequest};
@@ -112,7 +114,7 @@ impl AvailableBackups {
     pub(crate) async fn read(
         request: &RecoveryRequest,
         context: &Context<'_>,
-        host: Option<&Host>,
+        host: Option<&LocalMember>,
     ) -> Self {
         let mut backups = Self::default();
         if context.settings.config.repository.url.is_empty() {
@@ -203,7 +205,7 @@ impl AvailableBackups {
         &mut self,
         request: &RecoveryRequest,
         context: &Context<'_>,
-        host: Option<&Host>,
+        host: Option<&LocalMember>,
     ) -> Result<(), Error> {
         let settings = context.settings;
         let cluster = &settings.config.cluster;
@@ -310,7 +312,7 @@ impl AvailableBackups {
     async fn read_overview(
         &mut self,
         context: &Context<'_>,
-        host: Option<&Host>,
+        host: Option<&LocalMember>,
         finder: &Finder<'_>,
         listed: &Backups,
         archived: Option<Position>,
@@ -398,7 +400,7 @@ impl AvailableBackups {
         context: &Context<'_>,
         finder: &Finder<'_>,
         snapshots: &[SnapshotId],
-        host: Option<&Host>,
+        host: Option<&LocalMember>,
     ) -> Result<(), Error> {
         self.host_files = find_saved_host_files(context, finder, snapshots, host).await?;
 
@@ -577,9 +579,9 @@ async fn newest_manifest_per_cluster(
     Ok(newest)
 }
 
-fn runs_on_this_host(context: &Context<'_>, host: Option<&Host>, member: &Member) -> bool {
+fn runs_on_this_host(context: &Context<'_>, host: Option<&LocalMember>, member: &Member) -> bool {
     match host {
-        Some(host) => host.runs_member(member),
+        Some(host) => has_any_peer_url(member, &host.peer_urls),
         None => member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url)),
     }
 }
@@ -619,9 +621,9 @@ async fn find_saved_host_files(
     context: &Context<'_>,
     finder: &Finder<'_>,
     snapshots: &[SnapshotId],
-    host: Option<&Host>,
+    host: Option<&LocalMember>,
 ) -> Result<Option<SavedFiles>, Error> {
-    let is_complete = host.is_some_and(|host| host.missing_files().is_empty());
+    let is_complete = host.is_some_and(|host| host.platform.has_all_files());
     let limit =
         if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
     let ids = snapshots.iter().copied().take(limit);

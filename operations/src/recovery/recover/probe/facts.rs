@@ -15,16 +15,15 @@ use etcdr_schemas::{ClusterId, MemberId, Revision};
 use super::addresses::{Overlap, PeerAddresses};
 use super::backups::AvailableBackups;
 use super::declarations::StopDeclarations;
-use super::health::HostHealth;
 use super::members::{MemberState, MemberStatus, Peer};
 use super::split::{Holder, Split};
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::health::HostHealth;
+use crate::platform::member::LocalMember;
+use crate::platform::profile::ControlPlane;
+use crate::platform::status::ServiceStatus;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
-use crate::recovery::recover::host::member::LocalMember;
-use crate::recovery::recover::host::status::ServiceStatus;
 use crate::recovery::recover::request::{Action, JoinOptions};
-use crate::systemd::Unit;
 
 /// The time after which the same command no longer counts as a repetition.
 const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
@@ -90,7 +89,7 @@ pub(crate) struct RecoveryFacts {
     /// `true` if this host was stopped for a recovery and still has its original data.
     pub(crate) is_stopped_with_original_data: bool,
     /// `true` if a recovery holds etcd down.
-    pub(crate) is_etcd_manifest_parked: bool,
+    pub(crate) is_held: bool,
 }
 
 /// The effect that the last recovery can still have on this host's data.
@@ -142,16 +141,17 @@ impl RecoveryFacts {
             journal_state: JournalState::Settled,
             original_database: None,
             is_stopped_with_original_data: false,
-            is_etcd_manifest_parked: false,
+            is_held: false,
         }
     }
 
-    pub(crate) fn kubeadm_host(&self) -> Option<&Host> {
-        self.member.as_ref()?.kubeadm_host()
+    pub(crate) fn control_plane(&self) -> Option<&ControlPlane> {
+        self.member.as_ref()?.profile.control_plane.as_ref()
     }
 
-    pub(crate) fn unit(&self) -> Option<&Unit> {
-        self.member.as_ref()?.unit()
+    /// Returns `true` if a recovery controls this host's member, but not that member's clients.
+    pub(crate) fn has_remote_clients(&self) -> bool {
+        self.member.is_some() && self.control_plane().is_none()
     }
 
     /// Returns the members of this host's cluster, by every account on this host.

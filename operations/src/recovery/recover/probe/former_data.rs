@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use etcdr_schemas::Revision;
 
 use super::facts::RecoveryFacts;
-use super::platform::DEFAULT_DATA_DIRS;
 use super::replay::try_wal_replay;
 use crate::kubernetes::kubeadm::has_any_peer_url;
+use crate::platform::unmanaged::DEFAULT_DATA_DIRS;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplayState};
 

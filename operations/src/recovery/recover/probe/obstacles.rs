@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use etcdr_node::find_certificate_problem;
 use etcdr_restore_engine::LockHolder;
 
-use crate::recovery::recover::host::member::LocalMember;
-use crate::recovery::recover::host::status::{ProcessState, ServiceStatus};
+use crate::platform::member::LocalMember;
+use crate::platform::status::{ProcessState, ServiceStatus};
 use crate::snapshots::resolve::DATABASE;
 
 /// Returns the ID and the name of a process outside the service that has locked the database.

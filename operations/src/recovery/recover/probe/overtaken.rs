@@ -66,9 +66,7 @@ fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) ->
     match journal.own_revision.or(journal.highest_revision) {
         Some(at_stop) => revision > at_stop,
         // With its manifest parked, etcd has not been started again, but has yet to stop.
-        None => {
-            facts.own_member_state.status_if_serving().is_some() && !facts.is_etcd_manifest_parked
-        }
+        None => facts.own_member_state.status_if_serving().is_some() && !facts.is_held,
     }
 }
 

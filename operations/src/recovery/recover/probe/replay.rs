@@ -15,7 +15,6 @@ use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{
     LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid,
 };
-use crate::recovery::recover::wait::PollTimer;
 use crate::recovery::restore::{OpenedSource, open_with_replay};
 use crate::recovery::salvage::ReplayOptions;
 use crate::recovery::salvage::notices::{etcd_replays_more, is_intact_database};
@@ -23,6 +22,7 @@ use crate::recovery::salvage::plan::prefers_snapshot;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{BuildOptions, Locate, Reference, Source};
 use crate::support::skipped::SkippedData;
+use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
 /// this.

@@ -7,25 +7,23 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::choice::{choose_between_backups_and_others, choose_between_clusters};
-use super::manual::{host_instruction, instruction_without_host};
 use super::remedy::Remedy;
-use crate::kubernetes::kubeadm::is_shared_across_hosts;
+use crate::platform::manual::kubeadm_join_steps;
+use crate::platform::member::LocalMember;
+use crate::platform::unmanaged::EtcdPlatform;
 use crate::recovery::recover::cause::{Cause, check_start};
 use crate::recovery::recover::diagnosis::{
     Diagnosis, diagnose_members, failed_peers, peer_with_newer_data, running_former_peers,
 };
-use crate::recovery::recover::host::member::LocalMember;
 use crate::recovery::recover::probe::backups::describe_deleted_objects;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
-use crate::recovery::recover::probe::files::is_k3s_or_rke2_token;
 use crate::recovery::recover::probe::members::{MemberState, Peer};
-use crate::recovery::recover::probe::platform::EtcdPlatform;
 use crate::recovery::recover::probe::split::Split;
 use crate::recovery::recover::request::{Action, JoinOptions, RecoveryRequest};
+use crate::support::instructions::{host_instruction, instruction_without_host};
 
 const API_SERVER_ADVICE: &str =
     "etcd needs no restore. Check kube-apiserver.yaml, and read the API server's log:";
-const API_SERVER_LOG: &str = "tail -n 20 /var/log/pods/kube-system_kube-apiserver-*/*/*.log";
 
 /// A builder of the instructions that fix a diagnosed situation.
 pub(crate) struct RecoveryAdviser<'a> {
@@ -187,16 +185,8 @@ impl RecoveryAdviser<'_> {
     /// Returns the steps that replace the member on `host`, if etcdr cannot run them.
     pub(crate) fn manual_rejoin(&self, host: &str, url: &str) -> RecoverInstruction {
         let facts = self.facts;
-        let steps = match EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref()) {
-            EtcdPlatform::Systemd => {
-                "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
-                 on a kubeadm host"
-            }
-            EtcdPlatform::K3s | EtcdPlatform::Rke2 => {
-                "delete its Node, stop its service, move server/db aside, and start the service \
-                 with `server:` set to a healthy host (untested)"
-            }
-        };
+        let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
+        let steps = platform.rejoin_steps();
         let why = format!("Replace only the member {host}: {steps}. To list the members:");
         host_instruction(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
     }
@@ -310,35 +300,34 @@ impl RecoveryAdviser<'_> {
     /// disk.
     fn advise_on_host_problem(&self, situation: Diagnosis) -> Vec<RecoverInstruction> {
         let health = &self.facts.host_health;
+        let service = Remedy { request: self.request, facts: self.facts }.service_commands();
         let kubernetes_dir = self.request.manifests.parent().unwrap_or(&self.request.manifests);
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
-            Diagnosis::ApiServerDown if !health.is_kubelet_stopped => {
-                self.instructions_for_this_host(API_SERVER_ADVICE, API_SERVER_LOG.to_owned())
-            }
+            Diagnosis::ApiServerDown if !health.is_kubelet_stopped => self
+                .instructions_for_this_host(
+                    API_SERVER_ADVICE,
+                    service.show_api_server_log.unwrap_or(service.show_log),
+                ),
             Diagnosis::FilesLost => self.instructions_for_this_host(
                 "Restore the missing host files first:",
                 self.request.render_confirmed_command(&Action::RestoreFiles),
             ),
-            Diagnosis::FilesMissing
-                if health.missing_files.iter().any(|file| is_shared_across_hosts(file)) =>
-            {
-                self.instructions_for_this_host(
+            Diagnosis::FilesMissing if health.lacks_shared_file() => self
+                .instructions_for_this_host(
                     "etcd and the API server cannot start without the missing files, and newly \
                      generated files would not match the cluster. Copy the missing files from \
                      another control-plane host or from a backup. To see which files remain:",
                     format!("ls -lR {kubernetes_dir}/pki"),
-                )
-            }
+                ),
             Diagnosis::FilesMissing => self.instructions_for_this_host(
                 "Certificates are missing, but their CAs are present. Regenerate the \
                  certificates. Add --config if this cluster has a kubeadm configuration file:",
-                "kubeadm init phase certs all".to_owned(),
+                service.create_certificates.map_or(service.show_log, str::to_owned),
             ),
             Diagnosis::OtherAuthorities => {
-                let token =
-                    health.mismatched_ca_files.iter().find(|file| is_k3s_or_rke2_token(file));
+                let token = health.mismatched_token();
                 let (why, path) = match token {
                     Some(token) => (
                         "This host's server token differs from the saved token, so it cannot \
@@ -387,7 +376,7 @@ impl RecoveryAdviser<'_> {
         let Self { request, facts } = *self;
         let runtime = facts.service.as_ref().and_then(|service| service.stopped_runtime);
         let cause = runtime.map_or(Cause::KubeletStopped, Cause::RuntimeStopped);
-        let starts_etcd = !facts.is_etcd_manifest_parked && !facts.own_member_state.is_running();
+        let starts_etcd = !facts.is_held && !facts.own_member_state.is_running();
         if facts.service.is_none() || !starts_etcd {
             return self.first_step(&cause);
         }
@@ -408,7 +397,8 @@ impl RecoveryAdviser<'_> {
     /// Returns the instruction that lets the saved settings take the place of a package's defaults.
     fn saved_settings_instruction(&self) -> RecoverInstruction {
         let facts = self.facts;
-        let stop = facts.unit().map(|unit| format!("systemctl stop {}", quote(&unit.name)));
+        let unit = facts.member.as_ref().and_then(|member| member.profile.runner.unit.as_ref());
+        let stop = unit.map(|unit| format!("systemctl stop {}", quote(unit)));
         let moves = facts.host_health.default_settings.iter().map(|file| {
             let file = file.to_string_lossy();
             let aside = quote(&format!("{file}.etcdr-before"));
@@ -474,7 +464,7 @@ impl RecoveryAdviser<'_> {
     fn new_address_steps(&self) -> Vec<RecoverInstruction> {
         let Self { request, facts } = self;
         let old = facts.host_health.lost_address.map(|it| it.to_string()).unwrap_or_default();
-        let Some((serving, _)) = facts.serving_peer().filter(|_| facts.kubeadm_host().is_some())
+        let Some((serving, _)) = facts.serving_peer().filter(|_| facts.control_plane().is_some())
         else {
             let why = format!(
                 "Give this host the address {old} again. Or, once the cluster is serving on \
@@ -522,34 +512,6 @@ impl RecoveryAdviser<'_> {
         let members = serving.and_then(|peer| peer.state.status()).map(|status| &status.members);
         let old_member = members.into_iter().flatten().find(|member| member.name == *name);
 
-        // kubeadm refuses to join while the cluster lists a member or a ready Node of this name.
-        let remove_member = serving.zip(old_member).map(|(peer, member)| {
-            let pki = "/etc/kubernetes/pki/etcd";
-            format!(
-                "kubectl -n kube-system exec {} -- etcdctl --cacert {pki}/ca.crt --cert \
-                 {pki}/server.crt --key {pki}/server.key member remove {}",
-                quote(&format!("etcd-{}", peer.member.name)),
-                member.id
-            )
-        });
-        let commands = remove_member.into_iter().chain([
-            format!("kubectl delete node {} --ignore-not-found", quote(name)),
-            "kubeadm token create --print-join-command".to_owned(),
-        ]);
-
-        let prepare = RecoverInstruction {
-            host: serving.map(|peer| peer.member.name.clone()),
-            why:
-                "On a working control-plane host, remove the old member and Node of the host that \
-                 you are rebuilding:"
-                    .to_owned(),
-            commands: commands.collect(),
-        };
-        let why = "Run the `kubeadm join` command that the previous step prints, and add \
-                   --control-plane to it:";
-        [
-            prepare,
-            host_instruction(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned()),
-        ]
+        kubeadm_join_steps(name, serving.map(|peer| &peer.member), old_member)
     }
 }

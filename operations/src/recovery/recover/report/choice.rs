@@ -4,10 +4,10 @@
 use etcdr_schemas::report::RecoverInstruction;
 use etcdr_schemas::{Revision, Subcommand};
 
-use super::manual::instruction_without_host;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::split::{Holder, Side, Split};
 use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::support::instructions::instruction_without_host;
 
 /// Returns one instruction for keeping the backups, and one for keeping each side that a break
 /// separates from them. The commands only show a preview. `force` adds `--restore` to them.

@@ -1,8 +1,5 @@
 //! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
 
-use std::borrow::Borrow;
-use std::path::PathBuf;
-
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
@@ -16,6 +13,7 @@ use crate::recovery::recover::probe::addresses::Overlap;
 use crate::recovery::recover::probe::facts::{JournalState, RecoveryFacts};
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
+use crate::support::instructions::format_paths;
 
 /// Builds the parts of the report that do not depend on the plan.
 pub(crate) fn build_diagnosis_report(facts: &RecoveryFacts, code: &str) -> RecoverReport {
@@ -126,7 +124,7 @@ fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
     let silent = facts.current_peers().filter(|peer| !peer.state.is_running());
     let silent: Vec<_> = silent.map(|peer| peer.member.name.as_str()).collect();
     let remains = [
-        facts.is_etcd_manifest_parked.then(|| "It still holds etcd down on this host".to_owned()),
+        facts.is_held.then(|| "It still holds etcd down on this host".to_owned()),
         holds_api_server.then(|| "It has left the API server's manifest parked".to_owned()),
         (!silent.is_empty()).then(|| format!(
             "{} may still be held down or waiting to join. Their recorded stops no longer count",
@@ -309,19 +307,4 @@ fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
 
     let peers = facts.peers.iter().map(|peer| describe(&peer.member.name, &peer.state));
     std::iter::once(own).chain(peers).collect()
-}
-
-/// Formats a list of paths for a message, abbreviating a long list.
-pub(crate) fn format_paths(files: &[PathBuf]) -> String {
-    let paths: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
-    format_abbreviated_list(&paths)
-}
-
-/// Joins the first three names with commas, and appends the number of remaining names.
-pub(crate) fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
-    let (shown, rest) = names.split_at(names.len().min(3));
-    match rest.len() {
-        0 => shown.join(", "),
-        count => format!("{} and {count} more", shown.join(", ")),
-    }
 }

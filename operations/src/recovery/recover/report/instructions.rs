@@ -6,7 +6,9 @@ use etcdr_schemas::{Revision, Subcommand};
 
 use super::advice::RecoveryAdviser;
 use super::choice::choose_between_backups_and_others;
-use super::manual::{ManualRestore, host_instruction, instruction_without_host};
+use crate::platform::manual::ManualRestore;
+use crate::platform::profile::Phrases;
+use crate::platform::unmanaged::EtcdPlatform;
 use crate::recovery::recover::diagnosis::Diagnosis;
 use crate::recovery::recover::host::journal::{Origin, RecoveryPhase};
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
@@ -18,8 +20,8 @@ use crate::recovery::recover::preflight::clients::ClientImpact;
 use crate::recovery::recover::preflight::source::CheckedSource;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::{MemberState, Peer};
-use crate::recovery::recover::probe::platform::EtcdPlatform;
 use crate::recovery::recover::request::{Action, JoinOptions, RecoveryRequest};
+use crate::support::instructions::{host_instruction, instruction_without_host};
 
 /// Returns the commands that execute a plan whose preflight checks have passed.
 pub(crate) fn plan_instructions(
@@ -56,7 +58,9 @@ pub(crate) fn client_aware_instructions(
     impact: &ClientImpact,
 ) -> Vec<RecoverInstruction> {
     let mut instructions = plan_instructions(request, facts, plan);
-    if let (RecoveryTask::Restore(sources), Some(_)) = (&plan.task, facts.unit()) {
+    if let RecoveryTask::Restore(sources) = &plan.task
+        && facts.has_remote_clients()
+    {
         if let Some(source) = sources.first().filter(|_| impact.needs_lease_choice(request)) {
             return lease_choice_instructions(request, source, impact);
         }
@@ -274,7 +278,7 @@ fn manual_restore_instructions(
 ) -> Vec<RecoverInstruction> {
     let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
     let is_guessed = facts.unit_problem.is_some() || facts.database.is_none();
-    if platform == EtcdPlatform::Systemd && request.data_dir.is_none() && is_guessed {
+    if !platform.has_fixed_data_dir() && request.data_dir.is_none() && is_guessed {
         let why = "etcdr cannot determine etcd's data directory, and etcd would start empty after \
                    a restore into another one. To get the steps, pass etcd's --data-dir as DIR:";
         let command = request.action.command().args(request.force.then_some("--restore"));
@@ -388,15 +392,8 @@ pub(crate) fn source_choice_instructions(
 
 /// Returns the descriptions of a task's steps, which `--dry-run` prints.
 pub(crate) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<String> {
-    let (stop, release) = match facts.unit() {
-        Some(_) => {
-            ("Stop etcd, and hold it down with a drop-in", "Remove the drop-in, and start etcd")
-        }
-        None => (
-            "Move the manifests away, restart the kubelet, and stop etcd and the API server",
-            "Move the manifests back unchanged",
-        ),
-    };
+    let Some(member) = &facts.member else { return Vec::new() };
+    let Phrases { hold: stop, release, control_plane, .. } = member.profile.phrases;
     let directory = facts.data_dir.display();
     let restore_steps = |source: &str| {
         vec![
@@ -448,9 +445,7 @@ pub(crate) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<S
         }
     });
 
-    steps.extend(
-        facts.kubeadm_host().into_iter().flat_map(|_| CONTROL_PLANE_STEPS.map(str::to_owned)),
-    );
+    steps.extend(control_plane.iter().copied().map(str::to_owned));
     steps.push("Save a snapshot".to_owned());
     steps
 }
@@ -460,9 +455,4 @@ const RECLAIM_STEPS: [&str; 4] = [
     "Compact the history, up to the last archived revision if continuous backup is running",
     "Defragment one member at a time",
     "Disarm the NOSPACE alarms if every member is under its quota",
-];
-
-const CONTROL_PLANE_STEPS: [&str; 2] = [
-    "Start the API server, check /readyz, and confirm that the API server can list Secrets",
-    "Restart the controller manager, the scheduler and the kubelet",
 ];

@@ -6,13 +6,12 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::quote;
 use etcdr_schemas::report::{RecoverCause, RecoverInstruction};
 
-use super::manual::host_instruction;
+use crate::platform::status::ServiceCommands;
 use crate::recovery::recover::cause::{Cause, StartCheck, check_start};
-use crate::recovery::recover::host::host_control::Recovery;
-use crate::recovery::recover::host::status::ServiceCommands;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::support::instructions::{host_instruction, quote_paths};
 
 const UNVERIFIED_CONDITION: &str = "etcdr cannot compare this member with the backups. Continue \
     only if the cluster has not been restored on another host, because the old cluster must not \
@@ -58,7 +57,7 @@ impl Remedy<'_> {
         mut steps: Vec<RecoverInstruction>,
     ) -> Vec<RecoverInstruction> {
         let Self { request, facts } = self;
-        let is_settled = facts.is_etcd_manifest_parked || facts.own_status_if_serving().is_some();
+        let is_settled = facts.is_held || facts.own_status_if_serving().is_some();
         if facts.service.is_none() || is_settled {
             return steps;
         }
@@ -133,19 +132,20 @@ impl Remedy<'_> {
         vec![step(&why, command), start("Then start etcd", "")]
     }
 
-    fn service_commands(&self) -> ServiceCommands {
-        let Self { request, facts } = self;
-        let recovery = Recovery::new(&request.manifests);
-        let manifests =
-            if facts.is_etcd_manifest_parked { recovery.directory() } else { &request.manifests };
-        ServiceCommands::new(facts.member.as_ref(), facts.service.as_ref(), manifests)
+    /// Returns the commands of the member's platform. They are empty if the member is unknown.
+    pub(super) fn service_commands(&self) -> ServiceCommands {
+        let RecoveryFacts { member, service, is_held, .. } = self.facts;
+        member
+            .as_ref()
+            .map(|it| it.platform.commands(service.as_ref(), *is_held))
+            .unwrap_or_default()
     }
 
     /// Returns the steps that point etcd at its data in `directory` again.
     fn move_back(&self, directory: &Path) -> Vec<RecoverInstruction> {
         let Self { request, facts } = self;
         let step = |why: &str, command: String| host_instruction(&facts.member_name, why, command);
-        if !facts.is_etcd_manifest_parked {
+        if !facts.is_held {
             let why = "On the wrong directory, this member can acknowledge writes, which it would \
                        forget after the correction. Hold it down, and check again:";
             let stop = request.render_confirmed_command(&Action::Stop);
@@ -288,9 +288,4 @@ fn describe_objection(check: &StartCheck) -> Option<String> {
 /// Returns the command that finds `text` in etcd's settings.
 fn search_command(service: &ServiceCommands, text: &str) -> String {
     format!("grep -Hni -e {} {}", quote(text), quote_paths(&service.settings_files))
-}
-
-fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
-    let paths = paths.iter().map(|path| quote(&path.as_ref().to_string_lossy()));
-    paths.collect::<Vec<_>>().join(" ")
 }

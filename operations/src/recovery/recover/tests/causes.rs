@@ -1,18 +1,16 @@
 //! The causes of an outage with intact data, on both platforms.
 
-use etcdr_node::ConnectOptions;
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::report::RecoverCause;
 
 use super::super::cause::{find_blocker, find_cause};
-use super::super::host::member::LocalMember;
-use super::super::host::status::{ProcessState, ServiceStatus};
-use super::super::probe::files::saved_unit;
 use super::super::probe::former_data::may_have_moved;
 use super::super::report::advice::RecoveryAdviser;
 use super::super::report::remedy::Remedy;
 use super::lineages::{split_from_backups, this_host};
 use super::*;
+use crate::platform::detect::saved_member;
+use crate::platform::status::{ProcessState, ServiceStatus};
 
 const FLAGS: &str =
     "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";
@@ -27,13 +25,12 @@ enum Platform {
 impl Platform {
     fn member(self, flags: &str) -> LocalMember {
         if self == Self::Kubeadm {
-            let pod = StaticPod::parse(&format!("['{}']", flags.replace(' ', "', '"))).unwrap();
-            return LocalMember::from_kubeadm(&Host::new(pod, None).unwrap());
+            return kubeadm_member(&format!("['{}']", flags.replace(' ', "', '")));
         }
         let content = FileContent::Bytes(format!("[Service]\nExecStart=/bin/etcd {flags}").into());
         let path = "/lib/systemd/system/etcd.service".into();
         let files = [HostFile { path, mode: 0o644, uid: 0, gid: 0, content }];
-        LocalMember::from_unit(saved_unit(&files, "cp1", None).unwrap(), &ConnectOptions::new(""))
+        saved_member(&files, "cp1", None).unwrap()
     }
 
     /// Returns the facts of a cluster whose members are all stopped, after applying `changes`.
@@ -86,7 +83,7 @@ const MASKED: FactsChange = |f| f.service.as_mut().unwrap().masked_unit = Some("
 const NO_USER: FactsChange = |f| f.service.as_mut().unwrap().missing_user = Some("u".into());
 const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
 const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
-const HELD: FactsChange = |f| f.is_etcd_manifest_parked = true;
+const HELD: FactsChange = |f| f.is_held = true;
 const LOCKED: FactsChange = |f| f.service.as_mut().unwrap().lock_holder = Some((7, "bbolt".into()));
 const YOUNG: FactsChange =
     |f| f.service.as_mut().unwrap().time_to_start = Some(std::time::Duration::from_secs(25));
@@ -289,7 +286,7 @@ fn start_is_advised_only_for_a_current_member_without_a_sign_of_a_recovery() {
         (&[BEHIND, |f| f.peers[0].state = NoQuorum(status(85))], "behind"),
         (&[NO_DATA, |f| f.former_database = Some(database("/old", 80))], "behind"),
         (&[|f| split_from_backups(f, this_host(), [5, 15])], "behind"),
-        (&[|f| f.is_etcd_manifest_parked = true], "held"),
+        (&[|f| f.is_held = true], "held"),
         (&[|f| f.members_declared_stopped = vec![MemberId(2)]], "held"),
         (&[RESTORED_LATER], "later_restore"),
         (&[restored_without_bump], "later_restore"),
@@ -333,7 +330,7 @@ fn stopped_kubelet_is_not_started_on_missing_or_old_data() {
         (&[], "systemctl restart kubelet"),
         (&[BEHIND, PEERS_SERVE], "systemctl restart kubelet"),
         (&[NO_RUNTIME], "systemctl start crio && systemctl restart kubelet"),
-        (&[NO_DATA, |f| f.is_etcd_manifest_parked = true], "systemctl restart kubelet"),
+        (&[NO_DATA, |f| f.is_held = true], "systemctl restart kubelet"),
         (&[NO_DATA], "etcdr recover --restore"),
         (&[RESTORED_LATER], "etcdr recover --restore"),
         (&[NO_DATA, PEERS_SERVE], "etcdr recover --join https://cp2:2379 --yes"),
@@ -358,7 +355,7 @@ fn member_is_stopped_before_a_repair_that_could_revive_an_old_cluster() {
         (&[NO_BACKUPS], false, true),
         (&[RESTORED_LATER], true, false),
         (&[RESTORED_LATER, RUNNING], true, false),
-        (&[RESTORED_LATER, |f| f.is_etcd_manifest_parked = true], false, false),
+        (&[RESTORED_LATER, |f| f.is_held = true], false, false),
         (&[NO_DATA], true, false),
     ];
     for (repair, command) in repairs {

@@ -74,7 +74,7 @@ fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
         (join, &[WRITES_IN_WAL], true),
         (old_join, &[], false),
         (old_join, &[SERVING], true),
-        (old_join, &[SERVING, |f| f.is_etcd_manifest_parked = true], false),
+        (old_join, &[SERVING, |f| f.is_held = true], false),
     ];
     for (row, (journal, changes, expected)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[DOWN, PEERS_DOWN], changes].concat());

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use etcdr_schemas::Notice;
+use etcdr_schemas::report::RecoverStep;
 use tokio::time::{Instant, sleep};
-
-use super::context::Event;
 
 /// The maximum time that a pod may take to stop or to become ready.
 pub(crate) const POD_START_STOP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -14,6 +14,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// The interval at which an unchanged reason is reported again.
 const WAIT_REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A progress event of a recovery.
+#[derive(Debug, Clone, Copy)]
+pub enum Event<'a> {
+    /// An informational message, such as a finding.
+    Info(&'a str),
+    /// A wait has lasted more than a few seconds. The text names the thing being waited for.
+    Waiting(&'a str),
+    /// A step of the recovery has finished.
+    Step(&'a RecoverStep),
+    /// A warning or a note for the operator.
+    Notice(&'a Notice),
+}
 
 /// A callback that receives the progress events of a recovery.
 pub(crate) type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);

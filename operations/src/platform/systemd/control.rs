@@ -17,11 +17,11 @@ use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
 use tokio::time::{sleep, timeout};
 
-use super::host_control::{ETCD_GRACE_PERIOD, Recovery, host_file_error};
-use super::member::LocalMember;
 use crate::Error;
-use crate::recovery::recover::error::RecoverError;
-use crate::recovery::recover::wait::{EventCallback, PollTimer};
+use crate::error::recover::RecoverError;
+use crate::platform::control::ETCD_GRACE_PERIOD;
+use crate::platform::layout::host_file_error;
+use crate::support::wait::{EventCallback, PollTimer};
 use crate::systemd::{
     RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template, run_program,
 };
@@ -31,26 +31,25 @@ const MAX_STARTS: u32 = 5;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// The control of one unit.
-pub(crate) struct UnitControl<'a> {
-    recovery: &'a Recovery,
-    member: &'a LocalMember,
-    pub(super) unit: &'a Unit,
+#[derive(Debug)]
+pub(super) struct UnitControl {
+    unit: Unit,
     /// The number of times that this run has started the unit.
     starts: AtomicU32,
 }
 
-impl<'a> UnitControl<'a> {
-    pub(crate) const fn new(
-        recovery: &'a Recovery,
-        member: &'a LocalMember,
-        unit: &'a Unit,
-    ) -> Self {
-        Self { recovery, member, unit, starts: AtomicU32::new(0) }
+impl UnitControl {
+    pub(super) const fn new(unit: Unit) -> Self {
+        Self { unit, starts: AtomicU32::new(0) }
+    }
+
+    pub(super) fn journal_dir(&self) -> PathBuf {
+        Path::new("/var/lib/etcdr-recovery").join(&self.unit.name)
     }
 
     /// The marker is not under `/run`, so that it holds etcd down after a reboot.
     fn hold_marker(&self) -> PathBuf {
-        self.recovery.directory().join("hold")
+        self.journal_dir().join("hold")
     }
 
     fn hold_drop_in(&self) -> PathBuf {
@@ -62,17 +61,10 @@ impl<'a> UnitControl<'a> {
         Path::new(RUNTIME_UNITS_DIR).join(name)
     }
 
-    pub(crate) fn name(&self) -> &str {
-        &self.unit.name
-    }
-
     /// Holds the unit down, and moves the package's templates out of the way of the `saved` files.
-    pub(crate) async fn prepare_for_settings(
-        &self,
-        saved: impl Iterator<Item = &HostFile>,
-    ) -> Result<(), Error> {
+    pub(super) async fn prepare_for_settings(&self, saved: &[&HostFile]) -> Result<(), Error> {
         self.hold().await?;
-        for file in saved.filter(|file| replaces_template(file)) {
+        for file in saved.iter().filter(|file| replaces_template(file)) {
             let mut aside = file.path.clone().into_os_string();
             aside.push(".etcdr-before");
             fs::rename(&file.path, aside).map_err(host_file_error(&file.path))?;
@@ -81,7 +73,7 @@ impl<'a> UnitControl<'a> {
     }
 
     /// Removing either file lets the unit start.
-    pub(crate) fn is_held(&self) -> bool {
+    pub(super) fn is_held(&self) -> bool {
         self.hold_marker().exists() && self.hold_drop_in().exists()
     }
 
@@ -98,7 +90,7 @@ impl<'a> UnitControl<'a> {
         write_synced(&marker, "", 0o600)
     }
 
-    pub(crate) async fn stop(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
+    pub(super) async fn stop(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
         self.hold().await?;
         // Without a quorum, etcd can hang in its shutdown, and systemd would wait for 90 s or more.
         let stop = async {
@@ -111,8 +103,9 @@ impl<'a> UnitControl<'a> {
         };
         PollTimer::start(on_event).run_attempt("etcd to exit", stop).await?;
 
-        if is_in_use(&self.member.data_dir).unwrap_or(false) {
-            let directory = self.member.data_dir.display();
+        let data_dir = self.unit.settings.data_dir();
+        if is_in_use(&data_dir).unwrap_or(false) {
+            let directory = data_dir.display();
             return Err(self.failure(format!("it is stopped, but {directory} is still in use")));
         }
         Ok(())
@@ -120,7 +113,7 @@ impl<'a> UnitControl<'a> {
 
     /// Starts etcd on its data, or as a new member of `joined_cluster`. The hold ends before the
     /// member can vote, so that a reboot does not cost the cluster its quorum.
-    pub(crate) async fn start(&self, joined_cluster: Option<&str>) -> Result<(), Error> {
+    pub(super) async fn start(&self, joined_cluster: Option<&str>) -> Result<(), Error> {
         if self.starts.load(Ordering::Relaxed) > 0 && !self.is_held() {
             return self.keep_running().await;
         }
@@ -150,12 +143,7 @@ impl<'a> UnitControl<'a> {
     }
 
     /// Starts etcd on its existing data.
-    pub(crate) async fn release(&self) -> Result<(), Error> {
-        self.end_hold().await?;
-        self.recovery.finish_untouched_journal()
-    }
-
-    async fn end_hold(&self) -> Result<(), Error> {
+    pub(super) async fn end_hold(&self) -> Result<(), Error> {
         remove_synced(&self.hold_marker())?;
         remove_synced(&self.hold_drop_in())?;
         self.run("systemctl", &["daemon-reload"]).await?;
@@ -170,7 +158,7 @@ impl<'a> UnitControl<'a> {
         self.systemctl(&["start", "--no-block"]).await.map(drop)
     }
 
-    pub(crate) async fn keep_running(&self) -> Result<(), Error> {
+    pub(super) async fn keep_running(&self) -> Result<(), Error> {
         let is_down = ["inactive", "failed"].contains(&self.show("ActiveState").await?.as_str());
         let restarts: u32 = self.show("NRestarts").await?.parse().unwrap_or(0);
         let starts = self.starts.load(Ordering::Relaxed);
@@ -185,20 +173,21 @@ impl<'a> UnitControl<'a> {
         Ok(())
     }
 
-    pub(crate) async fn is_running(&self) -> bool {
+    pub(super) async fn is_running(&self) -> bool {
         self.show("MainPID").await.is_ok_and(|pid| pid != "0")
     }
 
     /// Removes the settings of a join. etcd keeps running, and ignores them once it has data.
-    pub(crate) async fn remove_join_settings(&self) -> Result<(), Error> {
+    pub(super) async fn remove_join_settings(&self) -> Result<(), Error> {
         remove_synced(&self.join_file("conf"))?;
         remove_synced(&self.join_file("json"))?;
         self.run("systemctl", &["daemon-reload"]).await.map(drop)
     }
 
     /// Creates etcd's directories if they are missing, and gives them to the unit's user.
-    pub(crate) async fn prepare_directories(&self) -> Result<(), Error> {
-        for directory in self.member.directories() {
+    pub(super) async fn prepare_directories(&self) -> Result<(), Error> {
+        let settings = &self.unit.settings;
+        for directory in [settings.data_dir()].iter().chain(&settings.path("wal-dir")) {
             create_dirs(directory, 0o700).map_err(host_file_error(directory))?;
             let real = directory.canonicalize().map_err(host_file_error(directory))?;
             self.give_to_user(&real).await?;
@@ -229,7 +218,7 @@ impl<'a> UnitControl<'a> {
         run_program(program, arguments).await.map_err(|reason| self.failure(reason))
     }
 
-    pub(crate) fn failure(&self, reason: String) -> Error {
+    pub(super) fn failure(&self, reason: String) -> Error {
         RecoverError::UnitFailed { unit: self.unit.name.clone(), reason }.into()
     }
 }

@@ -1,34 +1,22 @@
 //! Finds the saved host files that apply to this host.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use etcdr_node::ConnectOptions;
-use etcdr_repository::{Error as RepositoryError, FileContent, HostFile, Identities, Repository};
+use etcdr_repository::{Error as RepositoryError, HostFile, Identities, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
+use super::detect::saved_member;
+use super::kubeadm::saved_host;
+use super::saved::{
+    SavedFiles, find_saved_tls_files, is_k3s_or_rke2_token, regular_file_content,
+    resolve_saved_symlinks,
+};
 use crate::backup::host_files::agent_config;
 use crate::kubernetes::kubeadm::{
     API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
 };
 use crate::support::this_host;
-use crate::systemd::{Unit, UnitFiles, UnitSearch};
-
-/// The host files from a snapshot that apply to this host.
-#[derive(Debug, Clone)]
-pub struct SavedFiles {
-    /// The snapshot that the files were saved with.
-    pub snapshot: SnapshotId,
-    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
-    pub host: Option<Host>,
-    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
-    pub files: Vec<HostFile>,
-    /// `true` if another kubeadm host saved the files.
-    pub is_from_other_host: bool,
-    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
-    pub etcd_credentials: Option<[HostFile; 3]>,
-}
 
 impl SavedFiles {
     /// Finds this host's newest files in `snapshots`, or else the newest files of any host. The
@@ -107,9 +95,7 @@ impl SavedFiles {
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Self {
         agent_config::prepare_for_restore(&mut files);
-        let saved_pod =
-            |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
-        let host = saved_pod(ETCD).and_then(|etcd| Host::new(etcd, saved_pod(API_SERVER)).ok());
+        let host = saved_host(&files);
         let etcd_credentials =
             host.as_ref().and_then(|host| find_saved_tls_files(&host.connect_options(), &files));
 
@@ -126,7 +112,7 @@ impl SavedFiles {
         }
 
         let is_from_other_host = other_host.is_some();
-        let host = host.filter(|_| !is_from_other_host);
+        let host = if is_from_other_host { None } else { host };
         Self { snapshot, host, files, is_from_other_host, etcd_credentials }
     }
 
@@ -136,8 +122,8 @@ impl SavedFiles {
         if self.host.is_some() || self.is_from_other_host {
             return None;
         }
-        if let Some(unit) = saved_unit(&self.files, saver.unwrap_or_default(), None) {
-            let urls = unit.settings.peer_urls();
+        if let Some(member) = saved_member(&self.files, saver.unwrap_or_default(), None) {
+            let urls = member.peer_urls;
             return Some(urls.split(',').any(|url| this_host::has_url(host_name, url)));
         }
 
@@ -154,82 +140,14 @@ impl SavedFiles {
 
     /// Returns the data directory in the saved settings of the host `host_name`.
     pub(crate) fn data_dir(&self, host_name: &str, unit: Option<&str>) -> Option<PathBuf> {
-        let of_unit = || Some(saved_unit(&self.files, host_name, unit)?.settings.data_dir());
-        self.host.as_ref().map(|host| host.data_dir.clone()).or_else(of_unit)
-    }
-
-    /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
-    pub(crate) fn content(&self, path: &Path) -> Option<&[u8]> {
-        regular_file_content(find_saved_file(&self.files, path)?)
-    }
-
-    /// Returns the CA files, service account keys and server tokens on this host that differ from
-    /// the saved ones. A difference shows that this host was set up as a new cluster.
-    #[must_use]
-    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
-        let differs = |file: &&HostFile| {
-            let is_token = is_k3s_or_rke2_token(&file.path);
-            if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
-                return false;
-            }
-
-            let (Some(saved), Ok(on_disk)) = (regular_file_content(file), fs::read(&file.path))
-            else {
-                return false;
-            };
-            if is_token {
-                server_token_secret(&on_disk) != server_token_secret(saved)
-            } else {
-                on_disk != saved
-            }
-        };
-        self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
+        Some(saved_member(&self.files, host_name, unit)?.data_dir)
     }
 }
 
 /// Compares two host names without their domains.
-pub(super) fn is_same_host_name(first: &str, second: &str) -> bool {
+pub(crate) fn is_same_host_name(first: &str, second: &str) -> bool {
     let short = |name: &str| name.split('.').next().map(str::to_lowercase);
     short(first) == short(second)
-}
-
-/// Returns the etcd unit among the files that the host `host_name` saved.
-pub(crate) fn saved_unit(files: &[HostFile], host_name: &str, name: Option<&str>) -> Option<Unit> {
-    let search = UnitSearch { name, ..UnitSearch::default() };
-    search.find(&UnitFiles::saved(host_name, files), &[]).ok()?
-}
-
-/// Returns the content of a saved file, or `None` if it is a symbolic link.
-pub(crate) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
-    match &file.content {
-        FileContent::Bytes(bytes) => Some(bytes),
-        FileContent::Link(_) => None,
-    }
-}
-
-/// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
-/// `pki` to `ssl`. Files are saved under their real paths only.
-fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf {
-    let through_link = files.iter().find_map(|file| {
-        let FileContent::Link(target) = &file.content else { return None };
-        Some(file.path.with_file_name(target).join(path.strip_prefix(&file.path).ok()?))
-    });
-    through_link.map_or_else(|| path.to_owned(), |real| real.components().collect())
-}
-
-/// Returns the saved file at `path`, following saved symbolic links.
-fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
-    let path = resolve_saved_symlinks(files, path);
-    files.iter().find(|file| file.path == path)
-}
-
-/// Returns the saved CA certificate, client certificate and key that `connect` refers to.
-pub(crate) fn find_saved_tls_files(
-    connect: &ConnectOptions,
-    files: &[HostFile],
-) -> Option<[HostFile; 3]> {
-    let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
-    Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
 }
 
 /// Returns `true` if the files were saved while a recovery had parked the API server's manifest.
@@ -241,22 +159,13 @@ fn was_saved_during_recovery(files: &[HostFile]) -> bool {
     has_file("manifests/kube-controller-manager.yaml") && has_file(ETCD) && !has_file(API_SERVER)
 }
 
-/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
-pub(crate) fn is_k3s_or_rke2_token(path: &Path) -> bool {
-    path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
-}
-
-/// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
-fn server_token_secret(token: &[u8]) -> String {
-    let token = String::from_utf8_lossy(token);
-    let token = token.trim();
-    let long_form = token.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
-    long_form.unwrap_or(token).to_owned()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use chrono::DateTime;
+    use etcdr_repository::FileContent;
     use etcdr_schemas::Revision;
 
     use super::*;
@@ -287,24 +196,6 @@ mod tests {
             assert_eq!(
                 shared_files.iter().any(|file| file.path == Path::new(path)),
                 is_shared_file,
-                "{path}"
-            );
-        }
-    }
-
-    #[test]
-    fn find_file_follows_saved_links() {
-        let file =
-            |path: &str, content| HostFile { path: path.into(), mode: 0, uid: 0, gid: 0, content };
-        let files = [
-            file("/k/pki", FileContent::Link("ssl".into())),
-            file("/k/ssl/ca.crt", FileContent::Bytes(Vec::new())),
-        ];
-        for (path, is_found) in [("/k/pki/ca.crt", true), ("/k/ssl/ca.crt", true), ("/k/a", false)]
-        {
-            assert_eq!(
-                find_saved_file(&files, Path::new(path)),
-                is_found.then_some(&files[1]),
                 "{path}"
             );
         }

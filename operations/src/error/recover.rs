@@ -250,6 +250,12 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
     }
 }
 
+/// Wraps an error that occurred after the data directory was replaced in
+/// [`RecoverError::Unconfirmed`].
+pub(crate) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
+    RecoverError::Unconfirmed(error.to_string()).into()
+}
+
 fn diagnose_advice() -> Message {
     message!["Run ", Subcommand::Recover, " to see the steps."]
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use etcdr_node::ProcessFilter;
 
+use super::pods::StaticPods;
 use crate::Error;
-use crate::recovery::recover::host::host_control::Recovery;
-use crate::recovery::recover::wait::{EventCallback, PollTimer};
+use crate::support::wait::{EventCallback, PollTimer};
 
 /// The maximum time to wait for the restarts. It allows a new kubelet to start a container after
 /// two back-offs.
@@ -24,10 +24,10 @@ pub(crate) struct ComponentRestarts {
 
 /// Restarts the controller manager, the scheduler and the kubelet of a control-plane host.
 pub(crate) async fn restart_controllers_and_kubelet(
-    recovery: &Recovery,
+    pods: &StaticPods,
     on_event: EventCallback<'_>,
 ) -> Result<ComponentRestarts, Error> {
-    let mut programs = recovery.controller_process_filters()?;
+    let mut programs = pods.controller_process_filters()?;
     if programs.is_empty() {
         return Ok(ComponentRestarts::default());
     }
@@ -35,8 +35,8 @@ pub(crate) async fn restart_controllers_and_kubelet(
     programs.push(ProcessFilter::in_host_network("kubelet"));
     let old_pids: Vec<_> = programs.iter().map(ProcessFilter::pids).collect();
 
-    recovery.restart_controllers()?;
-    recovery.restart_kubelet().await;
+    pods.restart_controllers()?;
+    pods.restart_kubelet().await;
 
     let mut wait = PollTimer::start(on_event);
     loop {

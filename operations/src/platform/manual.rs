@@ -4,10 +4,12 @@ use std::path::Path;
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::Subcommand;
+use etcdr_schemas::manifest::Member;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
-use crate::recovery::recover::probe::platform::EtcdPlatform;
+use super::unmanaged::EtcdPlatform;
+use crate::support::instructions::{host_instruction, instruction_without_host};
 
 /// The inputs for describing a restore that the operator runs manually.
 pub(crate) struct ManualRestore<'a> {
@@ -163,20 +165,36 @@ impl ManualRestore<'_> {
     }
 }
 
-/// Creates an instruction to run a single command on the named host.
-pub(crate) fn host_instruction(
-    host: &str,
-    why: impl Into<String>,
-    command: String,
-) -> RecoverInstruction {
-    RecoverInstruction { host: Some(host.to_owned()), why: why.into(), commands: vec![command] }
-}
+/// Returns the steps that remove the `old_member` and the Node of the host `name` through a
+/// `serving` member, and add the host again with `kubeadm join`.
+pub(crate) fn kubeadm_join_steps(
+    name: &str,
+    serving: Option<&Member>,
+    old_member: Option<&Member>,
+) -> [RecoverInstruction; 2] {
+    // kubeadm refuses to join while the cluster lists a member or a ready Node of this name.
+    let remove_member = serving.zip(old_member).map(|(peer, member)| {
+        let pki = "/etc/kubernetes/pki/etcd";
+        format!(
+            "kubectl -n kube-system exec {} -- etcdctl --cacert {pki}/ca.crt --cert \
+                 {pki}/server.crt --key {pki}/server.key member remove {}",
+            quote(&format!("etcd-{}", peer.name)),
+            member.id
+        )
+    });
+    let commands = remove_member.into_iter().chain([
+        format!("kubectl delete node {} --ignore-not-found", quote(name)),
+        "kubeadm token create --print-join-command".to_owned(),
+    ]);
 
-/// Creates an instruction that is not tied to one host. The explanation `why` tells the operator
-/// where to run the commands.
-pub(crate) fn instruction_without_host(
-    why: &str,
-    commands: impl IntoIterator<Item = String>,
-) -> RecoverInstruction {
-    RecoverInstruction { host: None, why: why.to_owned(), commands: commands.into_iter().collect() }
+    let prepare = RecoverInstruction {
+        host: serving.map(|peer| peer.name.clone()),
+        why: "On a working control-plane host, remove the old member and Node of the host that \
+                 you are rebuilding:"
+            .to_owned(),
+        commands: commands.collect(),
+    };
+    let why = "Run the `kubeadm join` command that the previous step prints, and add \
+                   --control-plane to it:";
+    [prepare, host_instruction(name, why, "kubeadm join JOIN-ARGUMENTS --control-plane".to_owned())]
 }

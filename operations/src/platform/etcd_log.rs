@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::local::list_paths_with_prefix;
+use super::layout::list_paths_with_prefix;
 
 /// The number of bytes that are read from the end of a pod's log.
 const MAX_LOG_BYTES: u64 = 256 << 10;

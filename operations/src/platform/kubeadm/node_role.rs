@@ -7,8 +7,8 @@ use etcdr_repository::BoxError;
 use etcdr_schemas::manifest::Member;
 use serde_json::{Map, Value, json};
 
-use crate::recovery::recover::host::api_server::ApiServerClient;
-use crate::recovery::recover::wait::{EventCallback, PollTimer};
+use super::api_server::ApiServerClient;
+use crate::support::wait::{EventCallback, PollTimer};
 
 /// The key of kubeadm's label and of its taint.
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
@@ -70,7 +70,9 @@ fn role_patch(node: &Value, models: &[&Value]) -> Value {
     };
 
     let mut all_taints = taints(node);
-    all_taints.extend(common(&role_taint).filter(|_| role_taint(node).is_none()));
+    if role_taint(node).is_none() {
+        all_taints.extend(common(&role_taint));
+    }
     json!({
         "metadata": {
             "resourceVersion": node["metadata"]["resourceVersion"],

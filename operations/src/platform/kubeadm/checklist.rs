@@ -5,9 +5,9 @@
 use etcdr_repository::BoxError;
 use serde_json::Value;
 
+use super::api_server::ApiServerClient;
 use crate::kubernetes::kubeadm::Host;
-use crate::recovery::recover::host::api_server::ApiServerClient;
-use crate::recovery::recover::report::findings::format_abbreviated_list;
+use crate::support::instructions::format_abbreviated_list;
 
 /// The maximum number of objects of each kind to check.
 const MAX_CHECKED_OBJECTS_PER_KIND: usize = 500;

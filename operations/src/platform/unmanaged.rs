@@ -1,11 +1,11 @@
-//! Detects how etcd runs on a host without kubeadm's static pods.
+//! Guesses how etcd runs on a host whose member etcdr cannot control, to print the right steps.
 
 use std::path::{Path, PathBuf};
 
-use super::files::{SavedFiles, is_k3s_or_rke2_token};
+use super::saved::{SavedFiles, is_k3s_or_rke2_token};
 
 /// The default etcd data directories of Linux packages and Kubernetes distributions.
-pub(super) const DEFAULT_DATA_DIRS: [&str; 4] = [
+pub(crate) const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/etcd",
     "/var/lib/etcd/default",
     "/var/lib/rancher/k3s/server/db/etcd",
@@ -35,6 +35,28 @@ impl EtcdPlatform {
             Self::Rke2
         } else {
             Self::Systemd
+        }
+    }
+
+    /// Returns `true` if the platform, rather than its user, chooses the data directory.
+    pub(crate) const fn has_fixed_data_dir(self) -> bool {
+        match self {
+            Self::Systemd => false,
+            Self::K3s | Self::Rke2 => true,
+        }
+    }
+
+    /// Returns the steps that replace one member, as a clause.
+    pub(crate) const fn rejoin_steps(self) -> &'static str {
+        match self {
+            Self::Systemd => {
+                "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
+                 on a kubeadm host"
+            }
+            Self::K3s | Self::Rke2 => {
+                "delete its Node, stop its service, move server/db aside, and start the service \
+                 with `server:` set to a healthy host (untested)"
+            }
         }
     }
 }

@@ -5,8 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use etcdr_schemas::report::RecoverStep;
 use tokio::time::Instant;
 
-use crate::recovery::recover::context::Event;
-use crate::recovery::recover::wait::EventCallback;
+use crate::support::wait::{Event, EventCallback};
 
 /// A list of completed steps that also reports each step to the caller as soon as it finishes.
 pub(crate) struct StepRecorder<'a> {

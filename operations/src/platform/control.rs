@@ -1,0 +1,143 @@
+//! The operations that every platform implements.
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use chrono::{DateTime, Utc};
+use etcdr_repository::HostFile;
+use etcdr_schemas::manifest::Member;
+
+use super::health::HostHealth;
+use super::saved::SavedFiles;
+use super::status::{ServiceCommands, ServiceStatus};
+use crate::Error;
+use crate::support::steps::StepRecorder;
+use crate::support::wait::EventCallback;
+
+/// The time between SIGTERM and SIGKILL for etcd, which needs to flush its database.
+pub(super) const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
+
+/// The way that one host runs etcd. Every operation is safe to repeat.
+#[async_trait]
+pub(crate) trait Platform: Debug + Send + Sync {
+    // Settings.
+
+    /// Returns the value of one of etcd's settings.
+    fn setting(&self, name: &str) -> Option<&str>;
+
+    /// Returns the path on this host that one of etcd's settings refers to.
+    fn setting_path(&self, name: &str) -> Option<PathBuf>;
+
+    /// Returns the value of a flag on etcd's command line, which may be empty.
+    fn argument(&self, name: &str) -> Option<&str>;
+
+    /// Returns `false` if `endpoint` is known to belong to another etcd.
+    fn may_serve(&self, endpoint: &str, host_name: &str) -> bool;
+
+    // Diagnosis.
+
+    /// Returns `true` if the files that the settings name are all present.
+    fn has_all_files(&self) -> bool;
+
+    /// Completes the findings about this host's files and the `saved` ones.
+    fn examine_files(
+        &self,
+        health: &mut HostHealth,
+        saved: Option<&SavedFiles>,
+        now: DateTime<Utc>,
+    );
+
+    /// Returns `true` if a database without writes is a leftover rather than a member's data.
+    fn leaves_empty_database(&self, has_wal: bool, health: &HostHealth) -> bool;
+
+    /// Reads the state of etcd, and of what runs it.
+    async fn inspect(&self) -> ServiceStatus;
+
+    /// Describes the API servers here and on `peers`, if this host's is known not to be ready.
+    async fn api_server_problems(
+        &self,
+        peers: &[&Member],
+        on_event: EventCallback<'_>,
+    ) -> Vec<String>;
+
+    /// Returns the commands with which an operator controls etcd in this state.
+    fn commands(&self, status: Option<&ServiceStatus>, is_held: bool) -> ServiceCommands;
+
+    /// Checks that the settings can run a restored or a new member.
+    fn check_settings(
+        &self,
+        health: &HostHealth,
+        saved: Option<&SavedFiles>,
+        has_peers: bool,
+    ) -> Result<(), Error>;
+
+    // The hold.
+
+    /// Stops etcd, and holds it down, also across reboots.
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error>;
+
+    fn is_held(&self) -> bool;
+
+    fn is_api_server_held(&self) -> bool;
+
+    /// Keeps etcd from bootstrapping with the `saved` settings that are about to be restored.
+    async fn hold_for_files(&self, saved: &[&HostFile]) -> Result<(), Error>;
+
+    /// Returns `true` if etcd is held down only because its settings were restored.
+    /// `restored_settings` means that this run restored them while etcd was not held.
+    fn is_held_for_files(&self, restored_settings: bool) -> bool;
+
+    /// Makes the services use the files at `paths`, which have just been written.
+    async fn reload(&self, paths: &[PathBuf]) -> Result<(), Error>;
+
+    /// Starts everything that is held, with unchanged settings.
+    async fn release(&self) -> Result<(), Error>;
+
+    // A restore or a join.
+
+    /// Prepares the directories that a restore writes to.
+    async fn prepare_directories(&self) -> Result<(), Error>;
+
+    /// Starts etcd on a restored data directory. It never bootstraps an empty cluster afterward.
+    async fn start_restored(&self) -> Result<(), Error>;
+
+    /// Starts etcd without data, and returns once it is a voting member.
+    async fn join(&self, cluster: &dyn Admission) -> Result<(), Error>;
+
+    /// Starts etcd again if it has exited. Returns an error if it keeps failing.
+    async fn keep_running(&self) -> Result<(), Error>;
+
+    async fn is_running(&self) -> bool;
+
+    /// Returns the error for an etcd that did not become ready.
+    fn not_ready_error(&self, reason: String) -> Error;
+
+    /// Starts and checks whatever depends on the recovered member, and removes the settings that
+    /// only its first start needed. Returns the tasks that are left to the operator.
+    async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error>;
+}
+
+/// The cluster that a host joins. A platform that adds its own member does not need to call it.
+#[async_trait]
+pub(crate) trait Admission: Sync {
+    /// Adds a learner, starts it, and promotes it once it has caught up.
+    async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), Error>;
+}
+
+/// An etcd that must be told which members its cluster has.
+#[async_trait]
+pub(crate) trait Learner: Sync {
+    /// Starts etcd without data, as a new member of `initial_cluster`.
+    async fn start_joining(&self, initial_cluster: &str) -> Result<(), Error>;
+}
+
+/// A member that has been confirmed to serve the expected cluster.
+pub(crate) struct Recovered<'a> {
+    /// `true` if the data may be older than what Kubernetes has cached.
+    pub(crate) is_kubernetes_restore: bool,
+    pub(crate) peers: Vec<&'a Member>,
+    pub(crate) steps: &'a StepRecorder<'a>,
+    pub(crate) on_event: EventCallback<'a>,
+}

@@ -1,0 +1,143 @@
+//! Finds the platform that runs a host's member.
+
+use std::path::{Path, PathBuf};
+
+use etcdr_node::ConnectOptions;
+use etcdr_repository::HostFile;
+
+use super::kubeadm::pods::StaticPods;
+use super::member::LocalMember;
+use super::saved::SavedFiles;
+use super::systemd::search::{find_unit, saved_unit};
+use super::unmanaged::{EtcdPlatform, default_data_dir};
+use super::{kubeadm, systemd};
+use crate::Error;
+use crate::kubernetes::kubeadm::MANIFESTS;
+use crate::setup::settings::Settings;
+use crate::systemd::{UnitProblem, UnitSearch};
+
+/// The places in which to look for a member.
+#[derive(Clone, Copy)]
+pub(crate) struct MemberSearch<'a> {
+    pub(crate) host_name: &'a str,
+    /// The directory of the static pod manifests, or `None` to ignore static pods.
+    pub(crate) manifests: Option<&'a Path>,
+    /// The criteria for a unit, or `None` to ignore systemd.
+    pub(crate) units: Option<UnitSearch<'a>>,
+    /// The settings whose etcd credentials take precedence where a platform provides none.
+    pub(crate) settings: Option<&'a Settings>,
+}
+
+/// The files that describe a host.
+pub(crate) enum HostView<'a> {
+    OnDisk,
+    Saved(&'a [HostFile]),
+    /// This host, once its missing files have been restored. The detection removes the `saved`
+    /// files that must not be.
+    Restored {
+        saved: &'a mut Option<SavedFiles>,
+        /// `true` to keep files that cannot be attributed to any host.
+        keeps_unknown_files: bool,
+    },
+}
+
+/// The result of a search.
+pub(crate) struct Detection {
+    pub(crate) member: Option<LocalMember>,
+    /// The reason why a unit that may run etcd cannot be used.
+    pub(crate) problem: Option<UnitProblem>,
+}
+
+impl<'a> MemberSearch<'a> {
+    /// Returns a search of the default places.
+    pub(crate) fn new(host_name: &'a str) -> Self {
+        let manifests = Some(Path::new(MANIFESTS));
+        Self { host_name, manifests, units: Some(UnitSearch::default()), settings: None }
+    }
+}
+
+/// Returns the member that a host's files describe. This is the only place that tells platforms
+/// apart.
+pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
+    let pods = search.manifests.map(StaticPods::new);
+    if let Some(pods) = &pods {
+        let host = match view {
+            HostView::Saved(files) => kubeadm::saved_host(files),
+            HostView::OnDisk | HostView::Restored { .. } => pods.host()?,
+        };
+        if let Some(host) = host {
+            return Ok(Detection { member: Some(kubeadm::member(&host, pods)), problem: None });
+        }
+    }
+
+    let host_name = search.host_name;
+    let unit = match (search.units, &mut view) {
+        (None, _) => Ok(None),
+        (Some(units), HostView::OnDisk) => units.find_on_host(host_name),
+        (Some(units), HostView::Saved(files)) => Ok(saved_unit(files, host_name, units.name)),
+        (Some(units), HostView::Restored { saved, keeps_unknown_files }) => {
+            if units.name.is_none() && belongs_to_distribution(saved.as_ref()) {
+                Ok(None)
+            } else {
+                find_unit(units, host_name, saved, *keeps_unknown_files)
+            }
+        }
+    };
+    if let Ok(Some(unit)) = unit {
+        let configured = search.settings.map(Settings::own_member).transpose()?;
+        let member = systemd::member(unit, &configured.unwrap_or_else(|| ConnectOptions::new("")));
+        return Ok(Detection { member: Some(member), problem: None });
+    }
+
+    let member = match (view, &pods) {
+        (HostView::Restored { saved: Some(saved), .. }, Some(pods)) => {
+            saved.host.as_ref().map(|host| kubeadm::member(host, pods))
+        }
+        _ => None,
+    };
+    Ok(Detection { member, problem: unit.err() })
+}
+
+/// Returns `true` if a Kubernetes distribution runs the member, whatever units this host has.
+fn belongs_to_distribution(saved: Option<&SavedFiles>) -> bool {
+    EtcdPlatform::detect(&default_data_dir(saved), saved) != EtcdPlatform::Systemd
+        || saved.is_some_and(|saved| saved.host.is_some() || saved.is_from_other_host)
+}
+
+/// Returns the member that the host `host_name` ran when it saved `files`.
+pub(crate) fn saved_member(
+    files: &[HostFile],
+    host_name: &str,
+    unit: Option<&str>,
+) -> Option<LocalMember> {
+    let units = Some(UnitSearch { name: unit, ..UnitSearch::default() });
+    let search = MemberSearch { units, ..MemberSearch::new(host_name) };
+    detect(search, HostView::Saved(files)).ok()?.member
+}
+
+/// The defaults of the commands that read or write Kubernetes objects on a control-plane host.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LocalControlPlane {
+    /// The options for connecting to this host's member.
+    pub connect: ConnectOptions,
+    /// The API server's `EncryptionConfiguration`, if it has one.
+    pub encryption_config: Option<PathBuf>,
+    /// The administrator's kubeconfig, which may not exist.
+    pub kubeconfig: PathBuf,
+}
+
+impl LocalControlPlane {
+    /// Returns the control plane on this host, or `None` if this user can read none.
+    #[must_use]
+    pub fn detect() -> Option<Self> {
+        let search = MemberSearch { units: None, ..MemberSearch::new("") };
+        let member = detect(search, HostView::OnDisk).ok()?.member?;
+        let control_plane = member.profile.control_plane?;
+        Some(Self {
+            connect: member.connect,
+            encryption_config: control_plane.encryption_config,
+            kubeconfig: control_plane.kubeconfig,
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! The problems of a host that a restore would not fix.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use chrono::{DateTime, Utc};
+use etcdr_node::certificate_expires;
+
+use super::saved::is_k3s_or_rke2_token;
+use crate::kubernetes::kubeadm::is_shared_across_hosts;
+
+/// The free space in bytes below which a disk is considered full.
+pub const MIN_FREE_BYTES: u64 = 64 << 20;
+
+/// The problems found on this host. The default value describes a healthy host.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HostHealth {
+    /// The expired certificates of etcd and the API server.
+    pub(crate) expired_certificates: Vec<PathBuf>,
+    /// The files that the static pod manifests refer to, but that are neither on the host nor in a
+    /// snapshot.
+    pub(crate) missing_files: Vec<PathBuf>,
+    /// The missing files that can be restored from a snapshot.
+    pub(crate) restorable_files: Vec<PathBuf>,
+    /// `true` if the control plane needs any of the restorable files. Other files may have been
+    /// removed on purpose.
+    pub(crate) needs_restorable_files: bool,
+    /// The CA files and server tokens that differ from the saved ones.
+    pub(crate) mismatched_ca_files: Vec<PathBuf>,
+    /// The files of a unit that is not configured as a member, whose saved versions would be.
+    pub(crate) default_settings: Vec<PathBuf>,
+    /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
+    pub(crate) missing_mounts: Vec<PathBuf>,
+    /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
+    pub(crate) duplicate_manifests: Vec<PathBuf>,
+    /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
+    pub(crate) free_disk_bytes: Option<u64>,
+    pub(crate) is_kubelet_stopped: bool,
+    /// An address that etcd is configured to listen on, and that this host does not have.
+    pub(crate) lost_address: Option<IpAddr>,
+    /// The configured mount point of etcd's data, if it is not mounted.
+    pub(crate) unmounted_disk: Option<PathBuf>,
+    /// A directory of etcd's that is on a read-only or failed file system.
+    pub(crate) read_only_directory: Option<PathBuf>,
+    /// The expired certificates that the member uses, each with the flag that names it.
+    pub(crate) expired_member_certificates: Vec<(&'static str, PathBuf)>,
+    /// `true` if etcdr would connect to the member even with an expired certificate.
+    pub(crate) accepts_any_certificate: bool,
+    /// The files on this host that are identical on every control-plane host.
+    pub(crate) shared_files: Vec<PathBuf>,
+}
+
+impl HostHealth {
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.free_disk_bytes.is_some_and(|free| free < MIN_FREE_BYTES)
+    }
+
+    /// Returns `true` if a missing file cannot be generated again, unlike a host's own certificate.
+    pub(crate) fn lacks_shared_file(&self) -> bool {
+        self.missing_files.iter().any(|file| is_shared_across_hosts(file))
+    }
+
+    /// Returns the file of the server token, if it differs from the saved one.
+    pub(crate) fn mismatched_token(&self) -> Option<&PathBuf> {
+        self.mismatched_ca_files.iter().find(|file| is_k3s_or_rke2_token(file))
+    }
+}
+
+pub(crate) fn is_expired(certificate: &Path, now: DateTime<Utc>) -> bool {
+    certificate_expires(certificate).is_ok_and(|expires_at| expires_at < now.timestamp())
+}

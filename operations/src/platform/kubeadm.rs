@@ -1,0 +1,250 @@
+//! etcd and the API server as kubeadm's static pods.
+
+pub(crate) mod api_server;
+pub(crate) mod checklist;
+mod components;
+pub(crate) mod control_plane;
+pub(crate) mod health;
+mod node_role;
+pub(crate) mod pods;
+mod status;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use chrono::{DateTime, Utc};
+use etcdr_repository::HostFile;
+use etcdr_schemas::manifest::Member;
+
+use self::pods::{StaticPods, pod_for_existing_cluster};
+use self::status::POD_LOGS_DIR;
+use super::control::{Admission, Learner, Platform, Recovered};
+use super::health::HostHealth;
+use super::member::LocalMember;
+use super::profile::{ControlPlane, Phrases, Profile, Runner};
+use super::saved::SavedFiles;
+use super::status::{ServiceCommands, ServiceStatus};
+use crate::Error;
+use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
+use crate::support::wait::EventCallback;
+
+const KUBEADM_FILES: [&str; 6] = [
+    "pki",
+    "admin.conf",
+    "super-admin.conf",
+    "controller-manager.conf",
+    "scheduler.conf",
+    "kubelet.conf",
+];
+const KUBELET_FILES: [&str; 4] =
+    ["config.yaml", "instance-config.yaml", "kubeadm-flags.env", "pki"];
+
+const CONTROL_PLANE_STEPS: [&str; 2] = [
+    "Start the API server, check /readyz, and confirm that the API server can list Secrets",
+    "Restart the controller manager, the scheduler and the kubelet",
+];
+
+#[derive(Debug)]
+struct Kubeadm {
+    host: Host,
+    pods: StaticPods,
+}
+
+/// Returns the host whose manifests are among `files`.
+pub(super) fn saved_host(files: &[HostFile]) -> Option<Host> {
+    let pod =
+        |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
+    Host::new(pod(ETCD)?, pod(API_SERVER)).ok()
+}
+
+/// Returns the member that `host` describes, and that `pods` controls.
+pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
+    let connect = host.connect_options();
+    let mut host_files = vec![pods.manifests_dir.clone()];
+    host_files.extend(KUBEADM_FILES.map(|name| pods.kubernetes_dir().join(name)));
+    host_files.extend(KUBELET_FILES.map(|name| Path::new("/var/lib/kubelet").join(name)));
+
+    let profile = Profile {
+        runner: Runner { name: "static pod".to_owned(), unit: None },
+        layout: pods.layout(),
+        process: host.etcd_process_filter(),
+        client_urls: vec![connect.endpoint.clone()],
+        client_certificate: connect.cert.clone().zip(connect.key.clone()),
+        host_files,
+        control_plane: Some(ControlPlane {
+            has_api_server: host.api_server.is_some(),
+            encryption_config: host.encryption_config_on_host(),
+            kubeconfig: pods.kubernetes_dir().join("admin.conf"),
+        }),
+        phrases: Phrases {
+            hold: "Move the manifests away, restart the kubelet, and stop etcd and the API server",
+            held: "Stopped etcd and the API server".to_owned(),
+            release: "Move the manifests back unchanged",
+            control_plane: &CONTROL_PLANE_STEPS,
+            start: "the kubelet to start etcd",
+        },
+    };
+    LocalMember {
+        name: host.name.clone(),
+        data_dir: host.data_dir.clone(),
+        wal_dir: host.wal_dir.clone(),
+        peer_urls: host.peer_urls.clone(),
+        client_url: host.client_url(),
+        connect,
+        profile,
+        platform: Arc::new(Kubeadm { host: host.clone(), pods: pods.clone() }),
+    }
+}
+
+#[async_trait]
+impl Platform for Kubeadm {
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.host.etcd.flag(name)
+    }
+
+    fn setting_path(&self, name: &str) -> Option<PathBuf> {
+        self.host.etcd.host_path_from_flag(name)
+    }
+
+    fn argument(&self, name: &str) -> Option<&str> {
+        self.host.etcd.flag(&name.replace('_', "-"))
+    }
+
+    fn may_serve(&self, _endpoint: &str, _host_name: &str) -> bool {
+        true
+    }
+
+    fn has_all_files(&self) -> bool {
+        self.host.missing_files().is_empty()
+    }
+
+    fn examine_files(
+        &self,
+        health: &mut HostHealth,
+        saved: Option<&SavedFiles>,
+        now: DateTime<Utc>,
+    ) {
+        health::examine_files(health, &self.host, &self.pods.manifests_dir, saved, now);
+    }
+
+    fn leaves_empty_database(&self, _has_wal: bool, _health: &HostHealth) -> bool {
+        false
+    }
+
+    async fn inspect(&self) -> ServiceStatus {
+        status::of_pod(&self.host, &self.pods.manifests_dir).await
+    }
+
+    async fn api_server_problems(
+        &self,
+        peers: &[&Member],
+        on_event: EventCallback<'_>,
+    ) -> Vec<String> {
+        let directory = self.pods.kubernetes_dir();
+        control_plane::api_server_problems(&self.host, directory, peers, on_event).await
+    }
+
+    fn commands(&self, _status: Option<&ServiceStatus>, is_held: bool) -> ServiceCommands {
+        commands(if is_held { &self.pods.recovery_dir } else { &self.pods.manifests_dir })
+    }
+
+    fn check_settings(
+        &self,
+        _health: &HostHealth,
+        _saved: Option<&SavedFiles>,
+        _has_peers: bool,
+    ) -> Result<(), Error> {
+        pod_for_existing_cluster(&self.host.etcd, &self.host.single_member_initial_cluster())?;
+        Ok(())
+    }
+
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
+        self.pods.stop_pods(&self.host, on_event).await
+    }
+
+    fn is_held(&self) -> bool {
+        self.pods.is_parked(ETCD)
+    }
+
+    fn is_api_server_held(&self) -> bool {
+        self.pods.is_parked(API_SERVER)
+    }
+
+    /// The manifests are restored as parked manifests.
+    async fn hold_for_files(&self, _saved: &[&HostFile]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn is_held_for_files(&self, _restored_settings: bool) -> bool {
+        self.is_held() && self.pods.layout().restored_manifests_marker().exists()
+    }
+
+    async fn reload(&self, paths: &[PathBuf]) -> Result<(), Error> {
+        if paths.iter().any(|path| path.ends_with("kubelet.conf")) {
+            self.pods.restart_kubelet().await;
+        }
+        Ok(())
+    }
+
+    async fn release(&self) -> Result<(), Error> {
+        self.pods.unpark_manifests()
+    }
+
+    async fn prepare_directories(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn start_restored(&self) -> Result<(), Error> {
+        self.pods.install_etcd_manifest(&self.host.single_member_initial_cluster())
+    }
+
+    async fn join(&self, cluster: &dyn Admission) -> Result<(), Error> {
+        cluster.add_and_promote(self).await
+    }
+
+    /// The kubelet restarts etcd on its own.
+    async fn keep_running(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn is_running(&self) -> bool {
+        let process = self.host.etcd_process_filter();
+        tokio::task::spawn_blocking(move || process.is_running()).await.unwrap_or(false)
+    }
+
+    fn not_ready_error(&self, reason: String) -> Error {
+        Error::PodSilent { program: "etcd", reason }
+    }
+
+    async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
+        control_plane::start(&self.host, &self.pods, recovered).await
+    }
+}
+
+#[async_trait]
+impl Learner for Kubeadm {
+    async fn start_joining(&self, initial_cluster: &str) -> Result<(), Error> {
+        self.pods.install_etcd_manifest(initial_cluster)
+    }
+}
+
+/// Returns the commands for an etcd whose manifest is in `manifests`.
+fn commands(manifests: &Path) -> ServiceCommands {
+    ServiceCommands {
+        // This also ends the kubelet's back-off.
+        start: "systemctl restart kubelet".to_owned(),
+        start_delay: ". The kubelet can take two minutes",
+        show_log: format!(
+            "journalctl -u kubelet -n 20 --no-pager && \
+             tail -n 20 {POD_LOGS_DIR}/kube-system_etcd-*/etcd/*.log"
+        ),
+        show_api_server_log: Some(format!(
+            "tail -n 20 {POD_LOGS_DIR}/kube-system_kube-apiserver-*/*/*.log"
+        )),
+        renew_certificates: Some("kubeadm certs renew all"),
+        create_certificates: Some("kubeadm init phase certs all"),
+        data_dir_setting: "the hostPath of etcd's data volume",
+        settings_files: vec![manifests.join(ETCD)],
+    }
+}

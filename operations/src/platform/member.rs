@@ -1,0 +1,90 @@
+//! The settings of this host's member, on any platform.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use etcdr_node::ConnectOptions;
+use etcdr_restore_engine::membership::parse_urls;
+use etcdr_restore_engine::plan::Target;
+use etcdr_schemas::manifest::Member;
+
+use super::control::Platform;
+use super::profile::Profile;
+use crate::kubernetes::kubeadm::{
+    format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
+};
+use crate::support::process_settings::is_true;
+use crate::support::this_host;
+
+/// This host's member.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalMember {
+    pub(crate) name: String,
+    pub(crate) data_dir: PathBuf,
+    /// The WAL directory, if it is outside the data directory.
+    pub(crate) wal_dir: Option<PathBuf>,
+    /// The advertised peer URLs, separated by commas.
+    pub(crate) peer_urls: String,
+    /// The client URL at which other hosts can reach this member.
+    pub(crate) client_url: String,
+    pub(crate) connect: ConnectOptions,
+    pub(crate) profile: Profile,
+    pub(crate) platform: Arc<dyn Platform>,
+}
+
+impl LocalMember {
+    /// Returns the value of one of etcd's settings.
+    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
+        self.platform.setting(name)
+    }
+
+    /// Returns `true` if etcd would remove all other members when it starts.
+    pub(crate) fn forces_new_cluster(&self) -> bool {
+        self.setting("force-new-cluster").is_some_and(is_true)
+    }
+
+    /// Returns the path on this host that one of etcd's settings refers to.
+    pub(crate) fn setting_path(&self, name: &str) -> Option<PathBuf> {
+        self.platform.setting_path(name)
+    }
+
+    /// Returns an address that etcd listens on for peers, and that this host does not have.
+    pub(crate) fn lost_address(&self) -> Option<IpAddr> {
+        let addresses =
+            self.setting("listen-peer-urls")?.split(',').filter_map(parse_listen_address);
+        addresses.map(|address| address.ip()).find(|address| this_host::lacks_address(*address))
+    }
+
+    /// Returns the data directory, and the WAL directory if it is separate.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+        [self.data_dir.as_path()].into_iter().chain(self.wal_dir.as_deref())
+    }
+
+    /// Returns the `--initial-cluster` value for a cluster of only this member.
+    pub(crate) fn single_member_initial_cluster(&self) -> String {
+        format_initial_cluster(&self.name, &self.peer_urls)
+    }
+
+    /// Returns `true` if `member` has this member's name or one of its peer URLs.
+    pub(crate) fn is(&self, member: &Member) -> bool {
+        member.name == self.name || has_any_peer_url(member, &self.peer_urls)
+    }
+
+    /// Returns the members in `--initial-cluster`.
+    pub(crate) fn initial_members(&self) -> Vec<Member> {
+        let pairs = self.setting("initial-cluster").unwrap_or_default();
+        parse_initial_cluster(pairs, &self.connect.endpoint)
+    }
+
+    pub(crate) fn restore_target(&self) -> Result<Target, etcdr_restore_engine::Error> {
+        Ok(Target {
+            name: self.name.clone(),
+            data_dir: self.data_dir.clone(),
+            // Always set the WAL directory, because a partly deleted data directory does not show
+            // whether etcd keeps its WAL elsewhere.
+            wal_dir: Some(self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))),
+            advertise: Some(parse_urls(&self.peer_urls)?),
+        })
+    }
+}

@@ -1,0 +1,66 @@
+//! The description of a platform on one host, as data.
+
+use std::path::PathBuf;
+
+use etcdr_node::ProcessFilter;
+
+use super::layout::HostLayout;
+
+/// What the installers and a recovery need to know about the way that etcd runs.
+#[derive(Debug, Clone)]
+pub(crate) struct Profile {
+    pub(crate) runner: Runner,
+    pub(crate) layout: HostLayout,
+    /// The filter that matches the member's process.
+    pub(crate) process: ProcessFilter,
+    /// The URLs at which a client on this host can reach the member.
+    pub(crate) client_urls: Vec<String>,
+    /// The certificate and the key that the platform provides for such a client.
+    pub(crate) client_certificate: Option<(PathBuf, PathBuf)>,
+    /// The paths from which a snapshot finds all that a replacement machine needs. Some may not
+    /// exist.
+    pub(crate) host_files: Vec<PathBuf>,
+    /// The control plane on this host, or `None` if a recovery cannot stop etcd's clients.
+    pub(crate) control_plane: Option<ControlPlane>,
+    pub(crate) phrases: Phrases,
+}
+
+impl Profile {
+    pub(crate) fn existing_host_files(&self) -> Vec<PathBuf> {
+        self.host_files.iter().filter(|path| path.exists()).cloned().collect()
+    }
+}
+
+/// The definition from which etcd is started.
+#[derive(Debug, Clone)]
+pub(crate) struct Runner {
+    /// Its name in messages.
+    pub(crate) name: String,
+    /// The systemd unit that must be enabled for the member to run, if it has one of its own.
+    pub(crate) unit: Option<String>,
+}
+
+/// The Kubernetes components that run next to etcd.
+#[derive(Debug, Clone)]
+pub(crate) struct ControlPlane {
+    pub(crate) has_api_server: bool,
+    /// The API server's `EncryptionConfiguration`, if it has one.
+    pub(crate) encryption_config: Option<PathBuf>,
+    /// The administrator's kubeconfig.
+    pub(crate) kubeconfig: PathBuf,
+}
+
+/// The platform's words for the steps of a recovery.
+#[derive(Debug, Clone)]
+pub(crate) struct Phrases {
+    /// The step of a plan that holds etcd down.
+    pub(crate) hold: &'static str,
+    /// The same step, once it is done.
+    pub(crate) held: String,
+    /// The step of a plan that ends the hold.
+    pub(crate) release: &'static str,
+    /// The steps of a plan that follow the start of etcd.
+    pub(crate) control_plane: &'static [&'static str],
+    /// The words after "waiting for" while etcd starts.
+    pub(crate) start: &'static str,
+}

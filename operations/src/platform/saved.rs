@@ -1,0 +1,124 @@
+//! The host files of a snapshot, and the lookup of a path among them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use etcdr_node::ConnectOptions;
+use etcdr_repository::{FileContent, HostFile};
+use etcdr_schemas::SnapshotId;
+
+use crate::kubernetes::kubeadm::{Host, is_authority};
+
+/// The host files from a snapshot that apply to this host.
+#[derive(Debug, Clone)]
+pub struct SavedFiles {
+    /// The snapshot that the files were saved with.
+    pub snapshot: SnapshotId,
+    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
+    pub host: Option<Host>,
+    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
+    pub files: Vec<HostFile>,
+    /// `true` if another kubeadm host saved the files.
+    pub is_from_other_host: bool,
+    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
+    pub etcd_credentials: Option<[HostFile; 3]>,
+}
+
+impl SavedFiles {
+    /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
+    pub(crate) fn content(&self, path: &Path) -> Option<&[u8]> {
+        regular_file_content(find_saved_file(&self.files, path)?)
+    }
+
+    /// Returns the CA files, service account keys and server tokens on this host that differ from
+    /// the saved ones. A difference shows that this host was set up as a new cluster.
+    #[must_use]
+    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
+        let differs = |file: &&HostFile| {
+            let is_token = is_k3s_or_rke2_token(&file.path);
+            if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
+                return false;
+            }
+
+            let (Some(saved), Ok(on_disk)) = (regular_file_content(file), fs::read(&file.path))
+            else {
+                return false;
+            };
+            if is_token {
+                server_token_secret(&on_disk) != server_token_secret(saved)
+            } else {
+                on_disk != saved
+            }
+        };
+        self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
+    }
+}
+
+/// Returns the content of a saved file, or `None` if it is a symbolic link.
+pub(crate) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
+    match &file.content {
+        FileContent::Bytes(bytes) => Some(bytes),
+        FileContent::Link(_) => None,
+    }
+}
+
+/// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
+/// `pki` to `ssl`. Files are saved under their real paths only.
+pub(super) fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf {
+    let through_link = files.iter().find_map(|file| {
+        let FileContent::Link(target) = &file.content else { return None };
+        Some(file.path.with_file_name(target).join(path.strip_prefix(&file.path).ok()?))
+    });
+    through_link.map_or_else(|| path.to_owned(), |real| real.components().collect())
+}
+
+/// Returns the saved file at `path`, following saved symbolic links.
+fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
+    let path = resolve_saved_symlinks(files, path);
+    files.iter().find(|file| file.path == path)
+}
+
+/// Returns the saved CA certificate, client certificate and key that `connect` refers to.
+pub(crate) fn find_saved_tls_files(
+    connect: &ConnectOptions,
+    files: &[HostFile],
+) -> Option<[HostFile; 3]> {
+    let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
+    Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
+}
+
+/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
+pub(super) fn is_k3s_or_rke2_token(path: &Path) -> bool {
+    path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
+}
+
+/// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
+fn server_token_secret(token: &[u8]) -> String {
+    let token = String::from_utf8_lossy(token);
+    let token = token.trim();
+    let long_form = token.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
+    long_form.unwrap_or(token).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn find_file_follows_saved_links() {
+        let file =
+            |path: &str, content| HostFile { path: path.into(), mode: 0, uid: 0, gid: 0, content };
+        let files = [
+            file("/k/pki", FileContent::Link("ssl".into())),
+            file("/k/ssl/ca.crt", FileContent::Bytes(Vec::new())),
+        ];
+        for (path, is_found) in [("/k/pki/ca.crt", true), ("/k/ssl/ca.crt", true), ("/k/a", false)]
+        {
+            assert_eq!(
+                find_saved_file(&files, Path::new(path)),
+                is_found.then_some(&files[1]),
+                "{path}"
+            );
+        }
+    }
+}

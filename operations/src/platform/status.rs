@@ -1,0 +1,100 @@
+//! The state of etcd's service, and the commands that control it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use etcdr_node::ProcessStatus;
+
+use crate::support::response_timeout::response_timeout;
+use crate::systemd::run_program;
+
+/// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time within which a new etcd process opens its database and finds a leader.
+pub(super) const ETCD_START_TIME: Duration = Duration::from_secs(60);
+
+/// The state of etcd's process, as far as its service shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum ProcessState {
+    Running,
+    /// etcd was stopped, or has not been started.
+    Stopped,
+    /// etcd has exited or cannot be started, with this error.
+    Failed(String),
+    /// etcd runs, but is suspended. This command resumes it.
+    Frozen(String),
+    /// etcd was killed in this way, and has logged no error.
+    Killed(String),
+    /// systemd refuses further starts, and etcd has logged no error.
+    StartLimit,
+    /// The kubelet cannot get this image.
+    ImageUnavailable(String),
+    /// etcd is not running, and no log has the reason.
+    #[default]
+    Unknown,
+}
+
+/// The state of etcd's service.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ServiceStatus {
+    pub(crate) process: ProcessState,
+    /// The unit of the container runtime, if that is not running.
+    pub(crate) stopped_runtime: Option<&'static str>,
+    /// `true` if starting the kubelet also starts that unit.
+    pub(crate) kubelet_starts_runtime: bool,
+    /// The name of etcd's unit, if it is masked.
+    pub(crate) masked_unit: Option<String>,
+    /// The user of etcd's unit, if it does not exist.
+    pub(crate) missing_user: Option<String>,
+    /// The time that etcd, or what starts it, may still need without help.
+    pub(crate) time_to_start: Option<Duration>,
+    /// `true` if systemd has given up on the unit, possibly at its start limit.
+    pub(crate) has_failed_unit: bool,
+    /// The ID of etcd's process.
+    pub(crate) pid: Option<i32>,
+    /// The ID and the name of another process that has locked the database.
+    pub(crate) lock_holder: Option<(i32, String)>,
+    /// The peer certificate and its problem, if the other members would reject it.
+    pub(crate) rejected_certificate: Option<(PathBuf, &'static str)>,
+}
+
+impl ServiceStatus {
+    pub(super) fn of_process(process: ProcessStatus) -> Self {
+        let ProcessStatus { pid, age, is_suspended, .. } = process;
+        Self {
+            process: if is_suspended {
+                ProcessState::Frozen(format!("kill -CONT {pid}"))
+            } else {
+                ProcessState::Running
+            },
+            pid: Some(pid),
+            time_to_start: ETCD_START_TIME.checked_sub(age),
+            ..Self::default()
+        }
+    }
+}
+
+/// The commands and the files with which an operator controls etcd.
+#[derive(Default)]
+pub(crate) struct ServiceCommands {
+    /// Starts etcd with its current settings, without waiting for a quorum.
+    pub(crate) start: String,
+    /// The text to append to an explanation of `start`, if the start is slow.
+    pub(crate) start_delay: &'static str,
+    pub(crate) show_log: String,
+    /// Shows the log of the API server, if that runs on this host.
+    pub(crate) show_api_server_log: Option<String>,
+    /// Creates the missing certificates, if a tool manages them.
+    pub(crate) create_certificates: Option<&'static str>,
+    /// Renews the certificates, if a tool manages them.
+    pub(crate) renew_certificates: Option<&'static str>,
+    /// The setting that selects the data directory.
+    pub(crate) data_dir_setting: &'static str,
+    pub(crate) settings_files: Vec<PathBuf>,
+}
+
+/// Returns the output of a program, or nothing if the program fails.
+pub(super) async fn query(program: &str, arguments: &[&str]) -> String {
+    let output = response_timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
+    output.ok().and_then(Result::ok).unwrap_or_default()
+}

@@ -1,0 +1,229 @@
+//! etcd as a systemd unit of its own. Any control plane runs on other hosts.
+
+mod control;
+mod health;
+pub(super) mod search;
+mod status;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use chrono::{DateTime, Utc};
+use etcdr_node::{ConnectOptions, ProcessFilter};
+use etcdr_repository::HostFile;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::message::quote;
+
+use self::control::UnitControl;
+use super::control::{Admission, Learner, Platform, Recovered};
+use super::health::HostHealth;
+use super::layout::HostLayout;
+use super::member::LocalMember;
+use super::profile::{Phrases, Profile, Runner};
+use super::saved::SavedFiles;
+use super::status::{ServiceCommands, ServiceStatus};
+use crate::Error;
+use crate::snapshots::resolve::DATABASE;
+use crate::support::wait::EventCallback;
+use crate::systemd::{Unit, serves_endpoint};
+
+const KUBERNETES_ADVICE: &str = "Start the API servers. Then restart every controller manager, \
+    scheduler and kubelet, because their caches are newer than the restored data";
+
+#[derive(Debug)]
+struct Systemd {
+    unit: Unit,
+    control: UnitControl,
+}
+
+/// Returns the member of a unit. The `configured` credentials take precedence over the unit's peer
+/// certificate, which is valid for clients too.
+pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
+    let settings = &unit.settings;
+    let urls = settings.client_urls();
+    let client_url = urls.first().cloned().unwrap_or_default();
+    let endpoint = urls.iter().find(|url| **url == configured.endpoint).unwrap_or(&client_url);
+
+    let mut connect = configured.with_endpoint(endpoint);
+    let path = |names: [&str; 2]| names.into_iter().find_map(|name| settings.path(name));
+    if endpoint.starts_with("https") {
+        connect.cacert = connect.cacert.or(path(["trusted-ca-file", "peer-trusted-ca-file"]));
+        connect.cert = connect.cert.or(path(["peer-cert-file", "cert-file"]));
+        connect.key = connect.key.or(path(["peer-key-file", "key-file"]));
+    }
+
+    let control = UnitControl::new(unit.clone());
+    let client_files = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
+    let profile = Profile {
+        runner: Runner { name: unit.name.clone(), unit: Some(unit.name.clone()) },
+        layout: HostLayout { journal_dir: control.journal_dir(), manifests_dir: None },
+        process: ProcessFilter {
+            program: "etcd".to_owned(),
+            open_file: Some(settings.data_dir().join(DATABASE)),
+            ..ProcessFilter::default()
+        },
+        client_urls: urls,
+        client_certificate: unit.etcdctl_certificate.clone(),
+        host_files: unit.definition_files.iter().take(1).cloned().chain(client_files).collect(),
+        control_plane: None,
+        phrases: Phrases {
+            hold: "Stop etcd, and hold it down with a drop-in",
+            held: format!("Stopped {}, and held it down", unit.name),
+            release: "Remove the drop-in, and start etcd",
+            control_plane: &[],
+            start: "systemd to start etcd",
+        },
+    };
+    LocalMember {
+        name: settings.name().to_owned(),
+        data_dir: settings.data_dir(),
+        wal_dir: settings.path("wal-dir"),
+        peer_urls: settings.peer_urls(),
+        client_url,
+        connect,
+        profile,
+        platform: Arc::new(Systemd { unit, control }),
+    }
+}
+
+#[async_trait]
+impl Platform for Systemd {
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.unit.settings.get(name)
+    }
+
+    fn setting_path(&self, name: &str) -> Option<PathBuf> {
+        self.unit.settings.path(name)
+    }
+
+    fn argument(&self, name: &str) -> Option<&str> {
+        self.unit.settings.argument(name)
+    }
+
+    fn may_serve(&self, endpoint: &str, host_name: &str) -> bool {
+        serves_endpoint(&self.unit, endpoint, host_name)
+    }
+
+    fn has_all_files(&self) -> bool {
+        self.unit.files().iter().all(|path| path.exists())
+    }
+
+    fn examine_files(
+        &self,
+        health: &mut HostHealth,
+        saved: Option<&SavedFiles>,
+        _now: DateTime<Utc>,
+    ) {
+        health::examine_files(health, &self.unit, saved);
+    }
+
+    /// A unit that failed to start, or that a package started, leaves such a database.
+    fn leaves_empty_database(&self, has_wal: bool, health: &HostHealth) -> bool {
+        let is_restorable = |file| health.restorable_files.contains(file);
+        !has_wal || self.unit.definition_files.iter().any(is_restorable)
+    }
+
+    async fn inspect(&self) -> ServiceStatus {
+        status::of_unit(&self.unit).await
+    }
+
+    async fn api_server_problems(
+        &self,
+        _peers: &[&Member],
+        _on_event: EventCallback<'_>,
+    ) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn commands(&self, status: Option<&ServiceStatus>, _is_held: bool) -> ServiceCommands {
+        let name = quote(&self.unit.name);
+        let has_failed = status.is_some_and(|it| it.has_failed_unit);
+        let reset =
+            if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
+        ServiceCommands {
+            start: format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}"),
+            start_delay: "",
+            show_log: format!("journalctl -u {name} -n 50 --no-pager"),
+            show_api_server_log: None,
+            renew_certificates: None,
+            create_certificates: None,
+            data_dir_setting: "etcd's data-dir setting",
+            settings_files: self.unit.definition_files.clone(),
+        }
+    }
+
+    fn check_settings(
+        &self,
+        health: &HostHealth,
+        saved: Option<&SavedFiles>,
+        has_peers: bool,
+    ) -> Result<(), Error> {
+        Ok(health::check_unit(&self.unit, health, saved, has_peers)?)
+    }
+
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
+        self.control.stop(on_event).await
+    }
+
+    fn is_held(&self) -> bool {
+        self.control.is_held()
+    }
+
+    fn is_api_server_held(&self) -> bool {
+        false
+    }
+
+    async fn hold_for_files(&self, saved: &[&HostFile]) -> Result<(), Error> {
+        self.control.prepare_for_settings(saved).await
+    }
+
+    fn is_held_for_files(&self, restored_settings: bool) -> bool {
+        restored_settings
+    }
+
+    /// Every stop and start reloads the unit.
+    async fn reload(&self, _paths: &[PathBuf]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn release(&self) -> Result<(), Error> {
+        self.control.end_hold().await
+    }
+
+    async fn prepare_directories(&self) -> Result<(), Error> {
+        self.control.prepare_directories().await
+    }
+
+    async fn start_restored(&self) -> Result<(), Error> {
+        self.control.start(None).await
+    }
+
+    async fn join(&self, cluster: &dyn Admission) -> Result<(), Error> {
+        cluster.add_and_promote(self).await
+    }
+
+    async fn keep_running(&self) -> Result<(), Error> {
+        self.control.keep_running().await
+    }
+
+    async fn is_running(&self) -> bool {
+        self.control.is_running().await
+    }
+
+    fn not_ready_error(&self, reason: String) -> Error {
+        self.control.failure(format!("etcd did not become ready: {reason}"))
+    }
+
+    async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
+        self.control.remove_join_settings().await?;
+        Ok(Vec::from_iter(recovered.is_kubernetes_restore.then(|| KUBERNETES_ADVICE.to_owned())))
+    }
+}
+
+#[async_trait]
+impl Learner for Systemd {
+    async fn start_joining(&self, initial_cluster: &str) -> Result<(), Error> {
+        self.control.start(Some(initial_cluster)).await
+    }
+}
