@@ -147,6 +147,8 @@ impl AncestorCheck {
         let is_automatic = self.initiator == Initiator::Automatic;
         match self.find(repository, member, now).await {
             Ok(Some(found)) if is_automatic => Err(Error::AncestorRunning(Box::new(found))),
+            // The file exists only if an ancestor was found, and only an operator ends that wait.
+            Err(error @ Error::HostFile { .. }) if is_automatic => Err(error),
             // An error that no retry fixes must not leave a recovered cluster without backups.
             Err(error) if !is_automatic || error.is_permanent() => {
                 tracing::warn!(%error, "cannot check whether another cluster uses this name");
@@ -183,7 +185,7 @@ impl AncestorCheck {
         if has_snapshot(&recent, copy, first_revision).await? {
             return Ok(None);
         }
-        if let Some(earlier) = self.recall(copy) {
+        if let Some(earlier) = self.recall(copy)? {
             return Ok(Some(earlier));
         }
 
@@ -240,10 +242,11 @@ impl AncestorCheck {
 
     /// Returns an earlier finding, which stays valid when the ancestor falls silent. Otherwise, a
     /// forgotten rehearsal would take over on the day that production fails.
-    fn recall(&self, copy: ClusterId) -> Option<LivingAncestor> {
-        let read = read_json::<LivingAncestor>(self.state_file.as_ref()?);
-        let read = read.inspect_err(|error| tracing::warn!(%error, "cannot read {STATE_FILE}"));
-        read.ok()?.filter(|earlier| earlier.copy == copy && earlier.cluster == self.cluster)
+    fn recall(&self, copy: ClusterId) -> Result<Option<LivingAncestor>, Error> {
+        let Some(path) = &self.state_file else { return Ok(None) };
+        let earlier = read_json::<LivingAncestor>(path)
+            .map_err(|source| Error::HostFile { path: path.clone(), source })?;
+        Ok(earlier.filter(|earlier| earlier.copy == copy && earlier.cluster == self.cluster))
     }
 
     fn remember(&self, found: &LivingAncestor) {
@@ -378,5 +381,17 @@ mod tests {
             let found = restored_revision(Revision(revision), RaftIndex(index));
             assert_eq!(found, expected.map(Revision), "{revision}, {index}");
         }
+    }
+
+    #[test]
+    fn unreadable_record_of_a_wait_is_not_taken_for_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(STATE_FILE);
+        let mut check = AncestorCheck::new(&Settings::default(), Initiator::Automatic);
+        check.state_file = Some(path.clone());
+        assert_eq!(check.recall(ClusterId(1)).unwrap(), None);
+
+        std::fs::create_dir(path).unwrap();
+        assert!(matches!(check.recall(ClusterId(1)), Err(Error::HostFile { .. })));
     }
 }

@@ -21,7 +21,8 @@ pub(super) async fn find_living_ancestor(
     member: &ConnectOptions,
 ) -> Result<Option<LivingAncestor>, Error> {
     let repository = open_optional(context.settings).await?;
-    let check = AncestorCheck::new(context.settings, Initiator::Automatic);
+    // Unlike an agent's search, this one records nothing on the host.
+    let check = AncestorCheck::new(context.settings, Initiator::Operator);
     let search = Box::pin(check.find_at(&repository, member, (context.clock)()));
     let waiting_for = "new changes in the archive, in case the original cluster is running";
     PollTimer::start(context.on_event).run_attempt(waiting_for, search).await

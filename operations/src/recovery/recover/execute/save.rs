@@ -45,6 +45,7 @@ pub(crate) async fn save_snapshot(
         Err(Error::Repository(error)) if !error.is_permanent() => {
             return Err(Unsaved::Failed(error.to_string()));
         }
+        Err(error @ Error::HostFile { .. }) => return Err(Unsaved::Failed(error.to_string())),
         // The agent may have credentials that this process lacks.
         Ok(None) | Err(_) => {}
     }
