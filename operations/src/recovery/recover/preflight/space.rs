@@ -1,6 +1,6 @@
 //! Checks the disk space for the steps of a restore, with the formula that the engine applies.
 
-use std::os::unix::fs::MetadataExt;
+use std::fs;
 use std::path::Path;
 
 use etcdr_restore_engine::Error as EngineError;
@@ -42,9 +42,7 @@ pub(super) fn check_space_for_restore(
         && (replay.is_some() || database_in(&host.data_dir).as_ref() == Some(file))
     {
         let copy = Recovery::of(Some(host), &request.manifests).copied_database();
-        let device =
-            |path: &Path| path.ancestors().flat_map(Path::metadata).next().map(|it| it.dev());
-        let is_linked = checked.is_complete_file && device(file) == device(&copy);
+        let is_linked = checked.is_complete_file && can_link(file, &copy);
         space.add(&copy, if is_linked { 0 } else { *file_bytes })?;
     }
 
@@ -56,4 +54,14 @@ pub(super) fn check_space_for_restore(
         }
         error => error.into(),
     })
+}
+
+/// Tries to link `file` on the mount that has or will have `target`. Device numbers do not show
+/// whether that works, because Linux refuses a link between two mounts of one file system.
+fn can_link(file: &Path, target: &Path) -> bool {
+    let Some(directory) = target.ancestors().find(|it| it.is_dir()) else { return false };
+    let link = directory.join(".etcdr-link-test");
+    // Only a run that was killed here leaves the link behind.
+    let _ = fs::remove_file(&link);
+    fs::hard_link(file, &link).and_then(|()| fs::remove_file(&link)).is_ok()
 }
