@@ -34,6 +34,20 @@ pub(crate) enum ProcessState {
     Unknown,
 }
 
+/// A reason why the service manager does not get as far as running etcd.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StartObstacle {
+    /// The stable code of the cause.
+    pub(crate) code: &'static str,
+    /// The obstacle, as a clause.
+    pub(crate) summary: String,
+    /// The sentences that introduce `command`.
+    pub(crate) advice: &'static str,
+    pub(crate) command: String,
+    /// `false` if only the last start shows the obstacle, which lost data may have caused.
+    pub(crate) is_current: bool,
+}
+
 /// The state of etcd's service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServiceStatus {
@@ -46,6 +60,7 @@ pub(crate) struct ServiceStatus {
     pub(crate) masked_unit: Option<String>,
     /// The user of etcd's unit, if it does not exist.
     pub(crate) missing_user: Option<String>,
+    pub(crate) start_obstacle: Option<StartObstacle>,
     /// The time that etcd, or what starts it, may still need without help.
     pub(crate) time_to_start: Option<Duration>,
     /// `true` if systemd has given up on the unit, possibly at its start limit.

@@ -2,6 +2,7 @@
 
 mod control;
 mod health;
+mod obstacles;
 pub(super) mod search;
 mod status;
 

@@ -36,7 +36,9 @@ pub(crate) struct Unit {
     pub(crate) definition_files: Vec<PathBuf>,
     /// The client certificate and key that the environment provides for etcdctl, as in Kubespray.
     pub(crate) etcdctl_certificate: Option<(PathBuf, PathBuf)>,
-    program: PathBuf,
+    /// The `Condition…=` and `Assert…=` directives, each with its value.
+    pub(crate) start_conditions: Vec<String>,
+    pub(crate) program: PathBuf,
     /// The patterns of `AssertPathExistsGlob=`.
     asserted_patterns: Vec<String>,
 }
@@ -89,6 +91,7 @@ impl Unit {
             user: directives.last("User")?.filter(|user| user != "root" && user != "0"),
             group: directives.last("Group")?,
             asserted_patterns: directives.list("AssertPathExistsGlob"),
+            start_conditions: ["Condition", "Assert"].map(|kind| directives.of_kind(kind)).concat(),
             etcdctl_certificate: variable("ETCDCTL_CERT").zip(variable("ETCDCTL_KEY")),
             settings,
             definition_files,
@@ -111,12 +114,16 @@ impl Unit {
         }
     }
 
-    /// Checks that the unit's program is installed, and is not a script that may start a container.
-    pub(crate) fn check_program(&self) -> Result<(), String> {
+    /// Returns the file of the unit's program, unless it is known not to exist.
+    pub(crate) fn program_file(&self) -> Option<PathBuf> {
         let mut paths = PROGRAM_DIRS.iter().map(|dir| Path::new(dir).join(&self.program));
+        paths.find(|path| path.try_exists().unwrap_or(true))
+    }
+
+    /// Checks that the unit's program is not a script, which may start a container.
+    pub(crate) fn check_program(&self) -> Result<(), String> {
+        let Some(path) = self.program_file() else { return Ok(()) };
         let program = self.program.display();
-        let path =
-            paths.find(|path| path.is_file()).ok_or(format!("{program} is not installed"))?;
 
         let mut start = [0; 2];
         let is_read = File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok();
@@ -194,6 +201,19 @@ impl Directives<'_> {
         let mut current: Vec<_> = values.rev().take_while(|value| !value.is_empty()).collect();
         current.reverse();
         current.iter().map(|it| self.specifiers.expand(it)).collect()
+    }
+
+    /// Returns the directives whose names start with `kind`. An empty one resets all of them.
+    fn of_kind(&self, kind: &str) -> Vec<String> {
+        let mut current = Vec::new();
+        for (name, value) in self.assignments.iter().filter(|(name, _)| name.starts_with(kind)) {
+            if value.is_empty() {
+                current.clear();
+            } else {
+                current.push(format!("{name}={}", self.specifiers.expand(value)));
+            }
+        }
+        current
     }
 
     fn last(&self, key: &str) -> Result<Option<String>, String> {

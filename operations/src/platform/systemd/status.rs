@@ -5,6 +5,7 @@ use std::time::Duration;
 use etcdr_node::ProcessStatus;
 use etcdr_schemas::message::quote;
 
+use super::obstacles::find_start_obstacle;
 use crate::platform::etcd_log::last_error_in_journal;
 use crate::platform::status::{ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
 use crate::support::response_timeout::response_timeout;
@@ -40,6 +41,7 @@ pub(super) async fn of_unit(unit: &Unit) -> ServiceStatus {
         time_to_start: if get("NRestarts=") == "0" { status.time_to_start } else { None },
         has_failed_unit: get("ActiveState=") == "failed",
         masked_unit: (get("LoadState=") == "masked").then(|| unit.name.clone()),
+        start_obstacle: find_start_obstacle(unit).await,
         missing_user: find_missing_user(unit).await,
         ..status
     }

@@ -11,7 +11,7 @@ use super::probe::facts::RecoveryFacts;
 use super::probe::members::{MemberState, Peer};
 use super::probe::split::Split;
 use crate::platform::etcd_log::{rejected_flag, shows_lost_entries};
-use crate::platform::status::ProcessState;
+use crate::platform::status::{ProcessState, StartObstacle};
 
 /// The flags that a restore or a join sets itself.
 const REPLACED_FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-state"];
@@ -29,6 +29,7 @@ pub(crate) enum Cause {
     UnitMasked(String),
     /// The unit runs etcd as this user, who does not exist.
     UserMissing(String),
+    CannotStart(StartObstacle),
     /// This unit of the container runtime is not running.
     RuntimeStopped(&'static str),
     KubeletStopped,
@@ -97,6 +98,7 @@ impl Cause {
             Self::DiskReadOnly(_) => "disk_read_only",
             Self::UnitMasked(_) => "unit_masked",
             Self::UserMissing(_) => "user_missing",
+            Self::CannotStart(obstacle) => obstacle.code,
             Self::RuntimeStopped(_) => "runtime_stopped",
             Self::KubeletStopped => "kubelet_stopped",
             Self::CertificatesExpired(_) => "certificates_expired",
@@ -140,6 +142,7 @@ impl Cause {
             }
             Self::UnitMasked(unit) => format!("{unit} is masked"),
             Self::UserMissing(user) => format!("etcd's user, {user}, does not exist"),
+            Self::CannotStart(obstacle) => obstacle.summary.clone(),
             Self::RuntimeStopped(unit) => format!("the container runtime, {unit}, is not running"),
             Self::KubeletStopped => "the kubelet is not running".to_owned(),
             Self::CertificatesExpired(files) => {
@@ -256,6 +259,7 @@ fn service_causes(facts: &RecoveryFacts) -> impl Iterator<Item = Cause> {
         health.read_only_directory.clone().map(Cause::DiskReadOnly),
         service.masked_unit.filter(|_| is_down).map(Cause::UnitMasked),
         service.missing_user.filter(|_| is_down).map(Cause::UserMissing),
+        if is_down { service.start_obstacle.map(Cause::CannotStart) } else { None },
         service.stopped_runtime.filter(|_| is_down).map(Cause::RuntimeStopped),
         (health.is_kubelet_stopped && is_down).then_some(Cause::KubeletStopped),
         (!expired.is_empty()).then_some(Cause::CertificatesExpired(expired)),
@@ -329,6 +333,12 @@ pub(crate) fn find_blocker(facts: &RecoveryFacts, is_join: bool) -> Option<Cause
         health.read_only_directory.clone().map(Cause::DiskReadOnly),
         service.masked_unit.map(Cause::UnitMasked),
         service.missing_user.map(Cause::UserMissing),
+        service
+            .start_obstacle
+            .filter(|obstacle| {
+                obstacle.is_current || facts.local_revision().is_some() && !facts.is_held
+            })
+            .map(Cause::CannotStart),
         // Stopping the service may end another etcd, but no other program.
         service
             .lock_holder

@@ -108,6 +108,9 @@ impl Remedy<'_> {
                 let why = "The data is intact. Create the user with the ID that owns the data:";
                 (why.to_owned(), self.create_user_command(user))
             }
+            Cause::CannotStart(obstacle) => {
+                (format!("The data is intact. {}", obstacle.advice), obstacle.command.clone())
+            }
             Cause::NotMounted(point) => {
                 let why = "The data may be intact. Mount its disk, and check again:";
                 return vec![step(why, format!("mount {} && {again}", quote_paths(&[point])))];
