@@ -4,6 +4,7 @@ pub(crate) mod byte_size;
 pub(crate) mod download_cache;
 pub(crate) mod fan_out;
 pub(crate) mod file_flags;
+pub(crate) mod file_stamp;
 pub(crate) mod instructions;
 pub(crate) mod key_prefix;
 pub(crate) mod process_settings;

@@ -41,6 +41,7 @@ use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
 use crate::support::download_cache::with_short_cache;
+use crate::support::file_stamp::FileStamp;
 use crate::support::response_timeout::response_timeout;
 use crate::support::stop::{StopFlag, StoppableProgress};
 
@@ -77,6 +78,8 @@ pub struct OpenedSource {
     salvage: Option<Salvage>,
     /// The temporary file that `bytes` refers to, if it was written for this restore.
     temporary_file: Option<OutFile>,
+    /// The version of a local source when it was opened.
+    stamp: Option<FileStamp>,
 }
 
 /// A restore that has been planned and is ready to run.
@@ -84,6 +87,8 @@ pub struct PlannedRestore {
     plan: Plan,
     bytes: SourceBytes<SnapshotChunks>,
     temporary_file: Option<OutFile>,
+    /// The version of a local source when it was opened.
+    stamp: Option<FileStamp>,
 }
 
 /// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
@@ -326,6 +331,7 @@ impl OpenedSource {
             notices: Vec::new(),
             salvage: None,
             temporary_file: None,
+            stamp: None,
         }
     }
 
@@ -389,6 +395,7 @@ impl OpenedSource {
             mut notices,
             salvage,
             temporary_file,
+            stamp,
         } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
@@ -414,7 +421,7 @@ impl OpenedSource {
         // These notices come first, because they show whether this is the intended snapshot.
         plan.report.prepend_notices(notices);
         plan.report.salvage = salvage;
-        Ok(PlannedRestore { plan, bytes, temporary_file })
+        Ok(PlannedRestore { plan, bytes, temporary_file, stamp })
     }
 }
 
@@ -460,7 +467,7 @@ impl PlannedRestore {
         progress: Arc<dyn Progress>,
         stop: &StopFlag,
     ) -> Result<RestoreReceipt, Error> {
-        let Self { plan, bytes, temporary_file } = self;
+        let Self { plan, bytes, temporary_file, stamp } = self;
         let bytes = match bytes {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),
@@ -472,6 +479,10 @@ impl PlannedRestore {
             let _source_file = temporary_file;
             engine::restore(&plan, bytes, &*clock, &progress)
         };
-        Ok(spawn_blocking(work).await??)
+        let result = spawn_blocking(work).await?.map_err(Error::from);
+        match stamp {
+            Some(stamp) => stamp.check(result, |_| false),
+            None => result,
+        }
     }
 }

@@ -24,6 +24,7 @@ use tokio::task::spawn_blocking;
 
 pub use crate::Error;
 use crate::archive::{Finder, FoundMoment};
+use crate::support::file_stamp::FileStamp;
 
 pub use crate::kubernetes::at_rest::EncryptionConfig;
 
@@ -140,7 +141,8 @@ pub async fn read(
     selector: Selector,
     values: Values,
 ) -> Result<KeyMatches, Error> {
-    spawn_blocking(move || {
+    let stamp = source.stamp.clone();
+    let result = spawn_blocking(move || {
         let search = KeySearch {
             values,
             max_buffered_bytes: MAX_REPORT_BYTES,
@@ -158,7 +160,11 @@ pub async fn read(
             None => search.run(&rows, selector),
         }
     })
-    .await?
+    .await?;
+    match stamp {
+        Some(stamp) => stamp.check(result, |matches| !matches.unread.is_empty()),
+        None => result,
+    }
 }
 
 /// The options for a key search.
@@ -368,6 +374,8 @@ pub struct KeySource {
     archived_changes: Option<Changes>,
     /// The stored snapshot data, used to read its key index.
     snapshot_data: Option<SealedImage>,
+    /// The version of a local file when it was opened.
+    stamp: Option<FileStamp>,
 }
 
 /// A random-access reader over a local file or stored snapshot data.
@@ -389,7 +397,8 @@ impl KeySource {
     /// # Errors
     /// Fails if the file cannot be opened.
     pub fn file(path: &Path) -> Result<Self, Error> {
-        Ok(Self::from_file(LocalFile::open(path)?))
+        let stamp = Some(FileStamp::of(path));
+        Ok(Self { stamp, ..Self::from_file(LocalFile::open(path)?) })
     }
 
     pub(crate) fn from_file(file: LocalFile) -> Self {
@@ -397,6 +406,7 @@ impl KeySource {
         Self {
             open_reader: Box::new(move || DatabaseReader(file.clone())),
             archived_changes: None,
+            stamp: None,
             snapshot_data: None,
         }
     }
@@ -412,6 +422,7 @@ impl KeySource {
             snapshot_data: Some(image.clone()),
             open_reader: Box::new(move || DatabaseReader(Arc::new(image.random()))),
             archived_changes: None,
+            stamp: None,
         })
     }
 

@@ -1,5 +1,6 @@
 //! `etcdr recover` with real etcd and a simulated kubelet. `tests/kube` uses real hosts.
 
+mod busy;
 mod disks;
 mod host;
 mod lineages;

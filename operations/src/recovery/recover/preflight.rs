@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub(super) mod clients;
 mod encryption;
+mod live_copy;
 pub(super) mod source;
 mod space;
 

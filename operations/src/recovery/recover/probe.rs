@@ -49,6 +49,7 @@ use crate::platform::saved::{find_saved_tls_files, regular_file_content};
 use crate::platform::unmanaged::default_data_dir;
 use crate::recovery::restore::open_source;
 use crate::snapshots::resolve::{Source, snapshot_in_backup_directory};
+use crate::support::file_stamp::changed_file_error;
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 use crate::support::wait::PollTimer;
@@ -400,7 +401,22 @@ async fn read_members(
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
     (facts.own_member_state, facts.peers) = (own_state, peers);
+    complete_changing_database(facts);
     listed
+}
+
+/// Takes the metadata of a database that changed too fast to be opened from its member.
+fn complete_changing_database(facts: &mut RecoveryFacts) {
+    let unopened = facts.database.as_mut().filter(|it| it.is_unchecked && it.revision.is_none());
+    let Some(data) = unopened else { return };
+    data.skipped.clear();
+    if let Some(status) = facts.own_member_state.status() {
+        data.revision = Some(status.revision);
+        data.members.clone_from(&status.members);
+    } else {
+        let error = changed_file_error(&data.path);
+        data.skipped.push(SkippedData::unreadable_file(data.path.display(), error));
+    }
 }
 
 /// Finds the breaks that determine what a restore or a join would discard.

@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 use super::{Error, OpenedSource, SnapshotChunks};
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::resolve::{database_path, wal_notices};
+use crate::support::file_stamp::FileStamp;
 
 /// Opens a snapshot file or a copy of `member/snap/db`, either of which may be compressed, or the
 /// data directory of a stopped member. If `skip_hash_check` is set, the checksum at the end of the
@@ -56,14 +57,18 @@ async fn open_labeled_file(
     skip_hash_check: bool,
     identities: Identities,
 ) -> Result<OpenedSource, Error> {
+    let stamp = FileStamp::of(&path);
     let inspect_path = path.clone();
     let inspect_identities = identities.clone();
     let inspect =
         move || inspect_snapshot_file(label, &inspect_path, skip_hash_check, &inspect_identities);
-    let source = spawn_blocking(inspect).await??;
+    let source = stamp.check(spawn_blocking(inspect).await?, |_| false)?;
 
     let chunks: SnapshotChunks = Box::new(unpack::open_with(&path, &identities)?);
-    Ok(OpenedSource::new(source, SourceBytes::Chunks(chunks)))
+    Ok(OpenedSource {
+        stamp: Some(stamp),
+        ..OpenedSource::new(source, SourceBytes::Chunks(chunks))
+    })
 }
 
 /// Opens an external snapshot, labeled with its snapshot ID. The source remains readable after

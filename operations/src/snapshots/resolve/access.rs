@@ -7,15 +7,17 @@ use etcdr_repository::{Identities, temporary_key, unpack};
 use etcdr_restore_engine::inspect::{self as engine, Options};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::temporary::TemporaryKey;
-use etcdr_schemas::report::{InspectReport, Level, VerifyReport};
+use etcdr_schemas::report::{InspectReport, Level, Severity, VerifyReport};
 use tokio::task::spawn_blocking;
 
+use super::DATABASE;
 use super::local::{PlainDatabaseFile, database_path};
 use super::{Resolver, Source};
 use crate::Error;
 use crate::archive::{BuiltMoment, MakeFile};
 use crate::snapshots::inspect;
 use crate::snapshots::verify::{self, VerifyOptions};
+use crate::support::file_stamp::FileStamp;
 use crate::support::stop::{StopFlag, StoppableProgress};
 
 impl Resolver<'_> {
@@ -75,7 +77,9 @@ impl Resolver<'_> {
             }
             Source::External(fetched) => fetched.verify(options, &self.progress).await,
             Source::File(path) | Source::DataDirectory(path) => {
-                self.verify_file(&database_path(path.clone())?, options, new_file, stop).await
+                let path = database_path(path.clone())?;
+                let stamp = FileStamp::of(&path);
+                stamp.check(self.verify_file(&path, options, new_file, stop).await, |it| !it.ok)
             }
         }
     }
@@ -149,9 +153,10 @@ impl Resolver<'_> {
                 self.inspect_file(plain.path(), path.display().to_string(), options).await
             }
             Source::DataDirectory(path) => {
+                let stamp = FileStamp::of(&path.join(DATABASE));
                 let inspect =
                     move || engine::data_dir(&path, wal_dir.as_deref(), options, progress.as_ref());
-                Ok(spawn_blocking(inspect).await??)
+                stamp.check(spawn_blocking(inspect).await?.map_err(Error::from), shows_corruption)
             }
         }
     }
@@ -163,14 +168,22 @@ impl Resolver<'_> {
         options: Options,
     ) -> Result<InspectReport, Error> {
         let progress = Arc::clone(&self.progress);
+        let stamp = FileStamp::of(&path);
         let report = spawn_blocking(move || engine::file(&path, options, progress.as_ref())).await;
-        Ok(InspectReport { subject, ..report?? })
+        Ok(InspectReport {
+            subject,
+            ..stamp.check(report?.map_err(Error::from), shows_corruption)?
+        })
     }
 
     /// Loads the decryption keys if the file at `path` is encrypted.
     pub(crate) fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
         unpack::identities_for(path, || self.settings.identities())
     }
+}
+
+fn shows_corruption(report: &InspectReport) -> bool {
+    report.findings.iter().any(|finding| finding.severity >= Severity::Damage)
 }
 
 /// Encrypts the empty `file` with a key that is never stored. Use this for the database of a point

@@ -21,6 +21,7 @@ use crate::backup_cache::is_unreadable_object;
 use crate::snapshots::files::FetchedFile;
 use crate::snapshots::get::{self, KeyMatches, KeySource, Values};
 use crate::snapshots::verify;
+use crate::support::file_stamp::FileStamp;
 
 /// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {
@@ -132,7 +133,8 @@ impl Resolver<'_> {
                 notices.extend(wal_notices(&path));
 
                 let plain = self.open_plain_database(&database, new_file).await?;
-                verify_checksum(&plain.path(), &label, notices).await?;
+                let stamp = FileStamp::of(&database);
+                stamp.check(verify_checksum(&plain.path(), &label, notices).await, |()| false)?;
                 Ok(Keys::new(KeySource::file(&plain.path())?, label))
             }
         }

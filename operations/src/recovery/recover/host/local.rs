@@ -23,6 +23,7 @@ use crate::platform::layout::{HostLayout, list_paths_with_prefix};
 use crate::recovery::records::RecordSummary;
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
+use crate::support::file_stamp::FileStamp;
 use crate::support::skipped::SkippedData;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
@@ -31,6 +32,9 @@ use crate::support::skipped::SkippedData;
 pub(crate) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
 /// The maximum number of database copies to list. Each listed copy is read in full.
 const MAX_DATABASE_COPIES: usize = 8;
+/// The maximum number of times that a changing database is read. An etcd that keeps crashing on a
+/// corrupt database writes to it only now and then.
+const MAX_READS: usize = 3;
 
 /// An etcd database on this host, with the results of examining it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,6 +47,8 @@ pub(crate) struct LocalDatabase {
     pub(crate) revision: Option<Revision>,
     /// The reason why the database is unusable: its first corruption, or a read error.
     pub(crate) corruption: Option<String>,
+    /// Whether the file kept changing while it was read, so that its integrity is unknown.
+    pub(crate) is_unchecked: bool,
     /// Whether only the stored freelist is corrupt, which does not prevent a restore.
     pub(crate) has_only_corrupt_freelist: bool,
     pub(crate) has_corrupt_alarm: bool,
@@ -110,12 +116,13 @@ impl LocalDatabase {
         let directory_birth = directory_birth(&path);
         let mut database = Self { wal_dir, path, directory_birth, ..Self::default() };
 
-        match inspect_database(&database.path) {
-            Ok(source) => {
+        match read_conclusively(&database.path, inspect_database, Result::is_ok) {
+            None => database.is_unchecked = true,
+            Some(Ok(source)) => {
                 database.revision = Some(source.facts.revision);
                 database.load_members_and_alarms(&source);
             }
-            Err(error) => database.record_error(&error),
+            Some(Err(error)) => database.record_error(&error),
         }
         database
     }
@@ -181,15 +188,12 @@ impl LocalDatabase {
             return;
         }
 
-        // A running etcd can reuse pages while they are being read, so report corruption only if a
-        // second check also finds it.
         let path = self.path.clone();
-        let check = move || match first_corruption(&path) {
-            Ok(None) => Ok(None),
-            _ => first_corruption(&path),
-        };
-        let corruption = match spawn_blocking(check).await.unwrap_or(Err(EngineError::Stopped)) {
-            Ok(corruption) => corruption,
+        let check = move || read_conclusively(&path, first_corruption, |it| matches!(it, Ok(None)));
+        let checked = spawn_blocking(check).await.unwrap_or(Some(Err(EngineError::Stopped)));
+        self.is_unchecked |= checked.is_none();
+        let corruption = match checked.transpose() {
+            Ok(corruption) => corruption.flatten(),
             Err(error) => return self.record_error(&error),
         };
         self.has_only_corrupt_freelist =
@@ -274,6 +278,20 @@ pub(crate) fn members_of(source: &RestoreSource) -> Vec<Member> {
 fn directory_birth(database: &Path) -> Option<u64> {
     let created_at = database.parent()?.metadata().ok()?.created().ok()?;
     created_at.duration_since(UNIX_EPOCH).ok()?.as_micros().try_into().ok()
+}
+
+/// Reads a database until it is found intact, or has not changed during the read. Returns `None` if
+/// neither happens.
+fn read_conclusively<T>(
+    database: &Path,
+    read: impl Fn(&Path) -> T,
+    is_intact: impl Fn(&T) -> bool,
+) -> Option<T> {
+    (0..MAX_READS).find_map(|_| {
+        let stamp = FileStamp::of(database);
+        let result = read(database);
+        (is_intact(&result) || !stamp.has_changed()).then_some(result)
+    })
 }
 
 fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {

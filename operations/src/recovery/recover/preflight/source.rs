@@ -10,6 +10,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
 use super::clients::ClientImpact;
 use super::encryption;
+use super::live_copy::copy_running_member;
 use crate::Error;
 use crate::archive::accounts::stale_accounts_warning;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
@@ -27,6 +28,7 @@ use crate::recovery::recover::request::Action;
 use crate::recovery::restore::{Fallback, OpenedSource, previous_snapshot};
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{self, BuildOptions, Locate, Reference};
+use crate::support::file_stamp::{FileStamp, changed_file_error};
 use crate::support::skipped::{SkipReason, SkippedData};
 use crate::support::wait::PollTimer;
 
@@ -202,7 +204,8 @@ async fn check_source(
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     if facts.member.is_some() {
-        let verification = Box::pin(verify_source(context, facts, source, data_dir, skipped));
+        let verification =
+            Box::pin(verify_source_or_copy(context, facts, source, data_dir, skipped));
         let mut wait = PollTimer::start(context.on_event);
         return wait.run_attempt("the verification of the source", verification).await;
     }
@@ -231,6 +234,43 @@ async fn check_source(
         is_point_in_time: false,
         is_complete_file: false,
     })
+}
+
+/// Like [`verify_source`], but turns to the member's snapshot stream if a check has failed while
+/// the member was writing to its database.
+async fn verify_source_or_copy(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    skipped: &mut Vec<SkippedData>,
+) -> Result<CheckedSource, Error> {
+    let mut verify = async |source: &RestoreSource| {
+        Box::pin(verify_source(context, facts, source, data_dir, skipped)).await
+    };
+    let SourceLocation::Database { file, directory, .. } = &source.location else {
+        return verify(source).await;
+    };
+    let stamp = FileStamp::of(file);
+    let result = verify(source).await;
+    if result.is_ok() || !stamp.has_changed() {
+        return result;
+    }
+    if !source.is_data_dir(facts) || facts.own_member_state.status().is_none() {
+        return Err(changed_file_error(file).into());
+    }
+
+    let copy = copy_running_member(context, facts).await?;
+    let location = SourceLocation::Database {
+        file: copy.current_path(),
+        directory: directory.clone(),
+        replay: None,
+    };
+    let mut checked = verify(&RestoreSource { location, revision: source.revision }).await?;
+    checked.source.location = source.location.clone();
+    // The restore copies the whole file, including the space that etcd has preallocated.
+    checked.file_bytes = file.metadata()?.len();
+    Ok(checked)
 }
 
 /// Verifies every record of a source, and checks the encryption keys. Returns the source with its
@@ -320,15 +360,7 @@ async fn verify_records(
     new_file: &MakeFile<'_>,
 ) -> Result<VerifyReport, Error> {
     let resolver = context.resolver(context.settings);
-    let verify = || resolver.verify_borrowed(built, Level::Semantic, new_file, &context.stop);
-    let mut report = verify().await?;
-    if matches!(source.location, SourceLocation::Database { .. })
-        && first_corruption(&report).is_some()
-    {
-        // A running etcd can reuse pages while they are being read, so report corruption only if a
-        // second check also finds it.
-        report = verify().await?;
-    }
+    let report = resolver.verify_borrowed(built, Level::Semantic, new_file, &context.stop).await?;
     if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
         let finding = format!("{code}: {place}: {message}");
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());

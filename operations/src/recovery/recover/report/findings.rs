@@ -214,6 +214,9 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
 /// Describes the condition of a local database, and compares its revision with the backups.
 fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String {
     let directory = database.directory().display();
+    if database.is_unchecked && database.corruption.is_none() {
+        return format!("{directory} was not checked, because etcd is writing to it");
+    }
     let snapshot = database.wal_replay_summary().and_then(|replayed| replayed.base_snapshot);
     let state = match (&database.corruption, database.restorable_revision(), snapshot) {
         (Some(corruption), None, _) => {
