@@ -72,6 +72,29 @@ fn restore_succeeds_or_stops_nothing_at_each_disk_size() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
+fn database_on_a_bind_mount_needs_room_for_its_copy() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        host.ctl_with_input(&["put", "a"], &vec![b'x'; 1 << 20]).assert_ok();
+        host.run(&["--stop", "--yes", "--warnings-ok"]).assert_ok();
+        host.power_off();
+        shell(
+            &host,
+            "mkdir disk; mount -t tmpfs none disk; mv etcd kubernetes disk; ln -s disk/* .",
+        );
+        // A copy has the full size of the file, whereas a restore needs only its pages.
+        shell(&host, "truncate -s 200m etcd/member/snap/db; mount -o remount,size=300m disk");
+
+        let preview = || host.run(&["--restore", "--dry-run", "--warnings-ok"]);
+        preview().assert_ok();
+        shell(&host, "mount --bind disk/etcd disk/etcd");
+        preview().assert_stderr("MiB");
+        shell(&host, "umount -l disk");
+    });
+}
+
+#[test]
 fn disk_that_fails_to_sync_is_refused_although_it_is_mounted_for_writing() {
     run_isolated(|| {
         let host = Host::new();

@@ -80,6 +80,28 @@ fn archive_graph_does_no_io() {
 }
 
 #[test]
+fn only_the_platform_module_names_a_platform() {
+    let mut sources = [read_files("operations/src", ".rs"), read_files("cli/src", ".rs")].concat();
+    // `host_control` and `deprecated` keep the public API for static pods.
+    let exempt =
+        ["src/platform", "src/systemd", "src/kubernetes", "tests", "deprecated", "host_control"];
+    sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
+    let findings = |path: &str, text: &str| -> Vec<String> {
+        let names = [
+            "platform::kubeadm",
+            "Host::read",
+            "find_on_host",
+            "EtcdPlatform::Systemd",
+            "EtcdPlatform::K3s",
+        ];
+        let used = names.iter().filter(|name| without_tests(text).contains(**name));
+        used.map(|name| format!("{path}: must not use {name}")).collect()
+    };
+    assert_no_findings(apply_rule(sources, findings));
+    assert_eq!(findings("cli/src/x.rs", "let host = Host::read(&[]);").len(), 1);
+}
+
+#[test]
 fn only_durable_syncs_files() {
     let sources = [library_sources(), read_files("cli/src", ".rs")].concat();
     assert_no_findings(apply_rule(sources, sync_findings));
