@@ -1,5 +1,6 @@
 //! Reads the fields of an X.509 certificate that rustls does not expose (RFC 5280, section 4.1).
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use der::asn1::{AnyRef, BitStringRef, GeneralizedTime, ObjectIdentifier, UtcTime};
@@ -21,6 +22,7 @@ pub(crate) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1
 const VERSION_TAG: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(0) };
 const EXTENSIONS_TAG: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
 const DNS_NAME_TAG: Tag = Tag::ContextSpecific { constructed: false, number: TagNumber(2) };
+const IP_ADDRESS_TAG: Tag = Tag::ContextSpecific { constructed: false, number: TagNumber(7) };
 
 /// A certificate. Each field is decoded only when it is needed, so that an unusual value in one
 /// field does not hide the others.
@@ -92,6 +94,43 @@ fn elements(sequence: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
     sequence.decode_as().ok()
 }
 
+/// The time and the names for which a certificate is valid.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CertificateScope {
+    /// The expiration time, in seconds since the Unix epoch.
+    pub expires_at: i64,
+    /// The DNS names and the IP addresses among its subject alternative names.
+    pub names: Vec<String>,
+}
+
+impl CertificateScope {
+    /// Reads the first certificate in PEM text. Returns `None` if there is none.
+    #[must_use]
+    pub fn from_pem(pem: &[u8]) -> Option<Self> {
+        let der = CertificateDer::from_pem_slice(key_text::key(pem).as_bytes()).ok()?;
+        let certificate = Certificate::parse(&der)?;
+        let names = certificate.extension(SUBJECT_ALT_NAME).unwrap_or_default();
+        Some(Self {
+            expires_at: certificate.not_after()?,
+            names: names.into_iter().filter_map(format_name).collect(),
+        })
+    }
+}
+
+fn format_name(name: AnyRef<'_>) -> Option<String> {
+    let bytes = name.value();
+    match name.tag() {
+        DNS_NAME_TAG => String::from_utf8(bytes.to_vec()).ok(),
+        IP_ADDRESS_TAG => {
+            let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let version_6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
+            Some(version_4.or(version_6).ok()?.to_string())
+        }
+        _ => None,
+    }
+}
+
 /// Returns the expiration time of the first certificate in a PEM file, in seconds since the Unix
 /// epoch.
 ///
@@ -107,9 +146,7 @@ pub fn certificate_expires(path: &Path) -> Result<i64, Error> {
 
     let no_certificate =
         || Error::Config { what: format!("{} does not contain a certificate", path.display()) };
-    let pem = key_text::key(&pem);
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| no_certificate())?;
-    Certificate::parse(&der).and_then(|it| it.not_after()).ok_or_else(no_certificate)
+    CertificateScope::from_pem(&pem).map(|scope| scope.expires_at).ok_or_else(no_certificate)
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ mod procfs;
 
 pub mod error;
 
-pub use certificate::certificate_expires;
+pub use certificate::{CertificateScope, certificate_expires};
 pub use client::Client;
 pub use client::{HashKvReply, Status};
 pub use cluster::free_urls;

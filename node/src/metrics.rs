@@ -5,6 +5,7 @@ mod compactions;
 
 use std::time::Duration;
 
+use etcdr_schemas::MemberId;
 use hyper::StatusCode;
 
 use crate::error::Error;
@@ -21,6 +22,7 @@ const BACKEND_COMMIT_METRIC: &str = "etcd_disk_backend_commit_duration_seconds_b
 const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// The gauge of the auth revision, which etcd exports since 3.4.8.
 const AUTH_REVISION_METRIC: &str = "etcd_debugging_auth_revision";
+const ACTIVE_PEERS_METRIC: &str = "etcd_network_active_peers";
 const START_TIME_METRIC: &str = "process_start_time_seconds";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
@@ -202,6 +204,19 @@ fn parse_start_time(text: &[u8]) -> Option<i64> {
     float_to_count(find_metric_value(text, START_TIME_METRIC)?.ceil())?.try_into().ok()
 }
 
+fn parse_connected_peers(text: &[u8]) -> Vec<MemberId> {
+    let parse_peer = |line: &str| {
+        let (id, _) = line.split_once("Remote=\"")?.1.split_once('"')?;
+        let id = MemberId(u64::from_str_radix(id, 16).ok()?);
+        (parse_metric_value(line)? > 0.0).then_some(id)
+    };
+    let text = String::from_utf8_lossy(text);
+    text.lines()
+        .filter(|line| metric_name(line) == ACTIVE_PEERS_METRIC)
+        .filter_map(parse_peer)
+        .collect()
+}
+
 fn find_metric_value(text: &[u8], name: &str) -> Option<f64> {
     let mut lines = text.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok());
     let line = lines.find(|line| metric_name(line) == name)?;
@@ -274,6 +289,14 @@ impl Metrics {
     ) -> Result<Option<i64>, Error> {
         fetch_and_parse(options, url, |text| Ok(parse_start_time(text))).await
     }
+
+    /// Fetches the members to which a member has a Raft connection, from its client endpoint.
+    ///
+    /// # Errors
+    /// See [`Metrics::read`].
+    pub async fn read_connected_peers(options: &ConnectOptions) -> Result<Vec<MemberId>, Error> {
+        fetch_and_parse(options, None, |text| Ok(parse_connected_peers(text))).await
+    }
 }
 
 async fn fetch_and_parse<T>(
@@ -323,6 +346,14 @@ etcd_disk_wal_fsync_duration_seconds_count 100
 etcd_server_quota_backend_bytes 2.147483648e+09
 go_info{version=\"a } b\"} 1
 ";
+
+    #[test]
+    fn only_active_peers_are_connected() {
+        let text = r#"etcd_network_active_peers{Local="1",Remote="a"} 1
+etcd_network_active_peers{Local="1",Remote="b"} 0
+etcd_network_disconnected_peers_total{Local="1",Remote="b"} 1"#;
+        assert_eq!(parse_connected_peers(text.as_bytes()), [MemberId(0xa)]);
+    }
 
     #[test]
     fn parse_reads_quota_and_histograms() {
