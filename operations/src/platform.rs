@@ -12,10 +12,13 @@ pub(crate) mod health;
 pub(crate) mod layout;
 pub(crate) mod member;
 pub(crate) mod profile;
+pub(crate) mod readdress;
+pub(crate) mod relocation;
 pub(crate) mod saved;
 pub(crate) mod saved_search;
 pub(crate) mod startup;
 pub(crate) mod status;
+pub(crate) mod swap;
 
 // The platforms. Only tests and the wrappers of the public API may name one.
 pub(crate) mod kubeadm;

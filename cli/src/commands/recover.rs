@@ -2,6 +2,7 @@
 
 mod render;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,6 +32,7 @@ use crate::{context, environment, output, scratch};
 
 /// The help heading of the flags for control planes with several hosts.
 const MULTIPLE_HOSTS_HEADING: &str = "Multiple hosts";
+const MOVE_HEADING: &str = "Another address or machine";
 const SYSTEMD_HEADING: &str = "etcd under systemd";
 
 /// Diagnose and recover a kubeadm control plane or an etcd under systemd
@@ -60,8 +62,9 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 ///
 /// - 21: Other members may be running; data that may be newer cannot be evaluated; the cluster to
 ///   join is the wrong one; a file is missing; the static pod manifest is not supported; etcd could
-///   not serve afterward; there is nothing to undo; a declaration about clients is missing; or
-///   `--yes` was passed on a host whose etcd settings cannot be determined.
+///   not serve afterward; there is nothing to undo; a move is not possible; a declaration about
+///   clients is missing; or `--yes` was passed on a host whose etcd settings cannot be
+///   determined.
 ///
 /// If a check fails, `recover` normally exits with code 3. With `--dry-run` or `--yes`, it exits
 /// with the code for the specific failure instead.
@@ -310,6 +313,10 @@ pub(super) struct Args {
     ///
     /// etcdr checks once, for two seconds, that HOST does not respond. It watches the change
     /// archive for signs of a running cluster only until the last change is 11 seconds old.
+    ///
+    /// With `--join`, etcdr removes HOST's member, because etcd adds none while a voter is down. It
+    /// refuses if that member answers, if the leader's metrics show it as connected, or if the
+    /// voters that answer do not form a quorum. `--undo` cannot add the member again.
     #[arg(long, value_name = "HOST", help_heading = MULTIPLE_HOSTS_HEADING)]
     give_up: Vec<String>,
 
@@ -321,6 +328,42 @@ pub(super) struct Args {
     /// restore without `--others-stopped`.
     #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
     stop: bool,
+
+    /// Run the member HOST on this machine, at this machine's address
+    ///
+    /// HOST is this machine's own member, or a lost one whose files are in the backups. The member
+    /// and its Node keep their name. Intact data is kept if this is the only member, or if the
+    /// others have a quorum. Otherwise, the move is part of a restore or a join. `--dry-run` lists
+    /// each file that changes.
+    ///
+    /// On kubeadm, etcdr replaces the address in the manifests, the kubeconfigs, and the ConfigMaps
+    /// `cluster-info`, `kube-proxy` and `kubeadm-config`. kubeadm issues the certificates that lack
+    /// the address or have expired, with their old names and for one year. That needs a kubeadm of
+    /// the cluster's minor version, and valid CAs with their keys.
+    ///
+    /// Under systemd, etcdr edits only the files that it restores. For your own settings and
+    /// certificates, it prints what to change.
+    ///
+    /// A move is refused while the old cluster answers at the old address. The flag has no effect
+    /// on a machine that has the settings of another member.
+    #[arg(long, value_name = "HOST", help_heading = MOVE_HEADING)]
+    #[arg(conflicts_with_all = ["undo", "files", "reclaim_space", "stop"])]
+    move_from: Option<String>,
+
+    /// The member's new address, if this machine has several
+    #[arg(long, value_name = "IP", help_heading = MOVE_HEADING)]
+    address: Option<IpAddr>,
+
+    /// The new address of another member; repeatable [default: from updated settings]
+    #[arg(long, value_name = "HOST=IP", requires = "move_from", help_heading = MOVE_HEADING)]
+    #[arg(value_parser = parse_peer_address)]
+    peer_address: Vec<(String, IpAddr)>,
+}
+
+fn parse_peer_address(text: &str) -> Result<(String, IpAddr), &'static str> {
+    let pair =
+        text.split_once('=').and_then(|(name, it)| Some((name.to_owned(), it.parse().ok()?)));
+    pair.ok_or("expected a member's name and its IP address, such as cp2=10.0.0.12")
 }
 
 impl Args {
@@ -415,6 +458,9 @@ impl Args {
             .map(|choice| if choice == "drop" { LeaseChoice::Drop } else { LeaseChoice::Keep });
         options.clients_stopped = self.clients_stopped;
         options.discard_v2_keys = self.discard_v2_keys;
+        options.move_from.clone_from(&self.move_from);
+        options.address = self.address;
+        options.peer_addresses = self.peer_address.iter().cloned().collect();
         options
     }
 

@@ -42,6 +42,16 @@ pub enum RecoverError {
     /// etcd is configured to listen on this address, which the host does not have.
     #[error("cannot recover this host: etcd listens on {0}, which is not one of its addresses")]
     AddressLost(IpAddr),
+    /// The member cannot get its new address or new certificates.
+    #[error("cannot recover this host: {reason}")]
+    CannotMove {
+        /// The problem that must be fixed first.
+        reason: String,
+        /// The way to fix it.
+        advice: String,
+        /// The commands that the advice refers to.
+        commands: Vec<String>,
+    },
     /// The systemd unit cannot run a recovered member as it is.
     #[error("cannot recover {unit}: {reason}")]
     UnitNotReady {
@@ -178,6 +188,9 @@ impl Diagnose for RecoverError {
                 (NotCovered, NOTHING_CHANGED_NOTE, DUPLICATE_ADVICE.into())
             }
             Self::AddressLost(_) => (NotCovered, NOTHING_CHANGED_NOTE, diagnose_advice()),
+            Self::CannotMove { advice, commands, .. } => {
+                (NotCovered, NOTHING_CHANGED_NOTE, with_commands(advice, commands))
+            }
             Self::UnitNotReady { .. } => {
                 (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
             }
@@ -223,12 +236,7 @@ impl Diagnose for RecoverError {
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
                 "No keys were deleted. If a NOSPACE alarm was raised, it is still active.",
-                message![
-                    "Set ",
-                    Message::code(format!("--quota-backend-bytes={suggested_quota}")),
-                    " in etcd.yaml (or etcd's configuration) on one host at a time, then run the \
-                     command again."
-                ],
+                quota_advice(*suggested_quota),
             ),
         };
         Diagnosis::permanent(code, safe, next)
@@ -254,6 +262,13 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
 /// [`RecoverError::Unconfirmed`].
 pub(crate) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
     RecoverError::Unconfirmed(error.to_string()).into()
+}
+
+fn with_commands(advice: &str, commands: &[String]) -> Message {
+    if commands.is_empty() {
+        return advice.to_owned().into();
+    }
+    message![format!("{advice} "), Message::code(commands.join(" && "))]
 }
 
 fn diagnose_advice() -> Message {
@@ -285,4 +300,13 @@ fn no_source_advice() -> Message {
 fn journal_advice(unit: &str) -> Message {
     let command = Message::code(format!("journalctl -u {unit}"));
     message!["Check ", command, ". Then run the command again to continue."]
+}
+
+fn quota_advice(suggested_quota: u64) -> Message {
+    message![
+        "Set ",
+        Message::code(format!("--quota-backend-bytes={suggested_quota}")),
+        " in etcd.yaml (or etcd's configuration) on one host at a time, then run the \
+         command again."
+    ]
 }

@@ -10,6 +10,7 @@ use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
 
 use super::health::HostHealth;
+use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
@@ -117,6 +118,28 @@ pub(crate) trait Platform: Debug + Send + Sync {
     /// Starts and checks whatever depends on the recovered member, and removes the settings that
     /// only its first start needed. Returns the tasks that are left to the operator.
     async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error>;
+
+    // A move to another address.
+
+    /// Returns the files that must change, without changing any.
+    fn plan_move(&self, planned: &Move<'_>) -> Result<FileChanges, MoveObstacle>;
+
+    /// Checks that the certificates among `changes` can be issued.
+    async fn check_issuer(
+        &self,
+        planned: &Move<'_>,
+        changes: &FileChanges,
+    ) -> Result<(), MoveObstacle>;
+
+    /// Issues those certificates, and returns their files without installing them.
+    async fn issue_certificates(
+        &self,
+        planned: &Move<'_>,
+        changes: &FileChanges,
+    ) -> Result<Vec<HostFile>, Error>;
+
+    /// Tells the rest of the cluster the new address, as far as this host can.
+    async fn announce_move(&self, moved: &Moved<'_>) -> MoveChecklist;
 }
 
 /// The cluster that a host joins. A platform that adds its own member does not need to call it.

@@ -36,6 +36,8 @@ pub(crate) enum HostView<'a> {
     /// files that must not be.
     Restored {
         saved: &'a mut Option<SavedFiles>,
+        /// The files that a move is about to replace, in their new versions.
+        staged: &'a [HostFile],
         /// `true` to keep files that cannot be attributed to any host.
         keeps_unknown_files: bool,
     },
@@ -63,7 +65,10 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
     if let Some(pods) = &pods {
         let host = match view {
             HostView::Saved(files) => kubeadm::saved_host(files),
-            HostView::OnDisk | HostView::Restored { .. } => pods.host()?,
+            HostView::OnDisk => pods.host()?,
+            HostView::Restored { staged, .. } => {
+                pods.host()?.map(|host| kubeadm::with_staged_files(host, staged))
+            }
         };
         if let Some(host) = host {
             return Ok(Detection { member: Some(kubeadm::member(&host, pods)), problem: None });
@@ -75,7 +80,7 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
         (None, _) => Ok(None),
         (Some(units), HostView::OnDisk) => units.find_on_host(host_name),
         (Some(units), HostView::Saved(files)) => Ok(saved_unit(files, host_name, units.name)),
-        (Some(units), HostView::Restored { saved, keeps_unknown_files }) => {
+        (Some(units), HostView::Restored { saved, keeps_unknown_files, .. }) => {
             if units.name.is_none() && belongs_to_distribution(saved.as_ref()) {
                 Ok(None)
             } else {

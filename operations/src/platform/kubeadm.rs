@@ -1,12 +1,16 @@
 //! etcd and the API server as kubeadm's static pods.
 
+mod announcement;
 pub(crate) mod api_server;
+mod certificates;
 pub(crate) mod checklist;
 mod components;
 pub(crate) mod control_plane;
 pub(crate) mod health;
+mod issuer;
 mod node_role;
 pub(crate) mod pods;
+mod relocation;
 mod status;
 
 use std::path::{Path, PathBuf};
@@ -23,6 +27,7 @@ use super::control::{Admission, Learner, Platform, Recovered};
 use super::health::HostHealth;
 use super::member::LocalMember;
 use super::profile::{ControlPlane, Phrases, Profile, Runner};
+use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
@@ -53,9 +58,18 @@ struct Kubeadm {
 
 /// Returns the host whose manifests are among `files`.
 pub(super) fn saved_host(files: &[HostFile]) -> Option<Host> {
-    let pod =
-        |name| StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?);
-    Host::new(pod(ETCD)?, pod(API_SERVER)).ok()
+    Host::new(find_pod(files, ETCD)?, find_pod(files, API_SERVER)).ok()
+}
+
+/// Returns `host` as it will be once the `staged` files are in place.
+pub(super) fn with_staged_files(host: Host, staged: &[HostFile]) -> Host {
+    let etcd = find_pod(staged, ETCD).unwrap_or_else(|| host.etcd.clone());
+    let api_server = find_pod(staged, API_SERVER).or_else(|| host.api_server.clone());
+    Host::new(etcd, api_server).unwrap_or(host)
+}
+
+fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
+    StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?)
 }
 
 /// Returns the member that `host` describes, and that `pods` controls.
@@ -67,6 +81,7 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
 
     let profile = Profile {
         runner: Runner { name: "static pod".to_owned(), unit: None },
+        is_configured: true,
         layout: pods.layout(),
         process: host.etcd_process_filter(),
         client_urls: vec![connect.endpoint.clone()],
@@ -219,6 +234,31 @@ impl Platform for Kubeadm {
 
     async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
         control_plane::start(&self.host, &self.pods, recovered).await
+    }
+
+    fn plan_move(&self, planned: &Move<'_>) -> Result<FileChanges, MoveObstacle> {
+        relocation::plan_move(&self.host, &self.pods, planned)
+    }
+
+    async fn check_issuer(
+        &self,
+        planned: &Move<'_>,
+        _changes: &FileChanges,
+    ) -> Result<(), MoveObstacle> {
+        issuer::Issuer::prepare(&self.host, &self.pods, planned).await.map(drop)
+    }
+
+    async fn issue_certificates(
+        &self,
+        planned: &Move<'_>,
+        _changes: &FileChanges,
+    ) -> Result<Vec<HostFile>, Error> {
+        let issuer = issuer::Issuer::prepare(&self.host, &self.pods, planned).await?;
+        issuer.issue(&self.pods.recovery_dir.join("kubeadm")).await
+    }
+
+    async fn announce_move(&self, moved: &Moved<'_>) -> MoveChecklist {
+        announcement::announce(&self.host, self.pods.kubernetes_dir(), moved).await
     }
 }
 

@@ -10,6 +10,8 @@ use super::layout::HostLayout;
 #[derive(Debug, Clone)]
 pub(crate) struct Profile {
     pub(crate) runner: Runner,
+    /// `false` if the settings are a package's defaults, which describe no member of a cluster.
+    pub(crate) is_configured: bool,
     pub(crate) layout: HostLayout,
     /// The filter that matches the member's process.
     pub(crate) process: ProcessFilter,

@@ -73,7 +73,7 @@ pub(super) fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf
 }
 
 /// Returns the saved file at `path`, following saved symbolic links.
-fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
+pub(super) fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<&'f HostFile> {
     let path = resolve_saved_symlinks(files, path);
     files.iter().find(|file| file.path == path)
 }

@@ -8,6 +8,7 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::detect::saved_member;
 use super::kubeadm::saved_host;
+use super::member::LocalMember;
 use super::saved::{
     SavedFiles, find_saved_tls_files, is_k3s_or_rke2_token, regular_file_content,
     resolve_saved_symlinks,
@@ -18,7 +19,47 @@ use crate::kubernetes::kubeadm::{
 };
 use crate::support::this_host;
 
+/// A host that a new machine can take over.
+#[derive(Debug, Clone)]
+pub(crate) struct SavedHost {
+    pub(crate) member: LocalMember,
+    /// All of its newest files.
+    pub(crate) files: SavedFiles,
+}
+
+/// The search for the hosts that have saved their files.
+#[derive(Default)]
+pub(crate) struct SavedHostSearch<'a> {
+    /// The name of this host.
+    pub(crate) host_name: Option<&'a str>,
+    /// The member whose files are needed in addition to this host's.
+    pub(crate) wanted: Option<&'a str>,
+    /// The hosts that the search has passed.
+    pub(crate) found: Vec<SavedHost>,
+}
+
+impl SavedHostSearch<'_> {
+    fn add(&mut self, snapshot: SnapshotId, files: &[HostFile], saver: Option<&str>) {
+        if let Some(member) = saved_member(files, saver.unwrap_or_default(), None)
+            && member.profile.is_configured
+            && self.found.iter().all(|known| known.member.name != member.name)
+        {
+            let files = SavedFiles::for_this_host(snapshot, files.to_vec(), |_| true);
+            self.found.push(SavedHost { member, files });
+        }
+    }
+
+    pub(crate) fn lacks_wanted(&self) -> bool {
+        self.wanted.is_some_and(|name| self.found.iter().all(|host| host.member.name != name))
+    }
+}
+
 impl SavedFiles {
+    /// Returns the files of a host that is moving, in their new versions.
+    pub(crate) fn of_move(snapshot: SnapshotId, files: Vec<HostFile>) -> Self {
+        Self::for_this_host(snapshot, files, |_| true)
+    }
+
     /// Finds this host's newest files in `snapshots`, or else the newest files of any host. The
     /// search ignores the recovery point, because certificates may have been renewed since then.
     ///
@@ -32,43 +73,51 @@ impl SavedFiles {
         identities: &Identities,
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Result<Option<Self>, RepositoryError> {
-        Self::find_for_host(repository, cluster, snapshots, identities, is_this_host, None).await
+        let search = &mut SavedHostSearch::default();
+        Self::find_for_host(repository, cluster, snapshots, identities, is_this_host, search).await
     }
 
     /// Like [`Self::find`], but also recognizes hosts without kubeadm's manifests: by the peer URLs
-    /// of their systemd unit, or else by `host_name`.
+    /// of their systemd unit, or else by their name.
     pub(crate) async fn find_for_host(
         repository: &Repository,
         cluster: &ClusterName,
         snapshots: impl Iterator<Item = SnapshotId>,
         identities: &Identities,
         is_this_host: impl Fn(&Host) -> bool,
-        host_name: Option<&str>,
+        search: &mut SavedHostSearch<'_>,
     ) -> Result<Option<Self>, RepositoryError> {
+        let mut own_files = None;
         let mut shared_files = None;
         let mut last_error = None;
-        let mut other_hosts = BTreeSet::new();
+        let mut seen_hosts = BTreeSet::new();
 
         for id in snapshots {
+            if own_files.is_some() && !search.lacks_wanted() {
+                break;
+            }
             let manifest = repository.manifest(cluster, &id).await?.manifest;
             let Some(archive) = &manifest.files else { continue };
             let saved_by = archive.host.clone().ok_or(manifest.source.member_id);
-            if other_hosts.contains(&saved_by) {
+            if seen_hosts.contains(&saved_by) {
                 continue;
             }
 
             match repository.host_files(&manifest, identities).await {
                 Ok(files) if was_saved_during_recovery(&files) => {}
                 Ok(files) => {
-                    let mut saved = Self::for_this_host(id, files, &is_this_host);
                     let saver = archive.host.as_deref();
-                    match host_name.and_then(|name| saved.belongs_to(name, saver)) {
-                        _ if saved.host.is_some() => return Ok(Some(saved)),
-                        Some(true) => return Ok(Some(saved)),
-                        Some(false) => saved.keep_only_cluster_secrets(),
-                        None => {}
+                    search.add(id, &files, saver);
+                    seen_hosts.insert(saved_by);
+                    let mut saved = Self::for_this_host(id, files, &is_this_host);
+                    let is_own = search.host_name.and_then(|name| saved.belongs_to(name, saver));
+                    if saved.host.is_some() || is_own == Some(true) {
+                        own_files.get_or_insert(saved);
+                        continue;
                     }
-                    other_hosts.insert(saved_by);
+                    if is_own == Some(false) {
+                        saved.keep_only_cluster_secrets();
+                    }
                     if saved.is_from_other_host || !saved.files.is_empty() {
                         shared_files.get_or_insert(saved);
                     }
@@ -81,9 +130,10 @@ impl SavedFiles {
             }
         }
 
+        let files = own_files.or(shared_files);
         match last_error {
-            Some(error) if shared_files.is_none() => Err(error),
-            _ => Ok(shared_files),
+            Some(error) if files.is_none() || search.lacks_wanted() => Err(error),
+            _ => Ok(files),
         }
     }
 

@@ -3,6 +3,7 @@
 mod control;
 mod health;
 mod obstacles;
+mod relocation;
 pub(super) mod search;
 mod status;
 
@@ -22,6 +23,7 @@ use super::health::HostHealth;
 use super::layout::HostLayout;
 use super::member::LocalMember;
 use super::profile::{Phrases, Profile, Runner};
+use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
@@ -58,6 +60,7 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
     let client_files = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
     let profile = Profile {
         runner: Runner { name: unit.name.clone(), unit: Some(unit.name.clone()) },
+        is_configured: settings.has_peer_urls(),
         layout: HostLayout { journal_dir: control.journal_dir(), manifests_dir: None },
         process: ProcessFilter {
             program: "etcd".to_owned(),
@@ -183,9 +186,8 @@ impl Platform for Systemd {
         restored_settings
     }
 
-    /// Every stop and start reloads the unit.
     async fn reload(&self, _paths: &[PathBuf]) -> Result<(), Error> {
-        Ok(())
+        self.control.reload().await
     }
 
     async fn release(&self) -> Result<(), Error> {
@@ -219,6 +221,35 @@ impl Platform for Systemd {
     async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
         self.control.remove_join_settings().await?;
         Ok(Vec::from_iter(recovered.is_kubernetes_restore.then(|| KUBERNETES_ADVICE.to_owned())))
+    }
+
+    fn plan_move(&self, planned: &Move<'_>) -> Result<FileChanges, MoveObstacle> {
+        relocation::plan_move(&self.unit, planned)
+    }
+
+    async fn check_issuer(
+        &self,
+        planned: &Move<'_>,
+        changes: &FileChanges,
+    ) -> Result<(), MoveObstacle> {
+        Err(relocation::missing_issuer(planned, changes))
+    }
+
+    async fn issue_certificates(
+        &self,
+        planned: &Move<'_>,
+        changes: &FileChanges,
+    ) -> Result<Vec<HostFile>, Error> {
+        Err(relocation::missing_issuer(planned, changes).into())
+    }
+
+    async fn announce_move(&self, moved: &Moved<'_>) -> MoveChecklist {
+        let (old, new) = moved.change;
+        let task = format!(
+            "Replace {old} with {new} in DNS and in the endpoints of etcd's clients, such as the \
+             --etcd-servers of each kube-apiserver"
+        );
+        MoveChecklist { tasks: vec![task], ..MoveChecklist::default() }
     }
 }
 

@@ -54,13 +54,15 @@ pub use deprecated::{
 pub use host::host_control::Recovery;
 pub use host::journal::{Journal, Origin, RecoveryPhase, receipt};
 pub use host::local::{WalReplay, database_in, databases, revision_of};
-pub(crate) use plan::target::was_restored_after_revision;
+pub use host::relocation::MoveRecord;
 pub(crate) use probe::addresses::{Overlap, PeerAddresses};
 pub use probe::backups::skip_unresponsive_primary;
+pub(crate) use probe::facts::was_restored_after_revision;
 pub use request::{Action, JoinOptions, LeaseChoice, Mode};
 
 use execute::RecoveryRun;
 use execute::unfinished::UnfinishedRecovery;
+use host::relocation::Proposal;
 use omissions::Omissions;
 use plan::{RecoveryPlan, RecoveryTask, TaskObjection};
 use preflight::clients::ClientImpact;
@@ -102,6 +104,11 @@ async fn run_request(
     let context = &context.with_settings(&settings);
 
     let (mut facts, recovery) = Box::pin(probe::gather_facts(request, context)).await?;
+    if let Some(proposal) = facts.proposal.clone() {
+        let (outcome, omissions) =
+            Box::pin(propose_move(request, context, &facts, &proposal)).await?;
+        return Ok((outcome, facts, omissions));
+    }
     if request.mode == Mode::Execute {
         record_abandonment(context, &mut facts, &recovery).await?;
     }
@@ -141,6 +148,41 @@ async fn run_request(
         outcome.report.instructions.push(step);
     }
     Ok((outcome, facts, omissions))
+}
+
+/// Previews the request with the move that it needs. A move is never made unless it is asked for.
+async fn propose_move(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    proposal: &Proposal,
+) -> Result<(Outcome, Omissions), Error> {
+    let code = api::to_verdict(diagnosis::diagnose(facts)).code();
+    let report = findings::build_diagnosis_report(facts, code);
+    let is_refused = request.mode == Mode::Execute && proposal.is_bare;
+    let mode = if request.mode == Mode::Execute { Mode::Diagnose } else { request.mode };
+    let request =
+        &RecoveryRequest { mode, move_from: Some(proposal.host.clone()), ..request.clone() };
+    let facts = &RecoveryFacts { proposal: None, ..facts.clone() };
+
+    let mut plan = plan::plan_recovery(request, facts)?;
+    if facts.move_obstacle.is_some() {
+        plan.objection = Some(TaskObjection::WrongRemedy);
+    }
+    let (mut outcome, omissions) = preview_plan(request, context, facts, plan, report).await;
+    let report = &mut outcome.report;
+    if let Some(obstacle) = &facts.move_obstacle {
+        report.instructions =
+            vec![report::relocation::obstacle_instruction(request, facts, obstacle)];
+    }
+    report.instead =
+        report.instructions.iter().find(|it| !it.commands.is_empty()).map(to_alternative);
+    if report.instead.is_some() {
+        report.instructions.insert(0, report::relocation::introduce(proposal));
+    }
+    outcome.code =
+        if is_refused { ExitCode::NotCovered } else { with_warnings(outcome.code, true) };
+    Ok((outcome, omissions))
 }
 
 /// Marks an overtaken journal as finished, so that it stays abandoned if the evidence is lost.
@@ -192,6 +234,7 @@ async fn execute_plan(
         RecoveryTask::ResumeInterrupted(journal) => !matches!(journal.origin, Origin::Cluster(_)),
         task => matches!(task, RecoveryTask::Restore(_)),
     };
+    let may_move = matches!(task, RecoveryTask::MoveMember | RecoveryTask::ResumeInterrupted(_));
     let steps = StepRecorder::start(context.on_event);
     let execution = RecoveryRun {
         request,
@@ -209,7 +252,9 @@ async fn execute_plan(
     guard.is_finished = true;
 
     let has_work_left = report.running && !report.next.is_empty();
-    let can_undo = is_restore && recovery.journal()?.is_some_and(|last| last.before.is_some());
+    let can_undo = recovery
+        .journal()?
+        .is_some_and(|last| is_restore && last.before.is_some() || may_move && last.keeps_data());
     let outcome = Outcome {
         code: if has_work_left { ExitCode::Warnings } else { ExitCode::Done },
         is_executed: true,
@@ -321,7 +366,7 @@ fn describe_plan(
         .extend(checked.and_then(|it| Some(format!("Its {}", it.accounts_warning.as_ref()?))));
     report.source = source.map(|source| source.to_report(facts));
     if is_dry_run && facts.member.is_some() {
-        report.plan = instructions::dry_run_steps(facts, &plan.task);
+        report.plan = instructions::dry_run_steps(request, facts, &plan.task);
     }
 }
 

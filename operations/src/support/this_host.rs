@@ -23,7 +23,7 @@ pub(crate) fn lacks_address(address: IpAddr) -> bool {
 
 /// Returns `true` if `address` is assigned to this host. Only local addresses can be bound, so this
 /// tries to bind it. Returns `false` on a system that allows binding any address.
-fn has_address(address: IpAddr) -> bool {
+pub(crate) fn has_address(address: IpAddr) -> bool {
     /// An address that is reserved for documentation.
     const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 

@@ -42,7 +42,8 @@ pub(super) fn render_recovery_preview(preview: &RecoverWithCause, verdict: Verdi
     lines.push(String::new());
     let advice = match verdict {
         _ if report.instead.is_none() || verdict.needs_restore() => "",
-        Verdict::Situation(Situation::Behind) => "",
+        Verdict::Situation(Situation::Behind | Situation::NoSavedFiles)
+        | Verdict::AddressChanged => "",
         Verdict::Situation(Situation::Healthy) => {
             " No recovery is needed. To roll back anyway, use --restore."
         }

@@ -15,8 +15,8 @@ use crate::support::response_timeout::response_timeout;
 use crate::systemd::read_text;
 
 pub(super) const POD_LOGS_DIR: &str = "/var/log/pods";
-const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
-const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";
+pub(super) const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
+pub(super) const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";
 /// The time within which a restarted kubelet starts etcd. It first waits for requests to an API
 /// server that hangs without etcd.
 const KUBELET_START_TIME: Duration = Duration::from_secs(150);

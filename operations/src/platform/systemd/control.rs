@@ -101,7 +101,11 @@ impl UnitControl {
             let _ = self.systemctl(&["kill", "--signal=KILL"]).await;
             self.systemctl(&["stop"]).await
         };
-        PollTimer::start(on_event).run_attempt("etcd to exit", stop).await?;
+        // A new machine gets the unit's file only once it is held.
+        let is_absent = self.show("LoadState").await? == "not-found" && !self.is_running().await;
+        if !is_absent {
+            PollTimer::start(on_event).run_attempt("etcd to exit", stop).await?;
+        }
 
         let data_dir = self.unit.settings.data_dir();
         if is_in_use(&data_dir).unwrap_or(false) {
@@ -146,7 +150,7 @@ impl UnitControl {
     pub(super) async fn end_hold(&self) -> Result<(), Error> {
         remove_synced(&self.hold_marker())?;
         remove_synced(&self.hold_drop_in())?;
-        self.run("systemctl", &["daemon-reload"]).await?;
+        self.reload().await?;
         self.start_unit().await
     }
 
@@ -181,6 +185,10 @@ impl UnitControl {
     pub(super) async fn remove_join_settings(&self) -> Result<(), Error> {
         remove_synced(&self.join_file("conf"))?;
         remove_synced(&self.join_file("json"))?;
+        self.reload().await
+    }
+
+    pub(super) async fn reload(&self) -> Result<(), Error> {
         self.run("systemctl", &["daemon-reload"]).await.map(drop)
     }
 

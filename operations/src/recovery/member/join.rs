@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, Error as NodeError};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
 use futures_util::future::join_all;
@@ -344,6 +344,28 @@ impl OtherMembers {
     /// Returns the member that has the peer URLs of `own`.
     pub(crate) fn member_with_peer_urls(&self, own: &RejoiningMember) -> Option<&Member> {
         self.members.iter().find(|member| has_peer_urls(member, &own.peer_urls))
+    }
+
+    pub(crate) fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    pub(crate) const fn serving_ids(&self) -> &BTreeSet<MemberId> {
+        &self.serving_ids
+    }
+
+    /// Returns the leader and the members that it is connected to, if its metrics can be read.
+    pub(crate) async fn connected_to_leader(&self) -> Option<Vec<MemberId>> {
+        let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
+        for url in &leader.client_urls {
+            let connect = self.connect_options.with_endpoint(url);
+            let read = response_timeout(QUERY_TIMEOUT, Metrics::read_connected_peers(&connect));
+            if let Ok(Ok(mut connected)) = read.await {
+                connected.push(leader.id);
+                return Some(connected);
+            }
+        }
+        None
     }
 
     /// Returns the step that will follow once the member `own.lost` has been stopped.

@@ -1,5 +1,7 @@
 //! The public forms of the request, the diagnosis and the entry point. They only convert.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
@@ -126,6 +128,12 @@ pub struct Options {
     pub discard_v2_keys: bool,
     /// The newer data outside the selected repository.
     pub left_behind: LeftBehind,
+    /// The member that this machine runs at another address from now on (`--move-from`).
+    pub move_from: Option<String>,
+    /// That address, or `None` if this host has only one.
+    pub address: Option<IpAddr>,
+    /// The new addresses of other members, by name.
+    pub peer_addresses: BTreeMap<String, IpAddr>,
 }
 
 fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> RecoveryRequest {
@@ -149,6 +157,9 @@ fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> Re
         leases: options.leases,
         clients_stopped: options.clients_stopped,
         discard_v2_keys: options.discard_v2_keys,
+        move_from: options.move_from,
+        address: options.address,
+        peer_addresses: options.peer_addresses,
         has_shell_credentials,
         left_behind: options.left_behind.0,
     }
@@ -264,7 +275,7 @@ pub enum Verdict {
     ApiServerDown,
     /// This host's member started moments ago on intact data, and is not serving yet.
     MemberStarting,
-    /// etcd is configured to listen on an IP address that this host does not have.
+    /// etcd's settings or its member list have an IP address that this host does not have.
     AddressChanged,
     /// The unit has default settings, which keep the saved ones from being restored.
     SettingsDiffer,

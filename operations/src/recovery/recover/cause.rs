@@ -6,8 +6,7 @@ use etcdr_schemas::Revision;
 
 use super::diagnosis::Diagnosis;
 use super::host::local::LocalDatabase;
-use super::plan::target::was_restored_after_revision;
-use super::probe::facts::RecoveryFacts;
+use super::probe::facts::{RecoveryFacts, was_restored_after_revision};
 use super::probe::members::{MemberState, Peer};
 use super::probe::split::Split;
 use crate::platform::etcd_log::{rejected_flag, shows_lost_entries};
@@ -219,7 +218,12 @@ pub(crate) fn find_cause(facts: &RecoveryFacts, diagnosis: Diagnosis) -> Option<
             | D::CertificatesExpired
             | D::DiskFull
     );
-    if !is_outage || facts.service.is_none() || facts.own_status_if_serving().is_some() {
+    // The old address explains whatever etcd has logged.
+    if !is_outage
+        || facts.moving().is_some()
+        || facts.service.is_none()
+        || facts.own_status_if_serving().is_some()
+    {
         return None;
     }
 
@@ -371,6 +375,14 @@ pub(crate) fn check_start(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
         return StartCheck::Held;
     }
 
+    match check_data(facts, cause) {
+        StartCheck::Safe if has_stopped_peer => StartCheck::Unverified,
+        check => check,
+    }
+}
+
+/// Like [`check_start`], whether or not a recovery has stopped a member.
+pub(crate) fn check_data(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
     let data = match cause {
         // Data that cannot be read may belong to any cluster.
         Cause::NotMounted(_) => {
@@ -398,12 +410,9 @@ pub(crate) fn check_start(facts: &RecoveryFacts, cause: &Cause) -> StartCheck {
         return StartCheck::LogBehind;
     }
 
-    match check_against_peers(facts, data)
-        .unwrap_or_else(|| check_against_backups(facts, data, !is_moved))
-    {
-        StartCheck::Safe if has_stopped_peer => StartCheck::Unverified,
-        check => check,
-    }
+    let is_in_place = !matches!(cause, Cause::DataMoved(_));
+    check_against_peers(facts, data)
+        .unwrap_or_else(|| check_against_backups(facts, data, is_in_place))
 }
 
 /// Returns `true` if the member has acknowledged Raft entries that `data` lacks. On that data, it

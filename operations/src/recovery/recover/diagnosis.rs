@@ -62,6 +62,8 @@ pub(crate) fn diagnose(facts: &RecoveryFacts) -> Diagnosis {
     let is_etcd_healthy = matches!(situation, Diagnosis::Healthy | Diagnosis::ObjectsDeleted);
     if !facts.host_health.default_settings.is_empty() {
         Diagnosis::SettingsDiffer
+    } else if let Some(proposal) = &facts.proposal {
+        if proposal.is_bare { Diagnosis::NoSavedFiles } else { Diagnosis::AddressChanged }
     } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
         Diagnosis::AddressChanged
     } else if situation == Diagnosis::MemberLost && facts.is_own_member_starting {
@@ -118,7 +120,8 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Diagnosis> {
         facts.backups.host_files.as_ref().is_some_and(|saved| saved.is_from_other_host);
     // Without usable data, the host needs a restore or a join. Both also restore the host files and
     // start the kubelet.
-    let are_files_the_cause = has_usable_data(facts) || !health.missing_files.is_empty();
+    let are_files_the_cause =
+        has_usable_data(facts) && facts.moving().is_none() || !health.missing_files.is_empty();
     let needs_kubelet =
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 

@@ -1,7 +1,9 @@
 //! Executes a recovery plan. Restores and joins are recorded in the journal, and each of their
 //! steps is safe to repeat.
 
+mod control_plane;
 pub(super) mod join;
+mod relocation;
 mod restore;
 mod save;
 mod space;
@@ -27,10 +29,12 @@ use super::context::Context;
 use super::host::host_control::Recovery;
 use super::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
 use super::host::local::{LocalDatabase, WalReplayState, database_in, revision_of};
+use super::host::relocation::MoveRecord;
 use super::omissions::Omissions;
 use super::plan::target::ExpectedCluster;
 use super::plan::{
     RecoveryTask, RestoreSource, SourceLocation, check_no_split_brain, join_options,
+    removable_members,
 };
 use super::preflight::admission::identify_cluster;
 use super::preflight::clients::ClientImpact;
@@ -42,12 +46,12 @@ use super::probe::members::is_same_host;
 use super::probe::replay;
 use super::probe::split::Split;
 use super::report::findings::describe_restore_source;
+use super::report::relocation::join_of_peer;
 use super::request::{Action, JoinOptions, RecoveryRequest};
 use crate::Error;
 use crate::archive::BuiltMoment;
 use crate::backup::host_files::agent_config;
 use crate::error::recover::{RecoverError, unconfirmed_recovery_error, wrap_error_after_changes};
-use crate::platform::control::Recovered;
 use crate::platform::member::LocalMember;
 use crate::recovery::restore::OpenedSource;
 use crate::snapshots::resolve::{DATABASE, Source};
@@ -112,12 +116,18 @@ impl RecoveryRun<'_> {
         if let Some(checked) = checked {
             self.accept_source(&task, checked)?;
         }
+        let moved = match task {
+            RecoveryTask::Restore(_) | RecoveryTask::JoinCluster(..) | RecoveryTask::MoveMember => {
+                Box::pin(self.stage_move()).await?
+            }
+            _ => None,
+        };
         if replaces_newest_data && !saves_first || !replaces_newest_data && self.ends_lineage(&task)
         {
             self.save_current_data().await;
         }
 
-        Box::pin(self.change_host(task)).await.map_err(wrap_error_after_changes)?;
+        Box::pin(self.change_host(task, moved)).await.map_err(wrap_error_after_changes)?;
         Ok((RecoverReport { steps: self.steps.finish(), ..self.report }, self.omissions))
     }
 
@@ -142,6 +152,7 @@ impl RecoveryRun<'_> {
         if matches!(task, RecoveryTask::Restore(_)) {
             impact.check_consent(self.request)?;
         }
+        self.report.next.extend(impact.patroni_advice());
         (self.impact, self.built_source) = (impact, built);
 
         self.steps.record("Verified the source, the encryption keys and the disk space");
@@ -153,24 +164,52 @@ impl RecoveryRun<'_> {
     }
 
     /// Executes the part of the task that changes this host's files, data or pods.
-    async fn change_host(&mut self, task: RecoveryTask) -> Result<(), Error> {
-        if !matches!(task, RecoveryTask::StopPods | RecoveryTask::AlreadyJoined) {
+    async fn change_host(
+        &mut self,
+        task: RecoveryTask,
+        moved: Option<MoveRecord>,
+    ) -> Result<(), Error> {
+        // A move writes the missing files together with those that it changes.
+        if self.facts.relocation.is_none()
+            && !matches!(
+                task,
+                RecoveryTask::StopPods | RecoveryTask::AlreadyJoined | RecoveryTask::UndoMove
+            )
+        {
             self.restore_host_files().await?;
         }
         match &self.facts.member {
-            Some(host) => self.run_on_host(host, task).await,
+            Some(host) => self.run_on_host(host, task, moved).await,
             None => Ok(()),
         }
     }
 
     /// Executes the part of the task that needs the member's settings.
-    async fn run_on_host(&mut self, host: &LocalMember, task: RecoveryTask) -> Result<(), Error> {
+    async fn run_on_host(
+        &mut self,
+        host: &LocalMember,
+        task: RecoveryTask,
+        moved: Option<MoveRecord>,
+    ) -> Result<(), Error> {
         let journal = match task {
             RecoveryTask::Restore(sources) => {
-                self.new_restore_journal(host, sources.first().ok_or(RecoverError::NoSource)?)
+                let source = sources.first().ok_or(RecoverError::NoSource)?;
+                Journal { moved, ..self.new_restore_journal(host, source) }
             }
             RecoveryTask::JoinCluster(url, join) => {
-                Journal { join, ..self.new_journal(host, Origin::Cluster(url)) }
+                let stopped = self.request.give_up.clone();
+                Journal { join, stopped, moved, ..self.new_journal(host, Origin::Cluster(url)) }
+            }
+            RecoveryTask::MoveMember => {
+                let kept_cluster = Some(self.facts.own_cluster_id().ok_or(RecoverError::NoSource)?);
+                let origin = Origin::Database { path: host.data_dir.join(DATABASE), bump: 0 };
+                let moved = moved.map(|record| MoveRecord { kept_cluster, ..record });
+                Journal { moved, ..self.new_journal(host, origin) }
+            }
+            RecoveryTask::UndoMove => {
+                let last = self.facts.journal.clone().ok_or(Error::NothingToUndo)?;
+                let moved = last.moved.map(|record| MoveRecord { is_reversed: true, ..record });
+                Journal { moved, ..self.new_journal(host, last.origin) }
             }
             RecoveryTask::ResumeInterrupted(journal) => *journal,
             RecoveryTask::AlreadyJoined => {
@@ -185,7 +224,10 @@ impl RecoveryRun<'_> {
         };
 
         self.host_control.write_journal(&journal)?;
-        self.run_remaining_phases(host, journal).await
+        match journal.moved.clone().filter(|record| record.is_reversed) {
+            Some(record) => Box::pin(self.undo_move(host, journal, &record)).await,
+            None => self.run_remaining_phases(host, journal).await,
+        }
     }
 
     /// Returns `true` if the task restores other data over a member that continues the backups.
@@ -276,7 +318,7 @@ impl RecoveryRun<'_> {
     /// Stops etcd and the API server, and records in the repository that this host has stopped.
     async fn stop_pods_and_declare(&mut self, host: &LocalMember) -> Result<(), Error> {
         let context = self.context;
-        self.stop_pods(host).await?;
+        self.hold_and_swap(host, None).await?;
 
         let declared = self
             .facts
@@ -330,19 +372,13 @@ impl RecoveryRun<'_> {
         Ok(())
     }
 
-    async fn stop_pods(&self, host: &LocalMember) -> Result<(), Error> {
-        host.platform.hold(self.context.on_event).await?;
-        self.steps.record(&host.profile.phrases.held);
-        Ok(())
-    }
-
     /// Stops etcd, and records its last revision. A higher one shows that it has run again.
     async fn stop_for_journal(
         &self,
         host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<(), Error> {
-        self.stop_pods(host).await?;
+        self.hold_and_swap(host, journal.moved.as_ref()).await?;
         let stopped_at = revision_of(&host.data_dir.join(DATABASE));
         if stopped_at <= journal.own_revision {
             return Ok(());
@@ -396,17 +432,23 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         mut journal: Journal,
     ) -> Result<(), Error> {
-        let is_restore = !matches!(journal.origin, Origin::Cluster(_));
+        let kept_cluster = journal.moved.as_ref().and_then(|record| record.kept_cluster);
+        let is_restore = !matches!(journal.origin, Origin::Cluster(_)) && kept_cluster.is_none();
         match journal.origin.clone() {
             _ if journal.done == RecoveryPhase::Confirmed => {
                 host.platform.release().await?;
                 confirm::wait_for_etcd(host, self.context.on_event).await?;
+            }
+            _ if let Some(id) = kept_cluster => {
+                Box::pin(self.move_member(host, &mut journal, id)).await?
             }
             Origin::Cluster(url) => Box::pin(self.join_cluster(host, &url, &mut journal)).await?,
             _ => Box::pin(self.restore_and_start_etcd(host, &mut journal)).await?,
         }
 
         self.confirm_platform(host, is_restore && !journal.is_plain_etcd).await?;
+        Box::pin(self.finish_move(host, &journal)).await;
+        self.borrow_agent_settings(host)?;
         if is_restore {
             self.report_missing_members(host, &journal).await;
         }
@@ -573,6 +615,11 @@ impl RecoveryRun<'_> {
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
             host_control.write_journal(journal)?;
+            let removed =
+                join.remove_lost_members(&removable_members(self.request, self.facts)).await?;
+            if removed > 0 {
+                self.steps.record(format!("Removed {}", counted(removed, "lost member")));
+            }
             join.retire_old_member().await?;
             journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
@@ -625,22 +672,6 @@ impl RecoveryRun<'_> {
         Ok(expectation)
     }
 
-    /// Starts and checks whatever depends on etcd, and reports what is left to do.
-    async fn confirm_platform(
-        &mut self,
-        host: &LocalMember,
-        is_kubernetes_restore: bool,
-    ) -> Result<(), Error> {
-        let recovered = Recovered {
-            is_kubernetes_restore,
-            peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
-            steps: &self.steps,
-            on_event: self.context.on_event,
-        };
-        self.report.next.extend(host.platform.confirm(&recovered).await?);
-        Ok(())
-    }
-
     /// Waits for the hosts that are joining, and adds the join command to the report for each host
     /// that is still missing.
     async fn report_missing_members(&mut self, host: &LocalMember, journal: &Journal) {
@@ -655,7 +686,9 @@ impl RecoveryRun<'_> {
         let missing: Vec<String> = loop {
             let members = current_members(host).await;
             let is_voter = |peer: &&Member| {
-                members.iter().any(|member| is_same_host(member, peer) && !member.learner)
+                let is_peer =
+                    |member: &Member| is_same_host(member, peer) || member.name == peer.name;
+                members.iter().any(|member| is_peer(member) && !member.learner)
             };
             let missing = journal.peers.iter().filter(|peer| !is_voter(peer));
             let missing: Vec<_> = missing.map(|peer| peer.name.clone()).collect();
@@ -672,10 +705,11 @@ impl RecoveryRun<'_> {
         let join = Action::Join(host.client_url.clone(), journal.join);
         for name in missing {
             let why = "Join the restored cluster, unless a join is already running on that host:";
+            let command = join_of_peer(&join, &name, journal.moved.as_ref());
             self.add_instruction(host_instruction(
                 &name,
                 why,
-                self.request.render_for_other_host(&join),
+                self.request.render_for_other_host(command),
             ));
         }
     }

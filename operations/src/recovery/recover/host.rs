@@ -3,3 +3,4 @@
 pub(super) mod host_control;
 pub(super) mod journal;
 pub(super) mod local;
+pub(super) mod relocation;

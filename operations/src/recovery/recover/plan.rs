@@ -11,12 +11,12 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use self::target::was_restored_after_revision;
+use super::cause::{Cause, check_data};
 use super::diagnosis::{Diagnosis, diagnose};
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
 use super::probe::backups::LiveCluster;
-use super::probe::facts::RecoveryFacts;
+use super::probe::facts::{RecoveryFacts, was_restored_after_revision};
 use super::probe::members::Peer;
 use super::probe::split::{Holder, Side, Split};
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
@@ -39,6 +39,10 @@ pub(crate) enum RecoveryTask {
     Restore(Vec<RestoreSource>),
     /// Join the cluster at the given client URL as a new member.
     JoinCluster(String, JoinOptions),
+    /// Give the member its new address, and keep its data.
+    MoveMember,
+    /// Reverse the last move, which has replaced no data.
+    UndoMove,
     /// Continue an interrupted recovery.
     ResumeInterrupted(Box<Journal>),
     /// Only confirm that the host works, because the requested join has already happened.
@@ -205,6 +209,10 @@ pub(crate) fn plan_recovery(
 
     let is_wrong_remedy = match &task {
         RecoveryTask::Restore(_) => request.action != Action::Undo && !diagnosis.needs_restore(),
+        RecoveryTask::MoveMember => matches!(
+            diagnosis,
+            Diagnosis::ArchiveAdvancing | Diagnosis::FilesMissing | Diagnosis::DiskFull
+        ),
         // Guard against replacing a healthy member by mistake.
         RecoveryTask::JoinCluster(_, options) => {
             let is_expected = matches!(diagnosis, Diagnosis::Replaced | Diagnosis::CorruptAlarm);
@@ -252,6 +260,7 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
     };
 
     match &request.action {
+        Action::Recover if !request.force && can_keep_data(facts) => Ok(RecoveryTask::MoveMember),
         Action::Recover => Ok(RecoveryTask::Restore(ranked_restore_sources(facts))),
         Action::RestoreBackup(name) => {
             let location = SourceLocation::Backup(name.clone());
@@ -260,6 +269,7 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
         Action::RestoreDirectory(directory) => {
             restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
         }
+        Action::Undo if has_only_moved(facts) => Ok(RecoveryTask::UndoMove),
         Action::Undo if facts.is_stopped_with_original_data => Ok(RecoveryTask::StartPods),
         Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
@@ -278,9 +288,29 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
     }
 }
 
+/// Returns `true` if a moving member has intact, current data, and a quorum to change its peer URL.
+fn can_keep_data(facts: &RecoveryFacts) -> bool {
+    let has_quorum = facts.current_peers().next().is_none() || facts.serving_peer().is_some();
+    facts.moving().is_some_and(|record| !record.is_new_machine && record.swap.is_none())
+        && has_quorum
+        && check_data(facts, &Cause::Stopped).allows_start()
+}
+
+/// Returns `true` if the last recovery includes a move, and has not touched the data.
+fn has_only_moved(facts: &RecoveryFacts) -> bool {
+    facts.journal.as_ref().is_some_and(|journal| {
+        let is_untouched = facts.is_stopped_with_original_data
+            || journal.done == RecoveryPhase::Decided && journal.inode.is_none();
+        journal.keeps_data() || journal.moved.is_some() && journal.is_unfinished() && is_untouched
+    })
+}
+
 /// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
 fn journal_to_continue(request: &RecoveryRequest, facts: &RecoveryFacts) -> Option<Journal> {
     let journal = facts.unfinished_journal()?;
+    if journal.moved.as_ref() != facts.moving() {
+        return None;
+    }
     let key = request.action.journal_key();
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
 
@@ -408,6 +438,16 @@ pub(crate) fn join_options(
     JoinOptions { wait: true, seed_revision, rollback }
 }
 
+/// Returns the members that a join may remove if they block it.
+pub(crate) fn removable_members(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<String> {
+    let mut names = request.give_up.clone();
+    names.extend(facts.moving().filter(|it| !it.is_new_machine).map(|it| it.host.clone()));
+    if let Some(journal) = journal_to_continue(request, facts) {
+        names.extend(journal.stopped);
+    }
+    names
+}
+
 /// Returns `true` if a peer must still be declared stopped before this host may restore.
 pub(crate) fn needs_stop_declaration(
     request: &RecoveryRequest,
@@ -430,6 +470,12 @@ pub(crate) fn check_no_split_brain(
 ) -> Result<(), Error> {
     let already_declared = match task {
         RecoveryTask::Restore(_) => &[][..],
+        RecoveryTask::UndoMove => {
+            return check_cluster_not_replaced(facts, &RecoveryTask::StartPods);
+        }
+        RecoveryTask::ResumeInterrupted(journal) if journal.keeps_data() => {
+            return check_cluster_not_replaced(facts, &RecoveryTask::StartPods);
+        }
         // Once the restored etcd has been started, responding members may have joined it.
         RecoveryTask::ResumeInterrupted(journal)
             if !matches!(journal.origin, Origin::Cluster(_))

@@ -4,6 +4,7 @@ pub(super) mod admission;
 pub(super) mod clients;
 mod encryption;
 mod live_copy;
+pub(super) mod lost_members;
 pub(super) mod source;
 mod space;
 
@@ -18,8 +19,8 @@ use super::cause::find_blocker;
 use super::context::Context;
 use super::host::journal::Origin;
 use super::omissions::Omissions;
-use super::plan::RecoveryTask;
 use super::plan::target::ExpectedCluster;
+use super::plan::{RecoveryTask, removable_members};
 use super::probe::connect_options;
 use super::probe::facts::{JournalState, RecoveryFacts};
 use super::request::RecoveryRequest;
@@ -87,13 +88,7 @@ async fn check_task(
 ) -> Result<Option<CheckedSource>, Error> {
     let SourceSearch { context, facts, .. } = *search;
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
-        if facts.foreign_backups.is_some() {
-            return Err(RecoverError::OnlyForeignBackups.into());
-        }
-        let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
-        return Err(unreadable
-            .map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
-            .into());
+        return Err(no_source_error(facts).into());
     }
     let Some(host) = &facts.member else {
         let RecoveryTask::Restore(sources) = task else { return Ok(None) };
@@ -105,6 +100,7 @@ async fn check_task(
         RecoveryTask::Restore(_)
             | RecoveryTask::JoinCluster(..)
             | RecoveryTask::ResumeInterrupted(_)
+            | RecoveryTask::MoveMember
             | RecoveryTask::StopPods
     ) && let Some(copy) = facts.host_health.duplicate_manifests.first()
     {
@@ -115,7 +111,14 @@ async fn check_task(
         check_host(facts, host, true)?;
         let (connect, _credentials) = connect_options(context, facts)?;
         let expectation = ExpectedCluster::new(facts, options, request.force);
-        check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await
+        check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
+        if expectation.join_options.wait {
+            return Ok(());
+        }
+        let (connect, removable) = (connect.with_endpoint(url), removable_members(request, facts));
+        lost_members::find_members_to_remove(&connect, host, &removable, context.on_event)
+            .await
+            .map(drop)
     };
     match task {
         RecoveryTask::Restore(sources) => {
@@ -124,6 +127,7 @@ async fn check_task(
             check_space_for_restore(request, host, &checked)?;
             return Ok(Some(checked));
         }
+        RecoveryTask::MoveMember => check_host(facts, host, true)?,
         RecoveryTask::JoinCluster(url, options) => check_join(url, *options).await?,
         RecoveryTask::ResumeInterrupted(journal)
             if facts.journal_state == JournalState::Pending =>
@@ -152,6 +156,9 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
     if let Some(file) = facts.host_health.missing_files.first() {
         return Err(Error::MissingFile(file.clone()));
     }
+    if let Some(obstacle) = &facts.move_obstacle {
+        return Err(obstacle.clone().into());
+    }
     if let Some(address) = facts.host_health.lost_address {
         return Err(RecoverError::AddressLost(address).into());
     }
@@ -172,4 +179,12 @@ fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Resul
 fn check_settings(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
     let saved = facts.backups.host_files.as_ref();
     host.platform.check_settings(&facts.host_health, saved, !facts.peers.is_empty())
+}
+
+fn no_source_error(facts: &RecoveryFacts) -> RecoverError {
+    if facts.foreign_backups.is_some() {
+        return RecoverError::OnlyForeignBackups;
+    }
+    let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
+    unreadable.map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
 }

@@ -9,9 +9,12 @@ mod deleted;
 pub(super) mod facts;
 pub(super) mod former_data;
 pub(super) mod health;
+pub(super) mod identity;
 pub(super) mod members;
+mod new_address;
 mod obstacles;
 pub(super) mod overtaken;
+mod relocation;
 pub(super) mod replay;
 pub(super) mod spare_dir;
 pub(super) mod split;
@@ -22,7 +25,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use etcdr_node::ConnectOptions;
-use etcdr_repository::unpack;
+use etcdr_repository::{HostFile, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind, Revision};
@@ -36,7 +39,7 @@ use self::deleted::forget_undeleted_objects;
 use self::facts::{JournalState, RecoveryFacts};
 use self::former_data::find_former_database;
 use self::health::read_host_health;
-use self::members::{MemberState, is_same_host};
+use self::members::{MemberState, Peer, is_same_host};
 use super::context::Context;
 use super::host::host_control::Recovery;
 use super::host::journal::Journal;
@@ -69,7 +72,10 @@ pub(crate) async fn gather_facts(
     // member never appears to be behind them.
     let backups = AvailableBackups::read(request, context, host.as_ref());
     let backups = wait.run_attempt("the repository", backups).await;
-    let (mut facts, recovery) = read_host_facts(request, context, backups)?;
+    let archive_watch = ArchiveWatch::start(context);
+    let mut facts = Box::pin(relocation::HostReader { request, context, backups }.read()).await?;
+    check_requested_move(request, &facts)?;
+    let recovery = Recovery::of(facts.member.as_ref(), &request.manifests);
 
     facts.spare_dir = spare_dir::find_spare_dir(context, &facts);
     read_packed_source(context, &mut facts).await;
@@ -77,7 +83,6 @@ pub(crate) async fn gather_facts(
 
     let (connect, _credentials) = connect_options(context, &facts)?;
     let reader = RecordReader::new(context, &connect);
-    let archive_watch = ArchiveWatch::start(context);
     // Backups at other addresses may turn out to be foreign only once their members have answered.
     loop {
         Box::pin(read_cluster(request, context, &connect, &reader, &recovery, &mut facts)).await;
@@ -85,7 +90,11 @@ pub(crate) async fn gather_facts(
             break;
         }
     }
-    drop_cloned_cluster_peers(&mut facts);
+    relocation::check_old_machine(&mut facts);
+    check_requested_move(request, &facts)?;
+    if facts.moving().is_none() {
+        drop_cloned_cluster_peers(&mut facts);
+    }
     check_journal(request, &mut facts).await;
     if facts.own_status_if_serving().is_some() || facts.serving_peer().is_some() {
         let search = Box::pin(facts.backups.finish_deletion_search(context));
@@ -107,6 +116,13 @@ pub(crate) async fn gather_facts(
     }
     facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
     Ok((facts, recovery))
+}
+
+fn check_requested_move(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<(), Error> {
+    match &facts.move_obstacle {
+        Some(obstacle) if request.move_from.is_some() => Err(obstacle.clone().into()),
+        _ => Ok(()),
+    }
 }
 
 /// Determines whether an interrupted recovery would still replace the data, and whether it may.
@@ -215,7 +231,10 @@ async fn read_packed_source(context: &Context<'_>, facts: &mut RecoveryFacts) {
     }
 }
 
-fn member_search<'a>(request: &'a RecoveryRequest, context: &'a Context<'_>) -> MemberSearch<'a> {
+pub(crate) fn member_search<'a>(
+    request: &'a RecoveryRequest,
+    context: &'a Context<'_>,
+) -> MemberSearch<'a> {
     let units = UnitSearch {
         name: request.unit.as_deref(),
         data_dir: request.data_dir.as_deref(),
@@ -234,9 +253,11 @@ fn read_host_facts(
     request: &RecoveryRequest,
     context: &Context<'_>,
     mut backups: AvailableBackups,
-) -> Result<(RecoveryFacts, Recovery), Error> {
+    staged: &[HostFile],
+) -> Result<RecoveryFacts, Error> {
     let view = HostView::Restored {
         saved: &mut backups.host_files,
+        staged,
         keeps_unknown_files: request.action == Action::RestoreFiles,
     };
     let Detection { member: host, problem } = detect(member_search(request, context), view)?;
@@ -268,7 +289,7 @@ fn read_host_facts(
         _ => is_held,
     };
 
-    let facts = RecoveryFacts {
+    Ok(RecoveryFacts {
         is_stopped_with_original_data: is_untouched
             && data.as_ref().is_some_and(|data| data.revision.is_some()),
         is_held,
@@ -281,8 +302,7 @@ fn read_host_facts(
         backups,
         journal,
         ..RecoveryFacts::new(name, data_dir)
-    };
-    Ok((facts, recovery))
+    })
 }
 
 /// Opens the database that `--from` or `--undo` refers to.
@@ -350,34 +370,41 @@ async fn read_members(
     facts: &mut RecoveryFacts,
 ) -> Vec<Member> {
     let is_own = |member: &Member| match &facts.member {
-        Some(host) => host.is(member),
+        Some(host) => identity::is_own_member(facts, host, member),
         None => is_on_this_host(&context.host_name, connect, member),
     };
 
+    let readdress = |member| match facts.moving() {
+        Some(record) => record.readdress(member),
+        None => member,
+    };
     let snapshot = facts.backups.snapshot_manifest.as_ref();
     let in_snapshot = facts.backups.members.clone();
     let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
-    let mut listed = members::merge_member_lists(in_snapshot.into_iter().chain(on_disk));
+    let mut listed =
+        members::merge_member_lists(in_snapshot.into_iter().chain(on_disk).map(readdress));
     if listed.is_empty() {
         listed = facts.member.as_ref().map(LocalMember::initial_members).unwrap_or_default();
     }
 
     let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
-    let mut others = members::merge_member_lists(listed.iter().cloned().chain(in_journal));
+    let mut others =
+        members::merge_member_lists(listed.iter().cloned().chain(in_journal.map(readdress)));
     let known = PeerAddresses::of(&others).with_urls(facts.own_peer_urls());
     others.retain(|member| !is_own(member));
 
-    let own_members = facts.database.as_ref().map_or(&[][..], |data| &data.members);
-    let own_connect = members::own_probe_options(connect, own_members, &request.give_up);
     let (own_state, mut peers) = tokio::join!(
-        members::query_member_state(&own_connect),
+        query_own_member(request, connect, facts),
         members::query_peers(connect, others, &known, &request.give_up)
     );
+    if identity::may_meet_strangers(facts) {
+        identity::dismiss_strangers(facts, connect, &mut peers).await;
+    }
 
     // Running members also list the members that were added after the last snapshot.
     let states = std::iter::once(&own_state).chain(peers.iter().map(|peer| &peer.state));
     let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
-    listed = members::merge_member_lists(listed.into_iter().chain(live));
+    listed = members::merge_member_lists(listed.into_iter().chain(live.map(readdress)));
     let is_new = |member: &&Member| {
         !is_own(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
     };
@@ -393,6 +420,11 @@ async fn read_members(
             .status()
             .is_none_or(|status| Some((status.cluster_id, status.member_id)) != own_ids)
     });
+    // A member whose data has moved here has left nothing at its old address to give up.
+    if let Some(record) = facts.moving().filter(|record| !record.is_new_machine) {
+        let is_clone = |peer: &Peer| peer.state.is_running() && !record.is_old_address_reused();
+        peers.retain(|peer| peer.member.name != record.host || is_clone(peer));
+    }
     peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
 
     facts.stop_declarations = StopDeclarations {
@@ -403,6 +435,19 @@ async fn read_members(
     (facts.own_member_state, facts.peers) = (own_state, peers);
     complete_changing_database(facts);
     listed
+}
+
+async fn query_own_member(
+    request: &RecoveryRequest,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+) -> MemberState {
+    if facts.member.as_ref().is_some_and(|it| identity::leads_elsewhere(it, &connect.endpoint)) {
+        return MemberState::ConnectionRefused;
+    }
+    let listed = facts.database.as_ref().map_or(&[][..], |data| &data.members);
+    members::query_member_state(&members::own_probe_options(connect, listed, &request.give_up))
+        .await
 }
 
 /// Takes the metadata of a database that changed too fast to be opened from its member.
@@ -437,9 +482,12 @@ async fn find_splits(
 /// precedence over the `listed` members.
 fn mark_former_members(facts: &mut RecoveryFacts, listed: Vec<Member>) {
     let peer_status = facts.serving_peer().map(|(_, status)| status);
-    let current_members = peer_status
+    let mut current_members = peer_status
         .or(facts.own_status_if_serving())
         .map_or(listed, |status| status.members.clone());
+    if let Some(record) = facts.moving() {
+        current_members = current_members.into_iter().map(|it| record.readdress(it)).collect();
+    }
     for peer in &mut facts.peers {
         peer.is_former_member =
             !current_members.iter().any(|member| is_same_host(member, &peer.member));
@@ -522,11 +570,15 @@ fn drop_cloned_cluster_peers(facts: &mut RecoveryFacts) {
     };
     let uid =
         facts.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+    let last_move = facts.journal.as_ref().and_then(|journal| journal.moved.as_ref());
+    let has_moved_since = last_move
+        .is_some_and(|moved| snapshot.members.iter().any(|it| it.peer_urls == moved.old_peer_urls));
     let in_journal = facts.journal.iter().flat_map(|journal| &journal.peers);
     let own_members: Vec<_> = data.members.iter().chain(in_journal).collect();
     let is_own_member = |member: &Member| own_members.iter().any(|own| is_same_host(own, member));
 
     facts.are_backups_from_clone = uid.is_some()
+        && !has_moved_since
         && *uid == facts.backups.cluster_uid
         && !own_members.is_empty()
         && !snapshot.members.is_empty()

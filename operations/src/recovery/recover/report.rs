@@ -5,4 +5,5 @@ mod choice;
 pub(super) mod findings;
 pub(super) mod instructions;
 pub(super) mod reinstall;
+pub(super) mod relocation;
 pub(super) mod remedy;

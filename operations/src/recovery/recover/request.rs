@@ -1,5 +1,7 @@
 //! The operator's request for a recovery, and its conversion back into suggested commands.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::SnapshotName;
@@ -29,6 +31,9 @@ pub(crate) struct RecoveryRequest {
     pub(crate) leases: Option<LeaseChoice>,
     pub(crate) clients_stopped: bool,
     pub(crate) discard_v2_keys: bool,
+    pub(crate) move_from: Option<String>,
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
     /// `true` if a flag names the repository and the shell has credentials, as on a new machine.
     pub(crate) has_shell_credentials: bool,
     pub(crate) left_behind: Vec<SkippedData>,
@@ -170,6 +175,24 @@ impl RecoveryRequest {
         command.to_string()
     }
 
+    /// Like [`Self::render_command`], for a recovery of this host that includes its move.
+    pub(crate) fn render_with_move(&self, command: SuggestedCommand) -> String {
+        self.render_command(self.add_move_flags(command))
+    }
+
+    pub(crate) fn add_move_flags(&self, mut command: SuggestedCommand) -> SuggestedCommand {
+        if let Some(host) = &self.move_from {
+            command = command.args(["--move-from"]).value(host);
+        }
+        if let Some(address) = self.address {
+            command = command.args(["--address"]).value(address);
+        }
+        for (name, address) in &self.peer_addresses {
+            command = command.args(["--peer-address"]).value(format!("{name}={address}"));
+        }
+        command
+    }
+
     /// Renders the command that executes `action`, including `--yes`.
     pub(crate) fn render_confirmed_command(&self, action: &Action) -> String {
         self.render_command(action.command().args(["--yes"]))
@@ -177,9 +200,9 @@ impl RecoveryRequest {
 
     /// Like [`Self::render_confirmed_command`], for another host. If this one is a new machine,
     /// that one may be new too, and then needs the credentials that `agent install` was given.
-    pub(crate) fn render_for_other_host(&self, action: &Action) -> String {
+    pub(crate) fn render_for_other_host(&self, command: SuggestedCommand) -> String {
         let load = if self.has_shell_credentials { LOAD_CREDENTIALS } else { "" };
-        format!("{load}{}", self.render_confirmed_command(action))
+        format!("{load}{}", self.render_command(command.args(["--yes"])))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.

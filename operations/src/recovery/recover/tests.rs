@@ -37,6 +37,7 @@ use crate::recovery::records::RecordEvidence;
 mod causes;
 mod identity;
 mod lineages;
+mod moves;
 mod omissions;
 mod overtaken;
 mod properties;
@@ -370,8 +371,8 @@ fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
         (&[api_down, |f| set_alarm(f, 2, "NOSPACE")], "no_space", "--reclaim-space"),
         (&[starting], "member_starting", "etcdr recover"),
         (&[|f| f.own_member_state = NotReady], "member_lost", "--join"),
-        (&[DOWN, moved], "address_changed", "kubeadm join"),
-        (&[DOWN, PEERS_DOWN, moved], "address_changed", "ip address show"),
+        (&[DOWN, moved], "address_changed", "etcdr recover"),
+        (&[DOWN, PEERS_DOWN, moved], "address_changed", "etcdr recover"),
     ];
     for (index, (changes, code, command)) in cases.into_iter().enumerate() {
         let (facts, request) = (&facts_with(changes), &request(Action::Recover));
@@ -401,22 +402,22 @@ fn host_without_known_settings_gets_no_guessed_or_circular_command() {
 }
 
 #[test]
-fn kubeadm_init_is_never_printed_while_a_peer_may_be_serving() {
-    let cases: [(&[FactsChange], bool, bool); 7] = [
-        (&[], true, false),
-        (&[PEERS_LOST], false, false),
-        (&[PEERS_DOWN, |f| f.peers[0].state = NotReady], true, false),
-        (&[PEERS_DOWN, |f| f.peers[0].state = Unqueryable(String::new())], true, false),
-        (&[PEERS_LOST, |f| f.is_archive_advancing = true], true, false),
-        (&[PEERS_LOST], true, true),
-        (&[PEERS_DOWN], false, true),
+fn kubeadm_init_is_never_printed() {
+    let cases: [(&[FactsChange], bool); 7] = [
+        (&[], true),
+        (&[PEERS_LOST], false),
+        (&[PEERS_DOWN, |f| f.peers[0].state = NotReady], true),
+        (&[PEERS_DOWN, |f| f.peers[0].state = Unqueryable(String::new())], true),
+        (&[PEERS_LOST, |f| f.is_archive_advancing = true], true),
+        (&[PEERS_LOST], true),
+        (&[PEERS_DOWN], false),
     ];
-    for (index, (changes, others_stopped, prints_init)) in cases.into_iter().enumerate() {
+    for (index, (changes, others_stopped)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[ONLY_SHARED_FILES], changes].concat());
         let commands =
             advice(&facts, &RecoveryRequest { others_stopped, ..request(Action::Recover) });
-        assert_eq!(commands.contains("kubeadm init"), prints_init, "row {index}: {commands}");
-        assert_eq!(commands.contains("kubeadm join"), !prints_init, "row {index}: {commands}");
+        assert!(!commands.contains("kubeadm init"), "row {index}: {commands}");
+        assert!(commands.contains("kubeadm join"), "row {index}: {commands}");
     }
 }
 

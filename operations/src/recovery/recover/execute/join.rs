@@ -13,8 +13,9 @@ use crate::platform::member::LocalMember;
 use crate::recovery::member::aside::move_aside;
 use crate::recovery::member::join::{Obstacle, Step};
 use crate::recovery::recover::preflight::admission::{
-    LEARNER_CATCH_UP_TIMEOUT, query_membership, wait_out_obstacle,
+    LEARNER_CATCH_UP_TIMEOUT, cannot_join_error, query_membership, wait_out_obstacle,
 };
+use crate::recovery::recover::preflight::lost_members::find_members_to_remove;
 use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use crate::{Clock, Error};
 
@@ -93,6 +94,28 @@ impl ClusterJoin<'_> {
         self.move_data_aside()
     }
 
+    /// Removes the `removable` members that block the join, and returns their number.
+    pub(crate) async fn remove_lost_members(&self, removable: &[String]) -> Result<usize, Error> {
+        if removable.is_empty() {
+            return Ok(0);
+        }
+        let connect = self.connect_options();
+        let ids = find_members_to_remove(&connect, self.host, removable, self.on_event).await?;
+        for id in &ids {
+            let remove = async || {
+                let (others, _) = query_membership(&connect, self.host, self.cluster_id).await?;
+                let is_listed = others.members().iter().any(|member| member.id == *id);
+                if is_listed { others.leave(*id).await } else { Ok(()) }
+            };
+            let mut wait = PollTimer::start(self.on_event);
+            while let Err(obstacle) = remove().await {
+                wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
+                    .await?;
+            }
+        }
+        Ok(ids.len())
+    }
+
     async fn remove_old_member(&self) -> Result<(), Obstacle> {
         let (others, own_member) =
             query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
@@ -146,6 +169,10 @@ impl ClusterJoin<'_> {
             Ok(Step::Start { initial_cluster, .. }) => {
                 learner.start_joining(&initial_cluster).await?;
                 Ok(self.learner_progress().await)
+            }
+            Ok(Step::Add) if others.members().iter().any(|it| it.name == self.host.name) => {
+                let reason = format!("another machine has joined as {}", self.host.name);
+                return Err(cannot_join_error(self.cluster_url, reason));
             }
             Ok(step) => {
                 // If etcd is still running, it belongs to a learner that was removed. The next

@@ -11,6 +11,7 @@ use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
+use super::relocation::MoveRecord;
 use crate::kubernetes::kubeadm::Host;
 use crate::recovery::recover::request::JoinOptions;
 use crate::setup::settings::Settings;
@@ -79,6 +80,9 @@ pub struct Journal {
     /// The time at which the recovery was abandoned, because the cluster had advanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_at: Option<DateTime<Utc>>,
+    /// The move to another address that is part of this recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved: Option<MoveRecord>,
 }
 
 /// The source of a recovery's data.
@@ -144,6 +148,7 @@ impl Journal {
             own_revision: None,
             directory_birth: None,
             abandoned_at: None,
+            moved: None,
             began_at,
             request,
             origin,
@@ -168,9 +173,16 @@ impl Journal {
         self.done != RecoveryPhase::Started
     }
 
+    /// Returns `true` if the recovery only moves the member, or moves it back.
+    pub(crate) fn keeps_data(&self) -> bool {
+        self.moved.as_ref().is_some_and(|moved| moved.kept_cluster.is_some() || moved.is_reversed)
+    }
+
     /// Returns `true` if resuming this recovery would still replace the data in `data_dir`.
     pub(crate) fn awaits_replacement(&self, data_dir: &Path) -> bool {
-        self.done == RecoveryPhase::Decided && receipt_in(data_dir, self).is_none()
+        self.done == RecoveryPhase::Decided
+            && !self.keeps_data()
+            && receipt_in(data_dir, self).is_none()
     }
 
     /// Returns `true` if the data directory still contains its original database.

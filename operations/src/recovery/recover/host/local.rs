@@ -54,6 +54,8 @@ pub(crate) struct LocalDatabase {
     pub(crate) has_corrupt_alarm: bool,
     /// The members that the database lists. Their IDs are not filled in.
     pub(crate) members: Vec<Member>,
+    /// The name of the member that wrote the WAL.
+    pub(crate) owner: Option<String>,
     pub(crate) cluster_id: Option<ClusterId>,
     /// The UID of the `kube-system` namespace. Set by [`LocalDatabase::check_integrity`].
     pub(crate) cluster_uid: Option<String>,
@@ -137,6 +139,14 @@ impl LocalDatabase {
         }
     }
 
+    /// Returns the member list's entry for the member that has written data to this database.
+    pub(crate) fn own_member(&self) -> Option<&Member> {
+        if self.revision <= Some(Revision::FIRST) {
+            return None;
+        }
+        self.members.iter().find(|member| Some(&member.name) == self.owner.as_ref())
+    }
+
     /// Returns `true` if a part that could not be read may have more writes.
     pub(crate) fn has_unreadable_part(&self) -> bool {
         self.skipped.iter().any(SkippedData::is_unreadable)
@@ -174,8 +184,10 @@ impl LocalDatabase {
         let has_wal = wal::segment_names(&wal_dir).err().is_none_or(|error| error.is_io_failure())
             || may_exist(&data_dir.join("member/wal"));
 
+        let old = old_member(data_dir, Some(&wal_dir));
         (may_exist(&path) || has_wal).then(|| Self {
-            cluster_id: old_member(data_dir, Some(&wal_dir)).and_then(|member| member.cluster_id),
+            cluster_id: old.as_ref().and_then(|old| old.cluster_id),
+            owner: old.and_then(|old| Some(old.member?.name)),
             wal_dir: Some(wal_dir).filter(|directory| may_exist(directory)),
             ..Self::open(path)
         })

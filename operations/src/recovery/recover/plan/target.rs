@@ -7,18 +7,9 @@ use etcdr_schemas::{ClusterId, Revision};
 
 use crate::error::recover::RecoverError;
 use crate::recovery::recover::probe::addresses::{Overlap, PeerAddresses};
-use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::recovery::recover::probe::facts::{RecoveryFacts, was_restored_after_revision};
 use crate::recovery::recover::probe::members::MemberStatus;
 use crate::recovery::recover::request::JoinOptions;
-
-/// Returns `true` if a cluster at `revision` was restored after `seed_revision` had been reached.
-///
-/// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
-/// result is therefore `false` for the old cluster, for an earlier restore and for an empty
-/// cluster.
-pub(crate) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
-    revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
-}
 
 /// The criteria that a cluster must meet before this host joins it.
 #[derive(Debug, Clone, Default)]

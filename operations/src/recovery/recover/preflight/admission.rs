@@ -155,6 +155,6 @@ pub(crate) async fn wait_out_obstacle(
     Err(cannot_join_error(url, obstacle.to_string()))
 }
 
-fn cannot_join_error(url: &str, reason: impl Into<String>) -> Error {
+pub(crate) fn cannot_join_error(url: &str, reason: impl Into<String>) -> Error {
     RecoverError::CannotJoin { url: url.to_owned(), reason: reason.into() }.into()
 }

@@ -1,10 +1,11 @@
 //! Determines what a restore means for clients on other hosts, which etcdr cannot stop, and checks
 //! that the operator has decided accordingly.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::escape::escape;
+use etcdr_schemas::message::quote;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
@@ -16,6 +17,7 @@ use crate::snapshots::get::KeySource;
 
 /// The maximum number of leased keys that are counted.
 const MAX_LEASED_KEYS: usize = 100_000;
+const MAX_SYNC_KEYS: usize = 1000;
 const MAX_LISTED_PREFIXES: usize = 10;
 
 /// The effects of a restore on clients that the recovery does not stop. By default, there are none.
@@ -26,6 +28,8 @@ pub(crate) struct ClientImpact {
     /// The number of leased keys by prefix. It is empty if the leases need no choice.
     pub(crate) leased_keys: BTreeMap<String, usize>,
     pub(crate) has_v2_keys: bool,
+    /// Patroni's `/sync` keys, unless they are known to be current.
+    patroni_sync_keys: BTreeSet<String>,
 }
 
 impl ClientImpact {
@@ -44,6 +48,9 @@ impl ClientImpact {
             let mut impact = scan_records(&keys)?;
             if impact.is_kubernetes || is_last_state {
                 impact.leased_keys.clear();
+            }
+            if is_last_state {
+                impact.patroni_sync_keys.clear();
             }
             let find = etcdr_restore_engine::check::v2_store::v2_keys_warning;
             impact.has_v2_keys = saved || find(&data_dir, wal_dir.as_deref()).is_some();
@@ -79,6 +86,17 @@ impl ClientImpact {
         listed.chain(more.then(|| "and more".to_owned())).collect::<Vec<_>>().join(", ")
     }
 
+    /// Returns the tasks that keep Patroni from promoting a standby that lacks commits.
+    pub(crate) fn patroni_advice(&self) -> impl Iterator<Item = String> {
+        self.patroni_sync_keys.iter().map(|key| {
+            format!(
+                "Before you start Patroni, delete its old record of the synchronous standby, or it \
+                 may promote one that lacks commits: etcdctl del {}",
+                quote(key)
+            )
+        })
+    }
+
     /// Returns an error if a decision or a declaration is missing.
     pub(crate) fn check_consent(&self, request: &RecoveryRequest) -> Result<(), RecoverError> {
         let missing = if self.needs_lease_choice(request) {
@@ -112,13 +130,23 @@ fn scan_records(keys: &KeySource) -> Result<ClientImpact, Error> {
         let is_kubernetes =
             record.value.starts_with(b"k8s\0") || record.value.starts_with(b"k8s:enc:");
         let is_leased = record.lease != 0 && !row_key.tombstone;
-        Some(((record.key.to_vec(), is_leased, is_kubernetes), record.key.len()))
+        let is_sync = record.key.ends_with(b"/sync")
+            && String::from_utf8_lossy(record.value).contains("\"sync_standby\"");
+        Some(((record.key.to_vec(), is_leased, is_kubernetes, is_sync), record.key.len()))
     };
 
     // Records arrive in revision order, so the last one of each key decides.
     let mut impact = ClientImpact { has_remote_clients: true, ..ClientImpact::default() };
     let mut leased = HashMap::new();
-    keys.open_mvcc_records()?.select(&describe, &mut |(key, is_leased, is_kubernetes)| {
+    keys.open_mvcc_records()?.select(&describe, &mut |described| {
+        let (key, is_leased, is_kubernetes, is_sync) = described;
+        if key.ends_with(b"/sync") {
+            let key = String::from_utf8_lossy(&key).into_owned();
+            impact.patroni_sync_keys.remove(&key);
+            if is_sync && impact.patroni_sync_keys.len() < MAX_SYNC_KEYS {
+                impact.patroni_sync_keys.insert(key);
+            }
+        }
         impact.is_kubernetes |= is_kubernetes;
         if !is_leased {
             leased.remove(&key);

@@ -76,7 +76,7 @@ pub(crate) fn watch_duration(
     let unreachable = || facts.peers.iter().filter(|peer| peer.state == MemberState::Unreachable);
     let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
         && facts.serving_peer().is_none()
-        && unreachable().next().is_some();
+        && (unreachable().next().is_some() || facts.moving().is_some());
     let may_restore = !request.force
         && !facts.are_backups_from_clone
         && matches!(

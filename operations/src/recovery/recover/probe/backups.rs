@@ -24,7 +24,7 @@ use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
 use crate::platform::member::LocalMember;
 use crate::platform::saved::SavedFiles;
-use crate::platform::saved_search::is_same_host_name;
+use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{cluster_uid, members_of};
 use crate::recovery::recover::request::{Action, Mode, RecoveryRequest};
@@ -90,6 +90,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) cluster_uid: Option<String>,
     /// The saved host files that apply to this host.
     pub(crate) host_files: Option<SavedFiles>,
+    /// The hosts that the search for those files has passed.
+    pub(crate) saved_hosts: Vec<SavedHost>,
     /// This host's data directory in its saved settings: the newest, and the last before `loss`.
     pub(crate) saved_data_dirs: Vec<PathBuf>,
     /// Sentences for the report about drills and read errors.
@@ -402,7 +404,13 @@ impl AvailableBackups {
         snapshots: &[SnapshotId],
         host: Option<&LocalMember>,
     ) -> Result<(), Error> {
-        self.host_files = find_saved_host_files(context, finder, snapshots, host).await?;
+        let search = &mut SavedHostSearch {
+            host_name: Some(&context.host_name),
+            wanted: request.move_from.as_deref(),
+            found: Vec::new(),
+        };
+        self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;
+        self.saved_hosts.clone_from(&search.found);
 
         // The agent also saves the settings with which the member has started empty.
         let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());
@@ -411,7 +419,10 @@ impl AvailableBackups {
         if let Some(snapshots) = position.and_then(|position| snapshots.get(position..))
             && request.action == Action::Recover
         {
-            earlier = find_saved_host_files(context, finder, snapshots, host).await.ok().flatten();
+            earlier = find_saved_host_files(context, finder, snapshots, host, search)
+                .await
+                .ok()
+                .flatten();
         }
 
         let data_dir = |it: &SavedFiles| it.data_dir(&context.host_name, request.unit.as_deref());
@@ -622,6 +633,7 @@ async fn find_saved_host_files(
     finder: &Finder<'_>,
     snapshots: &[SnapshotId],
     host: Option<&LocalMember>,
+    search: &mut SavedHostSearch<'_>,
 ) -> Result<Option<SavedFiles>, Error> {
     let is_complete = host.is_some_and(|host| host.platform.has_all_files());
     let limit =
@@ -633,31 +645,29 @@ async fn find_saved_host_files(
         None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
     let Finder { repository, cluster, identities, .. } = *finder;
-    let name = Some(context.host_name.as_str());
-    let find = |ids: Vec<SnapshotId>| {
-        SavedFiles::find_for_host(
-            repository,
-            cluster,
-            ids.into_iter(),
-            identities,
-            is_this_host,
-            name,
-        )
+    let find = async |ids: Vec<SnapshotId>, search: &mut SavedHostSearch<'_>| {
+        let ids = ids.into_iter();
+        SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, search).await
     };
     let is_own = |saved: &SavedFiles| saved.data_dir(&context.host_name, None).is_some();
-    let recent = find(ids.collect()).await?;
-    if is_complete || recent.as_ref().is_some_and(is_own) {
+    let recent = find(ids.collect(), search).await?;
+    let is_found = match search.wanted {
+        Some(_) => !search.lacks_wanted(),
+        None => recent.as_ref().is_some_and(is_own),
+    };
+    if is_complete || is_found {
         return Ok(recent);
     }
 
     // `prune` keeps the last files of a lost host, however many snapshots follow them.
+    let name = search.wanted.unwrap_or(&context.host_name);
     let read = async |id: &SnapshotId| {
         let saver = repository.manifest(cluster, id).await.ok()?.manifest.files?.host?;
-        is_same_host_name(&saver, &context.host_name).then_some(*id)
+        is_same_host_name(&saver, name).then_some(*id)
     };
     let older = stream::iter(snapshots.iter().skip(limit)).map(read).buffered(MAX_CONCURRENT_READS);
     let older = older.filter_map(ready).take(MAX_SNAPSHOTS_IF_FILES_PRESENT).collect().await;
-    Ok(find(older).await.ok().flatten().filter(is_own).or(recent))
+    Ok(find(older, search).await.ok().flatten().filter(is_own).or(recent))
 }
 
 #[cfg(test)]

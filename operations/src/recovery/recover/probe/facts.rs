@@ -8,6 +8,7 @@ use std::mem::take;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
@@ -20,13 +21,24 @@ use super::split::{Holder, Split};
 use crate::platform::health::HostHealth;
 use crate::platform::member::LocalMember;
 use crate::platform::profile::ControlPlane;
+use crate::platform::relocation::{Move, MoveObstacle};
 use crate::platform::status::ServiceStatus;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
+use crate::recovery::recover::host::relocation::{MoveRecord, Proposal, Relocation};
 use crate::recovery::recover::request::{Action, JoinOptions};
 
 /// The time after which the same command no longer counts as a repetition.
 const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
+
+/// Returns `true` if a cluster at `revision` was restored after `seed_revision` had been reached.
+///
+/// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
+/// result is therefore `false` for the old cluster, for an earlier restore and for an empty
+/// cluster.
+pub(crate) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
+    revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
+}
 
 /// The state of this host, the cluster and the backups.
 #[derive(Debug, Clone)]
@@ -90,6 +102,11 @@ pub(crate) struct RecoveryFacts {
     pub(crate) is_stopped_with_original_data: bool,
     /// `true` if a recovery holds etcd down.
     pub(crate) is_held: bool,
+
+    pub(crate) relocation: Option<Relocation>,
+    pub(crate) proposal: Option<Proposal>,
+    /// The reason why the proposed move, or the renewal of certificates, is not possible yet.
+    pub(crate) move_obstacle: Option<MoveObstacle>,
 }
 
 /// The effect that the last recovery can still have on this host's data.
@@ -142,6 +159,33 @@ impl RecoveryFacts {
             original_database: None,
             is_stopped_with_original_data: false,
             is_held: false,
+            relocation: None,
+            proposal: None,
+            move_obstacle: None,
+        }
+    }
+
+    /// Returns the move that this run makes or continues.
+    pub(crate) fn moving(&self) -> Option<&MoveRecord> {
+        self.relocation.as_ref().filter(|it| !it.is_renewal).map(|it| &it.record)
+    }
+
+    /// Returns the description of a move for the platform of `member`.
+    pub(crate) fn describe_move<'a>(
+        &'a self,
+        member: &'a LocalMember,
+        record: &'a MoveRecord,
+        now: DateTime<Utc>,
+    ) -> Move<'a> {
+        Move {
+            name: &record.host,
+            is_new_machine: record.is_new_machine || self.host_health.needs_restorable_files,
+            from: record.from,
+            to: record.to,
+            changes: record.address_changes(),
+            layout: &member.profile.layout,
+            saved: self.backups.host_files.as_ref().map_or(&[], |saved| &saved.files),
+            now,
         }
     }
 
@@ -162,7 +206,9 @@ impl RecoveryFacts {
         let running = self.own_member_state.status().into_iter().flat_map(|it| &it.members);
         let in_journal = self.journal.iter().flat_map(|journal| &journal.peers);
         let members = initial.iter().chain(on_disk).chain(running).chain(in_journal);
-        PeerAddresses::of(members).with_urls(self.own_peer_urls())
+        let last_move = self.moving().or_else(|| self.journal.as_ref()?.moved.as_ref());
+        let old_urls = last_move.into_iter().flat_map(|it| &it.old_peer_urls).map(String::as_str);
+        PeerAddresses::of(members).with_urls(self.own_peer_urls().chain(old_urls))
     }
 
     pub(crate) fn own_peer_urls(&self) -> impl Iterator<Item = &str> {

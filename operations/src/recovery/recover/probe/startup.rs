@@ -31,6 +31,7 @@ pub(crate) async fn wait_for_own_member(
     let may_serve = 2 * (reachable + 1) > facts.peers.len() + 1
         && !matches!(facts.own_member_state, MemberState::Serving(_) | MemberState::Unqueryable(_))
         && !facts.is_held
+        && facts.moving().is_none()
         && facts.host_health.lost_address.is_none();
     let Some(data) = facts.database.as_mut().filter(|_| may_serve) else { return false };
     data.check_integrity().await;
@@ -79,6 +80,10 @@ pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
     let own = &facts.own_member_state;
     let states = || facts.current_peers().map(|peer| &peer.state).chain([own]);
     let running_count = states().filter(|state| state.is_running()).count();
+    // Members that dial each other's old addresses elect nobody.
+    let moved_count =
+        facts.moving().map_or(0, |record| record.peers.len() + usize::from(own.is_running()));
+    let running_count = running_count.saturating_sub(moved_count);
     // A member that is still starting has been waited for already.
     if 2 * running_count <= states().count() || facts.is_own_member_starting {
         return None;

@@ -1,15 +1,13 @@
 //! Suggests commands for the situations that a restore would not fix, without side effects.
 
-use std::path::Path;
-
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::choice::{choose_between_backups_and_others, choose_between_clusters};
+use super::relocation::{fence_instruction, own_join_instruction};
 use super::remedy::Remedy;
 use crate::platform::manual::kubeadm_join_steps;
-use crate::platform::member::LocalMember;
 use crate::platform::unmanaged::EtcdPlatform;
 use crate::recovery::recover::cause::{Cause, check_start};
 use crate::recovery::recover::diagnosis::{
@@ -103,7 +101,10 @@ impl RecoveryAdviser<'_> {
                 self.request.render_confirmed_command(&Action::Undo),
             ),
             Diagnosis::NoSavedFiles => self.kubeadm_rebuild_steps(),
-            Diagnosis::AddressChanged => self.new_address_steps(),
+            Diagnosis::AddressChanged => self.instructions_for_this_host(
+                "This host has another address. To see how to move its member:",
+                self.request.render_command(Subcommand::Recover.command()),
+            ),
             Diagnosis::SettingsDiffer => vec![self.saved_settings_instruction()],
             _ => self
                 .advise_on_risky_restore(situation)
@@ -172,12 +173,10 @@ impl RecoveryAdviser<'_> {
         if facts.member.is_some() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
             let join = Action::Join(url.to_owned(), options);
-            let command = if host == facts.member_name {
-                self.request.render_confirmed_command(&join)
-            } else {
-                self.request.render_for_other_host(&join)
-            };
-            return host_instruction(host, why, command);
+            if host == facts.member_name {
+                return own_join_instruction(self.request, facts, &join, why);
+            }
+            return host_instruction(host, why, self.request.render_for_other_host(join.command()));
         }
         self.manual_rejoin(host, url)
     }
@@ -287,6 +286,9 @@ impl RecoveryAdviser<'_> {
                  this host's etcd client certificate first, or run this command on another host:",
                 diagnose_again,
             ),
+            Diagnosis::ArchiveAdvancing if self.facts.moving().is_some() => {
+                vec![fence_instruction(self.request)]
+            }
             Diagnosis::ArchiveAdvancing => vec![instruction_without_host(
                 "The change archive is still advancing, so the cluster is running somewhere that \
                  this host cannot reach. Check the network, and run this command on another host:",
@@ -425,84 +427,17 @@ impl RecoveryAdviser<'_> {
             restore_files,
         );
 
-        // Running `kubeadm init` while another member is serving would create a second cluster.
-        let may_be_serving = |peer: &Peer| match peer.state {
-            MemberState::ConnectionRefused => false,
-            MemberState::Unreachable => !self.request.declares_member_stopped(&peer.member.name),
-            _ => true,
-        };
-        if !facts.is_archive_advancing && !facts.peers.iter().any(may_be_serving) {
-            let why = "No other host is running etcd. If another host still has its files or data, \
-                       restore that host instead. Otherwise, set up this host with the restored \
-                       CAs:";
-            let commands = vec![
-                "kubeadm init --config YOUR-KUBEADM.yaml".to_owned(),
-                self.request.render_command(Subcommand::Recover.command()),
-            ];
-            steps.push(RecoverInstruction {
-                commands,
-                ..host_instruction(&facts.member_name, why, String::new())
-            });
-            return steps;
-        }
-
         let serving = facts.serving_peer();
         if serving.is_none() {
             steps.push(instruction_without_host(
-                "Recover the cluster on another control-plane host first. If all other \
-                 control-plane hosts are permanently lost, run this command again with \
-                 --others-stopped.",
+                "Recover the cluster on another control-plane host first, or take over a lost \
+                 host with --move-from. Never create a cluster with these CAs, because the workers \
+                 would stop all of their pods.",
                 [],
             ));
         }
         steps.extend(self.kubeadm_join_steps(serving.map(|(peer, _)| peer)));
         steps
-    }
-
-    /// Returns the steps for a host with a new IP address. The address is in its certificates, its
-    /// manifests and its kubeconfig files, so kubeadm must set the host up again.
-    fn new_address_steps(&self) -> Vec<RecoverInstruction> {
-        let Self { request, facts } = self;
-        let old = facts.host_health.lost_address.map(|it| it.to_string()).unwrap_or_default();
-        let Some((serving, _)) = facts.serving_peer().filter(|_| facts.control_plane().is_some())
-        else {
-            let why = format!(
-                "Give this host the address {old} again. Or, once the cluster is serving on \
-                 another host, replace this member. To list this host's addresses:"
-            );
-            return self.instructions_for_this_host(why, "ip address show".to_owned());
-        };
-
-        let path = |path: &Path| quote(&path.to_string_lossy());
-        let aside = |directory: &Path| quote(&format!("{}.{old}", directory.display()));
-        let config = request.manifests.parent().unwrap_or(&request.manifests);
-        let shared = facts.host_health.shared_files.iter();
-        let shared: Vec<_> =
-            shared.filter_map(|it| it.strip_prefix(config).ok()).map(path).collect();
-
-        let mut commands = vec![format!("cp -aT {} {}", path(config), aside(config))];
-        for directory in facts.member.iter().flat_map(LocalMember::directories) {
-            let [from, to] = [path(directory), aside(directory)];
-            commands.push(format!("mkdir -p {from} {to}"));
-            commands.push(format!("find {from} -mindepth 1 -maxdepth 1 -exec mv -t {to} {{}} +"));
-        }
-        commands.extend([
-            "kubeadm reset --force --skip-phases=remove-etcd-member".to_owned(),
-            format!("rm -rf {}", path(&config.join("etcdr-recovery"))),
-            format!(
-                "(cd {} && cp -a --parents {} {})",
-                aside(config),
-                shared.join(" "),
-                path(config)
-            ),
-        ]);
-
-        let why = format!(
-            "If the host cannot get the address {old} back, it must join again. Keep a copy of its \
-             data and its files, including any static pods of your own, and reset it:"
-        );
-        let reset = RecoverInstruction { host: Some(facts.member_name.clone()), why, commands };
-        [reset].into_iter().chain(self.kubeadm_join_steps(Some(serving))).collect()
     }
 
     /// Returns the steps that remove this host's old member and Node, and add the host again with

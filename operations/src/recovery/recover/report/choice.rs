@@ -114,5 +114,5 @@ fn preview(
 }
 
 fn preview_action(request: &RecoveryRequest, action: &Action, force: bool) -> String {
-    request.render_command(action.command().args(force.then_some("--restore")))
+    request.render_with_move(action.command().args(force.then_some("--restore")))
 }

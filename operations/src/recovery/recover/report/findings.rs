@@ -3,14 +3,16 @@
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::{RecoverMember, RecoverReport};
 
+use super::relocation::describe_move;
 use crate::backup::ancestor::REHEARSAL_GUIDE;
 use crate::recovery::recover::host::journal::Origin;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::omissions::Omissions;
 use crate::recovery::recover::plan::RestoreSource;
-use crate::recovery::recover::plan::target::was_restored_after_revision;
 use crate::recovery::recover::probe::addresses::Overlap;
-use crate::recovery::recover::probe::facts::{JournalState, RecoveryFacts};
+use crate::recovery::recover::probe::facts::{
+    JournalState, RecoveryFacts, was_restored_after_revision,
+};
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
 use crate::support::instructions::format_paths;
@@ -33,8 +35,9 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     for peer in &facts.peers {
         let former_clause =
             if peer.is_former_member { ", which is outside the current cluster," } else { "" };
+        let old = if peer.member.name == facts.member_name { "The other " } else { "" };
         findings.push(format!(
-            "{}{former_clause} {}",
+            "{old}{}{former_clause} {}",
             peer.member.name,
             describe_member(facts, &peer.state)
         ));
@@ -62,6 +65,7 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
         format!("The data of {time} was lost too. Its last point is {}", point.name)
     }));
     findings.extend(facts.splits().flat_map(Split::describe));
+    findings.extend(describe_move(facts));
     findings.extend(describe_host_problems(facts));
     findings.extend(describe_journal(facts));
     if facts.unfinished_journal().is_none() && facts.is_stopped_with_original_data {
@@ -113,7 +117,9 @@ fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
     };
 
     let JournalState::Abandoned { reason, holds_api_server } = &facts.journal_state else {
-        let effect = if facts.journal_state == JournalState::Pending {
+        let effect = if journal.keeps_data() {
+            "It changes the address, and keeps the data".to_owned()
+        } else if facts.journal_state == JournalState::Pending {
             format!("Continuing it discards the writes on this host that {source} lacks")
         } else {
             format!("Its source is {source}. The old data has already been moved aside")

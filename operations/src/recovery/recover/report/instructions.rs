@@ -6,6 +6,7 @@ use etcdr_schemas::{Revision, Subcommand};
 
 use super::advice::RecoveryAdviser;
 use super::choice::choose_between_backups_and_others;
+use super::relocation::{ask_for_peer_addresses, describe_removal, file_steps, join_of_peer};
 use crate::platform::manual::ManualRestore;
 use crate::platform::profile::Phrases;
 use crate::platform::unmanaged::EtcdPlatform;
@@ -43,6 +44,7 @@ pub(crate) fn plan_instructions(
             return vec![instruction_without_host(why, [])];
         }
         RecoveryTask::ResumeInterrupted(_) => "To continue the recovery:",
+        RecoveryTask::MoveMember => "The data is intact. Move the member, and keep its data:",
         _ => "To proceed:",
     };
 
@@ -153,7 +155,7 @@ fn lease_choice_instructions(
 ) -> Vec<RecoverInstruction> {
     let action = if request.action == Action::Undo { Action::Undo } else { source.to_action() };
     let preview = |flag| {
-        [request.render_command(
+        [request.render_with_move(
             action.command().args(request.force.then_some("--restore")).args([flag]),
         )]
     };
@@ -205,7 +207,7 @@ fn render_with_peer_flags(
     give_up: &[&Peer],
     others_stopped: bool,
 ) -> String {
-    let mut command = action.command().args(force.then_some("--restore"));
+    let mut command = request.add_move_flags(action.command().args(force.then_some("--restore")));
     for name in request.give_up.iter().chain(give_up.iter().map(|peer| &peer.member.name)) {
         command = command.args(["--give-up"]).value(name);
     }
@@ -244,9 +246,12 @@ fn restore_instructions(
         .map(|peer| {
             let name = &peer.member.name;
             let why = format!("Stop {name}, wait for the restored cluster, and join that cluster:");
-            host_instruction(name, why, request.render_for_other_host(&join))
+            let command = join_of_peer(&join, name, facts.moving());
+            host_instruction(name, why, request.render_for_other_host(command))
         })
         .collect();
+
+    instructions.splice(..0, ask_for_peer_addresses(request, facts));
 
     let mut why = String::new();
     if !give_up.is_empty() {
@@ -380,7 +385,7 @@ pub(crate) fn source_choice_instructions(
         .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
     let preview = |action: Action| {
         let command = action.command().args(request.force.then_some("--restore"));
-        instruction_without_host("Or:", [request.render_command(command)])
+        instruction_without_host("Or:", [request.render_with_move(command)])
     };
 
     let mut choices: Vec<_> = actions.map(preview).collect();
@@ -391,29 +396,29 @@ pub(crate) fn source_choice_instructions(
 }
 
 /// Returns the descriptions of a task's steps, which `--dry-run` prints.
-pub(crate) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<String> {
+pub(crate) fn dry_run_steps(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+) -> Vec<String> {
     let Some(member) = &facts.member else { return Vec::new() };
     let Phrases { hold: stop, release, control_plane, .. } = member.profile.phrases;
-    let directory = facts.data_dir.display();
-    let restore_steps = |source: &str| {
-        vec![
-            "Check that no other member is running".to_owned(),
-            stop.to_owned(),
-            format!("Restore {source} with a revision bump, and move {directory} aside"),
-            "Start etcd, and check its cluster ID, revision and HashKV".to_owned(),
-        ]
-    };
-    let join_steps = |url: &str| {
-        vec![
-            stop.to_owned(),
-            format!("Remove this member from the cluster at {url}, and move {directory} aside"),
-            "Join as a learner, catch up, and become a voting member".to_owned(),
-        ]
-    };
+    let restore_steps = |source: &str| restore_steps(facts, stop, source);
+    let join_steps = |url: &str| join_steps(request, facts, stop, url);
+    let move_steps =
+        || [stop, "Update the peer URL, and start etcd on its data"].map(str::to_owned).to_vec();
 
     let files = facts.host_health.restorable_files.iter();
     let mut steps: Vec<_> = files.map(|file| format!("Restore {}", file.display())).collect();
+    steps.extend(file_steps(facts));
     steps.extend(match task {
+        RecoveryTask::MoveMember => move_steps(),
+        RecoveryTask::ResumeInterrupted(journal) if journal.keeps_data() => move_steps(),
+        RecoveryTask::UndoMove => {
+            return [stop, "Put back the old files and peer URL", release]
+                .map(str::to_owned)
+                .to_vec();
+        }
         RecoveryTask::RestoreHostFiles => return steps,
         RecoveryTask::AlreadyJoined => return Vec::new(),
         RecoveryTask::StopPods => {
@@ -447,6 +452,32 @@ pub(crate) fn dry_run_steps(facts: &RecoveryFacts, task: &RecoveryTask) -> Vec<S
 
     steps.extend(control_plane.iter().copied().map(str::to_owned));
     steps.push("Save a snapshot".to_owned());
+    steps
+}
+
+fn restore_steps(facts: &RecoveryFacts, stop: &str, source: &str) -> Vec<String> {
+    let directory = facts.data_dir.display();
+    vec![
+        "Check that no other member is running".to_owned(),
+        stop.to_owned(),
+        format!("Restore {source} with a revision bump, and move {directory} aside"),
+        "Start etcd, and check its cluster ID, revision and HashKV".to_owned(),
+    ]
+}
+
+fn join_steps(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    stop: &str,
+    url: &str,
+) -> Vec<String> {
+    let directory = facts.data_dir.display();
+    let mut steps = vec![stop.to_owned()];
+    steps.extend(request.give_up.iter().map(|name| describe_removal(name)));
+    steps.extend([
+        format!("Remove this member from the cluster at {url}, and move {directory} aside"),
+        "Join as a learner, catch up, and become a voting member".to_owned(),
+    ]);
     steps
 }
 

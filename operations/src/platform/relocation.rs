@@ -1,0 +1,145 @@
+//! What a platform is told, and what it answers, when a member moves to another address.
+
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{FileContent, HostFile};
+use etcdr_schemas::report::RecoverInstruction;
+
+use super::layout::HostLayout;
+use super::readdress::{AddressChange, replace_addresses};
+use super::saved::{find_saved_file, regular_file_content};
+use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::support::wait::EventCallback;
+
+const MAX_FILE_BYTES: u64 = 4 << 20;
+
+/// A member that is to run at the address `to`. If that equals `from`, only expired certificates
+/// change.
+pub(crate) struct Move<'a> {
+    /// The name that the member and its Node keep.
+    pub(crate) name: &'a str,
+    /// `true` if this machine takes the place of a saved host.
+    pub(crate) is_new_machine: bool,
+    pub(crate) from: IpAddr,
+    pub(crate) to: IpAddr,
+    /// The changes of this host and of any peers.
+    pub(crate) changes: Vec<AddressChange>,
+    pub(crate) layout: &'a HostLayout,
+    /// The files that stand in for those which this host lacks.
+    pub(crate) saved: &'a [HostFile],
+    pub(crate) now: DateTime<Utc>,
+}
+
+/// The files that a move changes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FileChanges {
+    /// The files with their new contents.
+    pub(crate) edited: Vec<HostFile>,
+    /// The certificates that must be issued again, for the new address or a new period.
+    pub(crate) reissued: Vec<PathBuf>,
+    /// Those among them that have expired, and that the cluster needs.
+    pub(crate) expired: Vec<PathBuf>,
+}
+
+/// A reason to refuse a move before any change, with the steps that overcome it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MoveObstacle {
+    /// The reason, as a clause.
+    pub(crate) reason: String,
+    pub(crate) advice: String,
+    pub(crate) commands: Vec<String>,
+}
+
+/// A member that serves after a move.
+pub(crate) struct Moved<'a> {
+    pub(crate) change: AddressChange,
+    /// The time after which a sign of life proves that it comes from this machine.
+    pub(crate) since: DateTime<Utc>,
+    pub(crate) on_event: EventCallback<'a>,
+}
+
+/// What is done after a move, and what is left to the operator.
+#[derive(Default)]
+pub(crate) struct MoveChecklist {
+    pub(crate) done: Vec<String>,
+    pub(crate) tasks: Vec<String>,
+    pub(crate) instructions: Vec<RecoverInstruction>,
+}
+
+impl MoveObstacle {
+    pub(crate) fn new(reason: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { reason: reason.into(), advice: advice.into(), commands: Vec::new() }
+    }
+
+    pub(crate) fn with_command(mut self, command: String) -> Self {
+        self.commands.push(command);
+        self
+    }
+}
+
+impl From<MoveObstacle> for Error {
+    fn from(MoveObstacle { reason, advice, commands }: MoveObstacle) -> Self {
+        RecoverError::CannotMove { reason, advice, commands }.into()
+    }
+}
+
+impl Move<'_> {
+    /// Returns the file that `path` leads to on this host, or else among the saved files.
+    pub(super) fn read(&self, path: &Path) -> Result<Option<HostFile>, MoveObstacle> {
+        for place in [path, &self.layout.destination(path)] {
+            match place.canonicalize().and_then(|real| read_host_file(&real)) {
+                // A manifest keeps its path, by which it is parked.
+                Ok(file) if self.layout.is_manifest(path) => {
+                    return Ok(Some(HostFile { path: path.to_owned(), ..file }));
+                }
+                Ok(file) => return Ok(Some(file)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    let reason = format!("{} cannot be read: {error}", place.display());
+                    return Err(MoveObstacle::new(reason, "Make the file readable."));
+                }
+            }
+        }
+        Ok(find_saved_file(self.saved, path).cloned())
+    }
+
+    /// Returns `file` with the new addresses, or `None` if it has none of the old ones.
+    pub(crate) fn readdress(&self, file: &HostFile) -> Option<HostFile> {
+        let text = text_of(file);
+        let replaced = replace_addresses(&text, &self.changes);
+        (replaced != text).then(|| with_text(file, replaced))
+    }
+}
+
+/// Reads a regular file or a symbolic link.
+pub(super) fn read_host_file(path: &Path) -> io::Result<HostFile> {
+    let metadata = path.symlink_metadata()?;
+    let content = if metadata.is_symlink() {
+        FileContent::Link(fs::read_link(path)?)
+    } else if metadata.is_file() && metadata.len() <= MAX_FILE_BYTES {
+        FileContent::Bytes(fs::read(path)?)
+    } else {
+        return Err(io::Error::other("it is not a regular file of at most 4 MiB"));
+    };
+    let (mode, uid, gid) = (metadata.mode() & 0o777, metadata.uid(), metadata.gid());
+    Ok(HostFile { path: path.to_owned(), mode, uid, gid, content })
+}
+
+pub(crate) fn text_of(file: &HostFile) -> String {
+    String::from_utf8_lossy(regular_file_content(file).unwrap_or_default()).into_owned()
+}
+
+pub(crate) fn with_text(file: &HostFile, text: String) -> HostFile {
+    HostFile { content: FileContent::Bytes(text.into()), ..file.clone() }
+}
+
+/// Adds `newer` to `files`, in the place of any file with the same path.
+pub(crate) fn overlay(files: &mut Vec<HostFile>, newer: &[HostFile]) {
+    files.retain(|file| newer.iter().all(|other| other.path != file.path));
+    files.extend_from_slice(newer);
+}

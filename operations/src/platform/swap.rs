@@ -1,0 +1,195 @@
+//! Exchanges a set of host files, in either direction and any number of times.
+//!
+//! Both versions of every file are stored in one record before the first change. An interrupted
+//! swap therefore never mixes the key of one run with the certificate of another.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use etcdr_repository::{FileContent, HostFile};
+use etcdr_restore_engine::{durable, outfile};
+use serde::{Deserialize, Serialize};
+
+use super::layout::{HostLayout, host_file_error};
+use super::relocation::read_host_file;
+use super::saved::regular_file_content;
+use crate::Error;
+use crate::backup::host_files;
+use crate::setup::state;
+
+const MAX_RECORD_BYTES: u64 = 64 << 20;
+
+/// The files of a move.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FileSwap {
+    /// The files to write, in order.
+    pub(crate) new: Files,
+    /// The files that they replace.
+    old: Files,
+    /// The saved files that the host already has. A resumed move reads its settings from all.
+    pub(crate) unchanged: Files,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(into = "Vec<StoredFile>", try_from = "Vec<StoredFile>")]
+pub(crate) struct Files(pub(crate) Vec<HostFile>);
+
+#[derive(Serialize, Deserialize)]
+struct StoredFile {
+    path: PathBuf,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    link: Option<PathBuf>,
+    base64: String,
+}
+
+impl From<Files> for Vec<StoredFile> {
+    fn from(files: Files) -> Self {
+        let store = |HostFile { path, mode, uid, gid, content }| {
+            let (link, base64) = match content {
+                FileContent::Bytes(bytes) => (None, STANDARD.encode(bytes)),
+                FileContent::Link(target) => (Some(target), String::new()),
+            };
+            StoredFile { path, mode, uid, gid, link, base64 }
+        };
+        files.0.into_iter().map(store).collect()
+    }
+}
+
+impl TryFrom<Vec<StoredFile>> for Files {
+    type Error = base64::DecodeError;
+
+    fn try_from(stored: Vec<StoredFile>) -> Result<Self, Self::Error> {
+        let load = |StoredFile { path, mode, uid, gid, link, base64 }| {
+            let bytes = FileContent::Bytes(STANDARD.decode(base64)?);
+            Ok(HostFile { path, mode, uid, gid, content: link.map_or(bytes, FileContent::Link) })
+        };
+        stored.into_iter().map(load).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl FileSwap {
+    /// Plans to write the `changed` files, and the `saved` ones that this host lacks.
+    pub(crate) fn plan(
+        layout: &HostLayout,
+        saved: &[HostFile],
+        changed: &[HostFile],
+    ) -> Result<Self, Error> {
+        let others = saved.iter().filter(|file| changed.iter().all(|it| it.path != file.path));
+        let (mut new, unchanged): (Vec<_>, _) = others.cloned().partition(|it| layout.lacks(it));
+        new.extend_from_slice(changed);
+        // The manifests come last, so that the pods start with their keys in place.
+        new.sort_by_key(|file| layout.is_manifest(&file.path));
+
+        let mut old = Vec::new();
+        for HostFile { path, .. } in &new {
+            let current = read_if_present(path)?.or(read_if_present(&layout.destination(path))?);
+            old.extend(current.map(|file| HostFile { path: path.clone(), ..file }));
+        }
+        Ok(Self { new: Files(new), old: Files(old), unchanged: Files(unchanged) })
+    }
+
+    pub(crate) fn store(&self, path: &Path) -> Result<(), Error> {
+        state::write_json(path, self).map_err(host_file_error(path))
+    }
+
+    pub(crate) fn load(path: &Path) -> Result<Self, Error> {
+        let read = state::read_json_with_limit(path, MAX_RECORD_BYTES);
+        read.and_then(|swap| swap.ok_or(io::ErrorKind::NotFound.into()))
+            .map_err(host_file_error(path))
+    }
+
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        self.new.0.iter().map(|file| file.path.clone()).collect()
+    }
+
+    /// Writes the new files. etcd must be held down.
+    pub(crate) fn apply(&self, layout: &HostLayout) -> Result<(), Error> {
+        self.new.0.iter().try_for_each(|file| replace(&layout.destination(&file.path), Some(file)))
+    }
+
+    /// Puts the old files back, and removes those that had none. A file that has been edited since
+    /// is kept in the journal's directory. etcd must be held down.
+    pub(crate) fn revert(&self, layout: &HostLayout) -> Result<(), Error> {
+        for new in self.new.0.iter().rev() {
+            let destination = layout.destination(&new.path);
+            let old = self.old.0.iter().find(|old| old.path == new.path);
+            if let Some(current) = read_if_present(&destination)?
+                && old.into_iter().chain([new]).all(|known| known.content != current.content)
+                && let Some(bytes) = regular_file_content(&current)
+            {
+                let name = format!("undone{}", new.path.display()).replace('/', "-");
+                outfile::replace(&layout.journal_dir.join(name), bytes)
+                    .map_err(Error::HostWrite)?;
+            }
+            replace(&destination, old)?;
+        }
+        Ok(())
+    }
+}
+
+fn read_if_present(path: &Path) -> Result<Option<HostFile>, Error> {
+    match read_host_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(host_file_error(path)),
+    }
+}
+
+/// Atomically puts `file` at `path`, or removes what is there.
+fn replace(path: &Path, file: Option<&HostFile>) -> Result<(), Error> {
+    let remove = |path: &Path| match durable::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    // The kubelet ignores a manifest whose name starts with a dot.
+    let temporary = path.with_file_name(".etcdr-swap");
+    let result = remove(&temporary).and_then(|()| match file {
+        Some(file) => {
+            host_files::write(file, &temporary).and_then(|()| durable::rename(&temporary, path))
+        }
+        None => remove(path),
+    });
+    result.map_err(host_file_error(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::platform::relocation::with_text;
+
+    #[test]
+    fn swap_is_repeatable_and_its_reversal_loses_no_edit() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let read = |name: &str| fs::read_to_string(path(name)).ok();
+        let layout = HostLayout { journal_dir: path("journal"), manifests_dir: Some(path("pods")) };
+        for name in ["edited", "kept"] {
+            fs::write(path(name), "old").unwrap();
+        }
+        let edited = with_text(&read_host_file(&path("edited")).unwrap(), "new".into());
+        let saved =
+            ["kept", "pods/etcd.yaml"].map(|it| HostFile { path: path(it), ..edited.clone() });
+        FileSwap::plan(&layout, &saved, &[edited]).unwrap().store(&path("record")).unwrap();
+
+        let swap = FileSwap::load(&path("record")).unwrap();
+        let contents =
+            || ["edited", "kept", "journal/etcd.yaml"].map(|it| read(it).unwrap_or_default());
+        for _ in 0..2 {
+            swap.apply(&layout).unwrap();
+            assert_eq!(contents(), ["new", "old", "new"]);
+        }
+        fs::write(path("edited"), "by hand").unwrap();
+        for _ in 0..2 {
+            swap.revert(&layout).unwrap();
+            assert_eq!(contents(), ["old", "old", ""]);
+        }
+        let kept =
+            fs::read_dir(path("journal")).unwrap().map(|it| fs::read(it.unwrap().path()).unwrap());
+        assert_eq!(kept.collect::<Vec<_>>(), [b"by hand"]);
+    }
+}

@@ -1,0 +1,24 @@
+//! Hands a recovered member back to its platform.
+
+use super::RecoveryRun;
+use crate::Error;
+use crate::platform::control::Recovered;
+use crate::platform::member::LocalMember;
+
+impl RecoveryRun<'_> {
+    /// Starts and checks whatever depends on etcd, and reports what is left to do.
+    pub(super) async fn confirm_platform(
+        &mut self,
+        host: &LocalMember,
+        is_kubernetes_restore: bool,
+    ) -> Result<(), Error> {
+        let recovered = Recovered {
+            is_kubernetes_restore,
+            peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
+            steps: &self.steps,
+            on_event: self.context.on_event,
+        };
+        self.report.next.extend(host.platform.confirm(&recovered).await?);
+        Ok(())
+    }
+}
