@@ -166,6 +166,18 @@ class Host:
         (path,) = re.findall(r"\bpath: (/var/lib/etcd\S*)", self.etcd_manifest.read_text())
         return self.path(path)
 
+    @property
+    def member_name(self):
+        return re.search(r"--name=(\S+)", self.etcd_manifest.read_text())[1]
+
+    def set_flag(self, program, flag, value):
+        """Sets a flag in a static pod manifest."""
+        file = self.etcd_manifest.with_name(f"{program}.yaml")
+        text = re.sub(rf"(?m)^ *- --{flag}=.*\n", "", file.read_text())
+        text, count = re.subn(rf"(?m)^( *- ){program}\n", rf"\g<0>\g<1>--{flag}={value}\n", text)
+        check(count == 1, f"{file} has {count} commands")
+        file.write_text(text)
+
     def manifests(self):
         files = self.etcd_manifest.parent.glob("*.yaml")
         return {file.name: file.read_text() for file in files}
@@ -206,7 +218,7 @@ class Host:
         """Returns an administrator's kubeconfig that bypasses the load balancer."""
         file = OPERATOR / f"{self.name}.conf"
         admin = (OPERATOR / "admin.conf").read_text()
-        file.write_text(admin.replace("//10.99.0.1:", f"//{self.address}:"))
+        file.write_text(re.sub(r"//10[.\d]+:", f"//{self.address}:", admin))
         return file
 
     def is_ready(self):
@@ -288,6 +300,11 @@ def archived_revision(host):
     periods = [one for one in host.etcdr("timeline")["periods"] if one["kind"] == "changes"]
     check(periods, "the change archive is empty")
     return max(periods, key=lambda period: period["to"])["last"]
+
+
+def agent_is_ready(host):
+    host.run("etcdr agent ready --agent unix:///run/etcdr/agent.sock")
+    return True
 
 
 def await_archive(host):

@@ -78,7 +78,8 @@ def power_cycle(*hosts):
 
 
 def address(host):
-    return f"10.98.0.1{host[1]}"
+    file = SHARED / f"{host}.address"
+    return file.read_text() if file.exists() else f"10.98.0.1{host[1]}"
 
 
 def configure(etcd, etcdctl_flags):
@@ -132,7 +133,7 @@ def diagnose(host, situations, command="etcdr recover"):
 
 
 def follow(report, *hosts, before=""):
-    """Runs the printed commands, which must be one for each of `hosts`."""
+    """Runs the printed commands, one for each of `hosts`, and returns the last one's output."""
     steps = [(it.get("host"), line) for it in report["instructions"] for line in it["commands"]]
     check(sorted(host for host, _ in steps) == sorted(hosts), f"not one each: {steps}")
     with ThreadPoolExecutor() as pool:
@@ -146,6 +147,7 @@ def follow(report, *hosts, before=""):
         for result in running:
             result.result()
     print(f"TIME {time.monotonic() - began:.1f} s after the last command", flush=True)
+    return running[-1].result().stdout
 
 
 def parse_keys(output):

@@ -4,6 +4,7 @@ mod busy;
 mod disks;
 mod host;
 mod lineages;
+mod moves;
 mod other_platforms;
 mod overtaken;
 mod preflight;

@@ -124,6 +124,11 @@ impl Host {
         Self::start_cluster(&[(None, "127.0.0.1")], flags).remove(0)
     }
 
+    /// Starts a single host on `address`, which is written as in a URL.
+    pub(super) fn at(address: &str) -> Self {
+        Self::start_cluster(&[(None, address)], "").remove(0)
+    }
+
     /// Starts one host in each network namespace of the bridge. The hosts form one cluster.
     pub(super) fn start_on_bridge(network: &Bridge) -> Vec<Self> {
         let addresses =

@@ -114,6 +114,7 @@ fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
                 let value = format!("{step} {continues}");
                 host.put(&value);
                 host.kill_after_step(step, &args);
+                remove_newer_journal_fields(&host);
                 if continues {
                     host.run(&args).assert_ok();
                     assert_eq!(host.value(), "one");
@@ -124,6 +125,14 @@ fn recovery_killed_after_any_step_can_be_resumed_or_undone() {
             }
         }
     });
+}
+
+/// Leaves the journal as 78a751fe writes it. The sweep resumes today's journals.
+fn remove_newer_journal_fields(host: &Host) {
+    let path = host.backup.path("kubernetes/etcdr-recovery/journal.json");
+    let mut journal: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    journal.as_object_mut().unwrap().remove("directory_birth");
+    fs::write(path, journal.to_string()).unwrap();
 }
 
 /// The restore step fails without moving a file, but by then etcd has been stopped. The second run

@@ -19,7 +19,9 @@ use etcdr_tests::namespaces::run_isolated_within;
 
 use self::commands::{Case, DIAGNOSES, Kind, OTHERS, RECOVERIES, RESTORES, STORAGES};
 use self::faults::{Fault, SIZES_KIB, Target};
-use self::interruptions::{OWN_DATA, ROLLBACK, UNDO, sweep_join, sweep_recovery, sweep_restore};
+use self::interruptions::{
+    OWN_DATA, ROLLBACK, UNDO, sweep_join, sweep_moves, sweep_recovery, sweep_restore,
+};
 use self::oracle::Trial;
 use self::scene::Scene;
 use super::several_hosts::with_three_hosts;
@@ -140,6 +142,12 @@ mod sample {
             sweep_recovery(&mut scene, ROLLBACK, 37);
         });
     }
+
+    #[test]
+    #[ignore = "extended: slow"]
+    fn interrupted_moves() {
+        run_isolated_within(TIMEOUT, || sweep_moves(41));
+    }
 }
 
 mod whole {
@@ -207,5 +215,11 @@ mod whole {
     #[ignore = "long: hundreds of commands"]
     fn interrupted_join() {
         run_isolated_within(TIMEOUT, || with_three_hosts(|hosts, _| sweep_join(hosts, 1)));
+    }
+
+    #[test]
+    #[ignore = "long: hundreds of commands"]
+    fn interrupted_moves() {
+        run_isolated_within(TIMEOUT, || sweep_moves(1));
     }
 }

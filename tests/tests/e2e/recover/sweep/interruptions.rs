@@ -7,6 +7,7 @@ use etcdr_tests::process::{CommandOutput, run_to_exit};
 
 use super::scene::Scene;
 use crate::recover::host::Host;
+use crate::recover::moves::{IPV4, MovingHost};
 
 pub(super) const ROLLBACK: &str = "--to $SNAPSHOT --restore";
 pub(super) const OWN_DATA: &str = "--restore";
@@ -179,5 +180,51 @@ pub(super) fn sweep_join(hosts: &[Host], stride: usize) {
             host.run(&join).assert_ok();
         }
         assert_eq!((voters(), host.value()), (3, number.to_string()));
+    }
+}
+
+/// Interrupts the move of a member that has its data, and then a move onto an empty machine.
+pub(super) fn sweep_moves(stride: usize) {
+    let mut moving = MovingHost::new(IPV4);
+    let faults = FileFaults::new(moving.host.backup.dir(), "move");
+    let arguments = ["--move-from", "cp0", "--yes", "--warnings-ok", "--give-up", "cp0"];
+    let with_data = [TRIALS[0], TRIALS[1], TRIALS[3]];
+
+    for has_data in [true, false] {
+        let (trials, arguments) = if has_data {
+            (&with_data[..], &arguments[..4])
+        } else {
+            (&TRIALS[..2], &arguments[..])
+        };
+        for (number, fault, reaction) in combinations(trials, stride) {
+            let value = format!("{number} {fault:?} {reaction:?}");
+            moving.host.put(&value);
+            if has_data {
+                moving.renumber()
+            } else {
+                moving.replace_machine()
+            }
+
+            let earlier = read_journal(&moving.host);
+            let mut command = moving.host.recover(arguments);
+            let (output, change) = faults.run_interrupted(&mut command, fault, number);
+            eprintln!("move: {value}, at {change:?}");
+            if change.is_none() {
+                assert!(number > 10 && output.code == 0, "{output:?}");
+                moving.assert_serves(&value);
+                break;
+            }
+
+            let has_begun = read_journal(&moving.host) != earlier;
+            if reaction == Reaction::Undo {
+                moving.renumber();
+                if has_begun {
+                    moving.host.run(&[UNDO, "--yes", "--warnings-ok"]).assert_ok();
+                }
+            } else {
+                moving.host.run(arguments).assert_ok();
+            }
+            moving.assert_serves(&value);
+        }
     }
 }
