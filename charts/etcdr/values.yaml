@@ -69,7 +69,7 @@ etcd:
 
 # Saves the host files needed to rebuild a node with each snapshot, encrypted. On kubeadm, these are the
 # CAs, keys, static pod manifests and encryption configuration, and the agent mounts /etc/kubernetes and
-# /var/lib/kubelet to read them. On k3s and RKE2, they are the server token and configuration.
+# /var/lib/kubelet to read them. On k3s and RKE2, they are the server token, CAs, keys and settings.
 # When this is enabled, the decryption key and a backup give full control of the cluster.
 files:
   enabled: true

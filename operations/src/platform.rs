@@ -16,16 +16,19 @@ pub(crate) mod readdress;
 pub(crate) mod relocation;
 pub(crate) mod saved;
 pub(crate) mod saved_search;
+pub(crate) mod server_token;
 pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod swap;
 
 // The platforms. Only tests and the wrappers of the public API may name one.
+mod k3s;
 pub(crate) mod kubeadm;
 mod systemd;
 
 // The hosts on which etcdr only prints the steps.
 pub(crate) mod manual;
+pub(crate) mod server_commands;
 pub(crate) mod unmanaged;
 
 pub use detect::LocalControlPlane;

@@ -8,6 +8,7 @@ mod files;
 mod notes;
 mod ports;
 mod search;
+mod service;
 mod specifiers;
 mod syntax;
 mod unit;
@@ -21,4 +22,5 @@ pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, r
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
 pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint};
+pub(crate) use service::Service;
 pub(crate) use unit::{Unit, missing_mount};

@@ -42,7 +42,14 @@ that file alone would either fail or create it on the host.
 {{- else if ne .Values.platform "custom" }}
 {{- $server := printf "/var/lib/rancher/%s/server" .Values.platform }}
 {{- $mounts = dict $server "Directory" "/etc/rancher" "Directory" }}
-{{- $paths = list (print $server "/token") (print "/etc/rancher/" .Values.platform) "/etc/rancher/node/password" }}
+{{- range list "token" "tls" "cred" "db/etcd/name" "db/etcd/config" }}
+{{- $paths = append $paths (print $server "/" .) }}
+{{- end }}
+{{- $paths = concat $paths (list (print "/etc/rancher/" .Values.platform) "/etc/rancher/node/password") }}
+{{- if eq .Values.platform "k3s" }}
+{{- $_ := set $mounts "/etc/systemd/system" "DirectoryOrCreate" }}
+{{- $paths = append $paths "/etc/systemd/system/k3s.service" }}
+{{- end }}
 {{- end }}
 {{- range .Values.files.folders }}
 {{- $_ := set $mounts . "Directory" }}

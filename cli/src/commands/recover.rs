@@ -35,7 +35,7 @@ const MULTIPLE_HOSTS_HEADING: &str = "Multiple hosts";
 const MOVE_HEADING: &str = "Another address or machine";
 const SYSTEMD_HEADING: &str = "etcd under systemd";
 
-/// Diagnose and recover a kubeadm control plane or an etcd under systemd
+/// Diagnose and recover kubeadm, k3s or an etcd under systemd
 ///
 /// Run this as root on an etcd host. Without --yes, it changes nothing: it reports what is
 /// wrong, checks that the fix would work, and prints one command for each host. If the data is
@@ -56,7 +56,7 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 ///
 /// - 11: Another recovery is running on this host.
 ///
-/// - 12: The API server would not be able to decrypt the source.
+/// - 12: The API server would not be able to decrypt the source, or no server token matches it.
 ///
 /// - 20: The source is corrupt.
 ///

@@ -18,7 +18,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Sha256Digest, Snap
 use tokio::task::spawn_blocking;
 
 use crate::kubernetes::kubeadm::{API_SERVER, StaticPod};
-use crate::systemd::{Unit, UnitError, UnitFiles};
+use crate::systemd::{Service, Unit, UnitError, UnitFiles};
 
 pub(crate) mod agent_config;
 pub mod coverage;
@@ -29,8 +29,8 @@ const MAX_TOTAL_BYTES: u64 = 4 << 20;
 const MAX_VISITED_PATHS: usize = 1000;
 
 /// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
-/// and `instance-config.yaml` only in recent versions.
-const OPTIONAL_FILES: [&str; 2] = ["super-admin.conf", "instance-config.yaml"];
+/// and `instance-config.yaml` only in recent versions. The chart guesses the name of k3s's unit.
+const OPTIONAL_FILES: [&str; 3] = ["super-admin.conf", "instance-config.yaml", "k3s.service"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 /// Returns the warning that host files are not saved to an unencrypted repository.
@@ -89,9 +89,9 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
     let names = collected.files.keys().filter_map(|path| path.file_name()?.to_str());
     let units: Vec<_> = names.filter(|it| it.ends_with(".service")).map(str::to_owned).collect();
     for name in units {
-        match Unit::read(&name, &UnitFiles::on_disk(&host_name)) {
-            Ok(unit) => {
-                for path in unit.iter().flat_map(Unit::files) {
+        match files_of_unit(&name, &UnitFiles::on_disk(&host_name)) {
+            Ok(paths) => {
+                for path in paths {
                     collected.add_path_or_warn(&path, fs::metadata(&path));
                 }
             }
@@ -107,6 +107,13 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
 
     collected.resolve_symlinked_paths();
     collected
+}
+
+fn files_of_unit(name: &str, files: &UnitFiles<'_>) -> Result<Vec<PathBuf>, UnitError> {
+    match Service::read(name, files)? {
+        Some(service) if service.distribution().is_some() => Ok(service.definition_files),
+        _ => Ok(Unit::read(name, files)?.iter().flat_map(Unit::files).collect()),
+    }
 }
 
 /// Returns the file or directory that a link points to, if both are in the same directory.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use etcdr_schemas::ExitCode::{Damaged, Failed, NotCovered};
+use etcdr_schemas::ExitCode::{Damaged, Failed, Key, NotCovered};
 use etcdr_schemas::report::Unevaluated;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 
@@ -45,6 +45,16 @@ pub enum RecoverError {
     /// The member cannot get its new address or new certificates.
     #[error("cannot recover this host: {reason}")]
     CannotMove {
+        /// The problem that must be fixed first.
+        reason: String,
+        /// The way to fix it.
+        advice: String,
+        /// The commands that the advice refers to.
+        commands: Vec<String>,
+    },
+    /// k3s or RKE2 could not decrypt the CAs and keys in the data.
+    #[error("cannot recover this host: {reason}")]
+    WrongToken {
         /// The problem that must be fixed first.
         reason: String,
         /// The way to fix it.
@@ -190,6 +200,9 @@ impl Diagnose for RecoverError {
             Self::AddressLost(_) => (NotCovered, NOTHING_CHANGED_NOTE, diagnose_advice()),
             Self::CannotMove { advice, commands, .. } => {
                 (NotCovered, NOTHING_CHANGED_NOTE, with_commands(advice, commands))
+            }
+            Self::WrongToken { advice, commands, .. } => {
+                (Key, NOTHING_CHANGED_NOTE, with_commands(advice, commands))
             }
             Self::UnitNotReady { .. } => {
                 (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())

@@ -142,11 +142,17 @@ pub(crate) trait Platform: Debug + Send + Sync {
     async fn announce_move(&self, moved: &Moved<'_>) -> MoveChecklist;
 }
 
-/// The cluster that a host joins. A platform that adds its own member does not need to call it.
+/// The cluster that a host joins.
 #[async_trait]
 pub(crate) trait Admission: Sync {
     /// Adds a learner, starts it, and promotes it once it has caught up.
     async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), Error>;
+
+    /// Waits until a member that the platform adds and promotes itself is a voter.
+    async fn wait_for_voter(&self) -> Result<(), Error>;
+
+    /// Returns the client URL of one of its members.
+    fn url(&self) -> &str;
 }
 
 /// An etcd that must be told which members its cluster has.

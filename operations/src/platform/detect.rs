@@ -7,14 +7,14 @@ use etcdr_repository::HostFile;
 
 use super::kubeadm::pods::StaticPods;
 use super::member::LocalMember;
-use super::saved::SavedFiles;
+use super::saved::{HostView, SavedFiles};
 use super::systemd::search::{find_unit, saved_unit};
-use super::unmanaged::{EtcdPlatform, default_data_dir};
-use super::{kubeadm, systemd};
+use super::unmanaged::{default_data_dir, guess_server};
+use super::{k3s, kubeadm, systemd};
 use crate::Error;
 use crate::kubernetes::kubeadm::MANIFESTS;
 use crate::setup::settings::Settings;
-use crate::systemd::{UnitProblem, UnitSearch};
+use crate::systemd::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 
 /// The places in which to look for a member.
 #[derive(Clone, Copy)]
@@ -26,21 +26,6 @@ pub(crate) struct MemberSearch<'a> {
     pub(crate) units: Option<UnitSearch<'a>>,
     /// The settings whose etcd credentials take precedence where a platform provides none.
     pub(crate) settings: Option<&'a Settings>,
-}
-
-/// The files that describe a host.
-pub(crate) enum HostView<'a> {
-    OnDisk,
-    Saved(&'a [HostFile]),
-    /// This host, once its missing files have been restored. The detection removes the `saved`
-    /// files that must not be.
-    Restored {
-        saved: &'a mut Option<SavedFiles>,
-        /// The files that a move is about to replace, in their new versions.
-        staged: &'a [HostFile],
-        /// `true` to keep files that cannot be attributed to any host.
-        keeps_unknown_files: bool,
-    },
 }
 
 /// The result of a search.
@@ -76,6 +61,15 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
     }
 
     let host_name = search.host_name;
+    let server = search.units.map_or(Ok(None), |it| k3s::find_member(it, host_name, &mut view));
+    let (server, server_problem) = match server {
+        Ok(Some(member)) if member.profile.is_configured => {
+            return Ok(Detection { member: Some(member), problem: None });
+        }
+        Ok(server) => (server, None),
+        Err(problem) => (None, Some(problem)),
+    };
+
     let unit = match (search.units, &mut view) {
         (None, _) => Ok(None),
         (Some(units), HostView::OnDisk) => units.find_on_host(host_name),
@@ -88,6 +82,10 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
             }
         }
     };
+    // A server may have etcd's package only for its drills.
+    let has_server = server.is_some() || server_problem.is_some();
+    let is_in_use = |unit: &Unit| unit.settings.has_peer_urls() || unit.settings.wal_dir().exists();
+    let unit = unit.map(|unit| unit.filter(|unit| !has_server || is_in_use(unit)));
     if let Ok(Some(unit)) = unit {
         let configured = search.settings.map(Settings::own_member).transpose()?;
         let member = systemd::member(unit, &configured.unwrap_or_else(|| ConnectOptions::new("")));
@@ -100,12 +98,12 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
         }
         _ => None,
     };
-    Ok(Detection { member, problem: unit.err() })
+    Ok(Detection { member: member.or(server), problem: unit.err().or(server_problem) })
 }
 
 /// Returns `true` if a Kubernetes distribution runs the member, whatever units this host has.
 fn belongs_to_distribution(saved: Option<&SavedFiles>) -> bool {
-    EtcdPlatform::detect(&default_data_dir(saved), saved) != EtcdPlatform::Systemd
+    guess_server(&default_data_dir(saved), saved).is_some()
         || saved.is_some_and(|saved| saved.host.is_some() || saved.is_from_other_host)
 }
 
@@ -118,6 +116,13 @@ pub(crate) fn saved_member(
     let units = Some(UnitSearch { name: unit, ..UnitSearch::default() });
     let search = MemberSearch { units, ..MemberSearch::new(host_name) };
     detect(search, HostView::Saved(files)).ok()?.member
+}
+
+/// Returns the file of the token that the data of this host's member at `endpoint` needs, if any.
+pub(crate) fn server_token_file(endpoint: &str) -> Option<PathBuf> {
+    let member = detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?;
+    let tokens = member.profile.tokens?;
+    member.platform.may_serve(endpoint, "").then_some(tokens.file)
 }
 
 /// The defaults of the commands that read or write Kubernetes objects on a control-plane host.
@@ -136,7 +141,10 @@ impl LocalControlPlane {
     /// Returns the control plane on this host, or `None` if this user can read none.
     #[must_use]
     pub fn detect() -> Option<Self> {
-        let search = MemberSearch { units: None, ..MemberSearch::new("") };
+        let search = MemberSearch {
+            units: is_systemd_running().then(UnitSearch::default),
+            ..MemberSearch::new("")
+        };
         let member = detect(search, HostView::OnDisk).ok()?.member?;
         let control_plane = member.profile.control_plane?;
         Some(Self {

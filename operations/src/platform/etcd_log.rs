@@ -21,6 +21,9 @@ const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 const INVALID_VALUES: [&str; 2] = ["invalid value ", "invalid boolean value "];
 /// The beginnings of the other lines that Go or etcd 3.4 writes without a level before it exits.
 const FATAL_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "error verifying flags"];
+/// The texts that precede the last error of k3s or RKE2.
+const SERVER_EXITS: [&str; 2] =
+    ["level=fatal msg=\"", "level=error msg=\"Shutdown request received: "];
 
 /// Returns the last fatal error in the output of `journalctl --output=json`, if it comes from the
 /// process that was `started` at this time after the boot.
@@ -82,6 +85,8 @@ fn fatal_error(line: &str, is_critical: bool) -> Option<String> {
             Some(error) => format!("{message}: {error}"),
             None => message.to_owned(),
         }
+    } else if let Some((_, text)) = SERVER_EXITS.iter().find_map(|it| line.split_once(it)) {
+        text.trim_end().trim_end_matches('"').to_owned()
     } else {
         // etcd 3.4 writes `DATE TIME LEVEL | PACKAGE: TEXT`, and its critical level is `C`.
         let (head, text) = line.split_once(" | ").unwrap_or(("", line));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::certificate_expires;
 
-use super::saved::is_k3s_or_rke2_token;
+use super::server_token::is_k3s_or_rke2_token;
 use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// The free space in bytes below which a disk is considered full.
@@ -29,6 +29,8 @@ pub(crate) struct HostHealth {
     pub(crate) mismatched_ca_files: Vec<PathBuf>,
     /// The files of a unit that is not configured as a member, whose saved versions would be.
     pub(crate) default_settings: Vec<PathBuf>,
+    /// `true` if those files include a SQLite database that a server has created.
+    pub(crate) has_sqlite_data: bool,
     /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
     pub(crate) missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.

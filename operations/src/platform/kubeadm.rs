@@ -45,6 +45,9 @@ const KUBEADM_FILES: [&str; 6] = [
 const KUBELET_FILES: [&str; 4] =
     ["config.yaml", "instance-config.yaml", "kubeadm-flags.env", "pki"];
 
+const RENEWAL_ADVICE: &str = "Expired certificates stop the cluster, but do not affect its data. \
+    Renew the certificates, then restart the static pods by moving their manifests out of the \
+    manifests directory for 20 seconds:";
 const CONTROL_PLANE_STEPS: [&str; 2] = [
     "Start the API server, check /readyz, and confirm that the API server can list Secrets",
     "Restart the controller manager, the scheduler and the kubelet",
@@ -92,12 +95,16 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
             encryption_config: host.encryption_config_on_host(),
             kubeconfig: pods.kubernetes_dir().join("admin.conf"),
         }),
+        tokens: None,
+        copies_database: false,
+        manual_commands: None,
         phrases: Phrases {
             hold: "Move the manifests away, restart the kubelet, and stop etcd and the API server",
             held: "Stopped etcd and the API server".to_owned(),
             release: "Move the manifests back unchanged",
             control_plane: &CONTROL_PLANE_STEPS,
             start: "the kubelet to start etcd",
+            caveat: None,
         },
     };
     LocalMember {
@@ -282,7 +289,7 @@ fn commands(manifests: &Path) -> ServiceCommands {
         show_api_server_log: Some(format!(
             "tail -n 20 {POD_LOGS_DIR}/kube-system_kube-apiserver-*/*/*.log"
         )),
-        renew_certificates: Some("kubeadm certs renew all"),
+        renew_certificates: Some((RENEWAL_ADVICE, "kubeadm certs renew all".to_owned())),
         create_certificates: Some("kubeadm init phase certs all"),
         data_dir_setting: "the hostPath of etcd's data volume",
         settings_files: vec![manifests.join(ETCD)],

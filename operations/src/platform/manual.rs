@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::unmanaged::EtcdPlatform;
+use super::server_commands::ServerCommands;
 use crate::support::instructions::{host_instruction, instruction_without_host};
 
 /// The inputs for describing a restore that the operator runs manually.
@@ -16,6 +16,8 @@ pub(crate) struct ManualRestore<'a> {
     /// The name of this host.
     pub(crate) host_name: &'a str,
     pub(crate) data_dir: &'a Path,
+    /// The URL at which other hosts reach this host's etcd.
+    pub(crate) client_url: &'a str,
     /// The command that verifies the source, or `None` if the source is known to be corrupt.
     pub(crate) verify_command: Option<SuggestedCommand>,
     /// The `etcdr restore` command, with the arguments that select the source.
@@ -33,13 +35,9 @@ pub(crate) struct ManualRestore<'a> {
 }
 
 impl ManualRestore<'_> {
-    /// Returns the restore steps for `platform`, in order.
-    pub(crate) fn instructions(&self, platform: EtcdPlatform) -> Vec<RecoverInstruction> {
-        match platform {
-            EtcdPlatform::Systemd => self.systemd_steps(),
-            EtcdPlatform::K3s => self.k3s_or_rke2_steps("k3s", "k3s", "k3s-agent"),
-            EtcdPlatform::Rke2 => self.k3s_or_rke2_steps("rke2", "rke2-server", "rke2-agent"),
-        }
+    /// Returns the restore steps for a `server` of k3s or RKE2, or else for a plain etcd.
+    pub(crate) fn instructions(&self, server: Option<&ServerCommands>) -> Vec<RecoverInstruction> {
+        server.map_or_else(|| self.systemd_steps(), |server| self.server_steps(server))
     }
 
     fn instruction_for_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
@@ -93,68 +91,45 @@ impl ManualRestore<'_> {
         steps.into_iter().flatten().collect()
     }
 
-    /// Returns the steps for k3s or RKE2, whose servers run as `unit` and whose agents run as
-    /// `agent_unit`.
-    fn k3s_or_rke2_steps(
-        &self,
-        program: &str,
-        unit: &str,
-        agent_unit: &str,
-    ) -> Vec<RecoverInstruction> {
+    fn server_steps(&self, server: &ServerCommands) -> Vec<RecoverInstruction> {
         const EXPORT_PATH: &str = "$PWD/etcd-restore.db";
-        let config = format!("/etc/rancher/{program}/config.yaml");
-        let db_dir = quote(&self.data_dir.parent().unwrap_or(self.data_dir).to_string_lossy());
-
-        let mut stop = vec![format!("systemctl stop {unit}")];
-        // Stopping RKE2's unit leaves its static pods running, including etcd.
-        stop.extend((program == "rke2").then(|| "rke2-killall.sh".to_owned()));
-
+        let program = server.distribution;
         let mut prepare: Vec<_> = self.restore_files_command.iter().cloned().collect();
-        let mut reset = format!("{program} server --cluster-reset");
         if let Some(name) = self.backup_name {
             let export = Subcommand::SnapshotExport.command().value(name);
             let export = export.args([EXPORT_PATH, "--bump-revision", "--warnings-ok"]);
             prepare.push((self.render_command)(export));
-            // On a new host, the reset would replace the token file with a random token.
-            let token = self.data_dir.ancestors().nth(2).unwrap_or(self.data_dir).join("token");
-            reset = format!(
-                "{}_TOKEN=\"$(cat {})\" {reset} --cluster-reset-restore-path={EXPORT_PATH} \
-                 --etcd-s3=false",
-                program.to_uppercase(),
-                quote(&token.to_string_lossy())
-            );
         }
+        let reset = server.reset(self.backup_name.map(|_| EXPORT_PATH));
         // Without a snapshot, the reset keeps the data that is in the directory.
         let needs_restore = self.backup_name.is_none() && !self.is_intact_data_dir;
         let restore = needs_restore.then(|| self.restore_command());
 
         let untested = format!(
             "These steps are based on the source code of {program} and are UNTESTED. On a new \
-             host, first install {program} without starting it."
+             host, first install {program} without starting it, and give it the old settings. \
+             `etcdr snapshot export latest --files DIR` extracts them."
         );
         let reset_why = format!(
-            "Remove `server:` from {config} for now; otherwise the reset is refused. Add any \
-             flags that are set only in the systemd unit. Put `server:` back after the service \
-             has started:"
+            "Remove any `server:` from {} and its drop-ins; otherwise the reset is refused. A \
+             second restore at one address repeats the cluster ID, so expect etcdr's rollback \
+             alarm then:",
+            server.config_file.display()
         );
-        let rejoin_why = "On each other server in turn, set `server:` to this host, and move the \
-            old data aside so that the old cluster cannot form again:";
-        let start = format!("systemctl start {unit}");
+        let rejoin_why = "On each other server in turn, make sure that it has this host's token, \
+            and that its unit has no --server. Then join it without its old data:";
 
         let mut steps = vec![
             self.instruction_for_this_host(&untested, prepare),
-            instruction_without_host("On every server, including this one:", stop),
+            instruction_without_host("On every server, including this one:", server.stop()),
             self.instruction_for_this_host(
                 &reset_why,
-                restore.into_iter().chain([reset, start.clone()]).collect(),
+                restore.into_iter().chain([reset, server.start()]).collect(),
             ),
-            instruction_without_host(
-                rejoin_why,
-                [format!("mv -T {db_dir} {db_dir}.$(date +%s)"), start],
-            ),
+            instruction_without_host(rejoin_why, server.rejoin(self.client_url)),
             instruction_without_host(
                 "On every agent node, discard the caches of the old cluster:",
-                [format!("systemctl restart {agent_unit}")],
+                [format!("systemctl restart {program}-agent")],
             ),
         ];
         let remove = self.backup_name.map(|_| format!("rm {EXPORT_PATH}"));
@@ -162,6 +137,31 @@ impl ManualRestore<'_> {
         let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
         steps.push(self.instruction_for_this_host(why, remove.into_iter().chain([save]).collect()));
         steps
+    }
+}
+
+/// Returns the steps that replace the member on `host` with a new one of the cluster at `url`.
+pub(crate) fn rejoin_steps(
+    host: &str,
+    url: &str,
+    server: Option<&ServerCommands>,
+) -> RecoverInstruction {
+    let Some(server) = server else {
+        let why = format!(
+            "Replace only the member {host}: follow docs/how-to/restore-one-member.md, or use \
+             `kubeadm join --control-plane` on a kubeadm host. To list the members:"
+        );
+        let command = format!("etcdctl --endpoints {} member list", quote(url));
+        return host_instruction(host, why, command);
+    };
+    RecoverInstruction {
+        host: Some(host.to_owned()),
+        why: format!(
+            "Replace only the member {host} (UNTESTED). On a healthy server, remove it with \
+             `kubectl delete node`. Make sure that this server has that one's token, and that its \
+             unit has no --server. Then run:"
+        ),
+        commands: [server.stop(), server.rejoin(url)].concat(),
     }
 }
 

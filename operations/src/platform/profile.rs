@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use etcdr_node::ProcessFilter;
 
 use super::layout::HostLayout;
+use super::server_commands::ServerCommands;
+use super::server_token::TokenStore;
 
 /// What the installers and a recovery need to know about the way that etcd runs.
 #[derive(Debug, Clone)]
@@ -24,6 +26,12 @@ pub(crate) struct Profile {
     pub(crate) host_files: Vec<PathBuf>,
     /// The control plane on this host, or `None` if a recovery cannot stop etcd's clients.
     pub(crate) control_plane: Option<ControlPlane>,
+    /// The token that the data needs, on a platform that keeps its CAs and keys in etcd.
+    pub(crate) tokens: Option<TokenStore>,
+    /// `true` if each start makes a temporary copy of the database.
+    pub(crate) copies_database: bool,
+    /// The operator's commands, on a platform where a recovery only prints its steps.
+    pub(crate) manual_commands: Option<ServerCommands>,
     pub(crate) phrases: Phrases,
 }
 
@@ -65,4 +73,6 @@ pub(crate) struct Phrases {
     pub(crate) control_plane: &'static [&'static str],
     /// The words after "waiting for" while etcd starts.
     pub(crate) start: &'static str,
+    /// The sentences to read before a restore, if the platform's support is limited.
+    pub(crate) caveat: Option<&'static str>,
 }

@@ -7,6 +7,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::SnapshotId;
 
+use super::server_token::{Token, is_k3s_or_rke2_token};
 use crate::kubernetes::kubeadm::{Host, is_authority};
 
 /// The host files from a snapshot that apply to this host.
@@ -22,6 +23,23 @@ pub struct SavedFiles {
     pub is_from_other_host: bool,
     /// The CA certificate, client certificate and key with which the saving host connected to etcd.
     pub etcd_credentials: Option<[HostFile; 3]>,
+}
+
+/// The files that describe a host.
+pub(crate) enum HostView<'a> {
+    OnDisk,
+    Saved(&'a [HostFile]),
+    /// This host, once its missing files have been restored. The detection removes the `saved`
+    /// files that must not be.
+    Restored {
+        saved: &'a mut Option<SavedFiles>,
+        /// The files that a move is about to replace, in their new versions.
+        staged: &'a [HostFile],
+        /// `true` to keep files that cannot be attributed to any host.
+        keeps_unknown_files: bool,
+        /// `true` if there is a backup of etcd to restore.
+        has_backups: bool,
+    },
 }
 
 impl SavedFiles {
@@ -45,7 +63,8 @@ impl SavedFiles {
                 return false;
             };
             if is_token {
-                server_token_secret(&on_disk) != server_token_secret(saved)
+                let key = |token| Token::parse(token).map(|it| it.bootstrap_key());
+                key(&on_disk[..]) != key(saved)
             } else {
                 on_disk != saved
             }
@@ -85,19 +104,6 @@ pub(crate) fn find_saved_tls_files(
 ) -> Option<[HostFile; 3]> {
     let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
     Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
-}
-
-/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
-pub(super) fn is_k3s_or_rke2_token(path: &Path) -> bool {
-    path.ends_with("k3s/server/token") || path.ends_with("rke2/server/token")
-}
-
-/// Returns the secret part of a server token, whose long form is `K10<CA hash>::<user>:<secret>`.
-fn server_token_secret(token: &[u8]) -> String {
-    let token = String::from_utf8_lossy(token);
-    let token = token.trim();
-    let long_form = token.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
-    long_form.unwrap_or(token).to_owned()
 }
 
 #[cfg(test)]

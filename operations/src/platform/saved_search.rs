@@ -10,9 +10,9 @@ use super::detect::saved_member;
 use super::kubeadm::saved_host;
 use super::member::LocalMember;
 use super::saved::{
-    SavedFiles, find_saved_tls_files, is_k3s_or_rke2_token, regular_file_content,
-    resolve_saved_symlinks,
+    SavedFiles, find_saved_tls_files, regular_file_content, resolve_saved_symlinks,
 };
+use super::server_token::is_k3s_or_rke2_token;
 use crate::backup::host_files::agent_config;
 use crate::kubernetes::kubeadm::{
     API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
@@ -42,6 +42,7 @@ impl SavedHostSearch<'_> {
     fn add(&mut self, snapshot: SnapshotId, files: &[HostFile], saver: Option<&str>) {
         if let Some(member) = saved_member(files, saver.unwrap_or_default(), None)
             && member.profile.is_configured
+            && member.profile.manual_commands.is_none()
             && self.found.iter().all(|known| known.member.name != member.name)
         {
             let files = SavedFiles::for_this_host(snapshot, files.to_vec(), |_| true);

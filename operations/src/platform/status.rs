@@ -101,8 +101,8 @@ pub(crate) struct ServiceCommands {
     pub(crate) show_api_server_log: Option<String>,
     /// Creates the missing certificates, if a tool manages them.
     pub(crate) create_certificates: Option<&'static str>,
-    /// Renews the certificates, if a tool manages them.
-    pub(crate) renew_certificates: Option<&'static str>,
+    /// The advice and the command that renew the certificates, if a tool manages them.
+    pub(crate) renew_certificates: Option<(&'static str, String)>,
     /// The setting that selects the data directory.
     pub(crate) data_dir_setting: &'static str,
     pub(crate) settings_files: Vec<PathBuf>,

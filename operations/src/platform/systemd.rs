@@ -1,11 +1,11 @@
 //! etcd as a systemd unit of its own. Any control plane runs on other hosts.
 
-mod control;
+pub(super) mod control;
 mod health;
 mod obstacles;
 mod relocation;
 pub(super) mod search;
-mod status;
+pub(super) mod status;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::message::quote;
 
 use self::control::UnitControl;
 use super::control::{Admission, Learner, Platform, Recovered};
@@ -71,12 +70,16 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
         client_certificate: unit.etcdctl_certificate.clone(),
         host_files: unit.definition_files.iter().take(1).cloned().chain(client_files).collect(),
         control_plane: None,
+        tokens: None,
+        copies_database: false,
+        manual_commands: None,
         phrases: Phrases {
             hold: "Stop etcd, and hold it down with a drop-in",
             held: format!("Stopped {}, and held it down", unit.name),
             release: "Remove the drop-in, and start etcd",
             control_plane: &[],
             start: "systemd to start etcd",
+            caveat: None,
         },
     };
     LocalMember {
@@ -141,20 +144,7 @@ impl Platform for Systemd {
     }
 
     fn commands(&self, status: Option<&ServiceStatus>, _is_held: bool) -> ServiceCommands {
-        let name = quote(&self.unit.name);
-        let has_failed = status.is_some_and(|it| it.has_failed_unit);
-        let reset =
-            if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
-        ServiceCommands {
-            start: format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}"),
-            start_delay: "",
-            show_log: format!("journalctl -u {name} -n 50 --no-pager"),
-            show_api_server_log: None,
-            renew_certificates: None,
-            create_certificates: None,
-            data_dir_setting: "etcd's data-dir setting",
-            settings_files: self.unit.definition_files.clone(),
-        }
+        status::commands(&self.unit, status)
     }
 
     fn check_settings(
@@ -256,6 +246,8 @@ impl Platform for Systemd {
 #[async_trait]
 impl Learner for Systemd {
     async fn start_joining(&self, initial_cluster: &str) -> Result<(), Error> {
-        self.control.start(Some(initial_cluster)).await
+        let config_path = self.control.join_file("json");
+        let command = self.unit.settings.join_command(initial_cluster, &config_path);
+        self.control.start(Some(&command)).await
     }
 }

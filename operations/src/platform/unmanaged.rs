@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::saved::{SavedFiles, is_k3s_or_rke2_token};
+use super::saved::SavedFiles;
+use super::server_commands::ServerCommands;
+use super::server_token::is_k3s_or_rke2_token;
 
 /// The default etcd data directories of Linux packages and Kubernetes distributions.
 pub(crate) const DEFAULT_DATA_DIRS: [&str; 4] = [
@@ -12,53 +14,12 @@ pub(crate) const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/rancher/rke2/server/db/etcd",
 ];
 
-/// The way that etcd is run on a host without kubeadm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EtcdPlatform {
-    /// etcd runs as its own systemd service.
-    Systemd,
-    /// etcd is embedded in k3s.
-    K3s,
-    /// etcd is managed by RKE2.
-    Rke2,
-}
-
-impl EtcdPlatform {
-    /// Detects the platform from the path of the data directory or of the saved server token.
-    pub(crate) fn detect(data_dir: &Path, saved: Option<&SavedFiles>) -> Self {
-        let paths = || std::iter::once(data_dir).chain(saved_server_token_path(saved));
-        let has_component =
-            |name: &str| paths().any(|path| path.iter().any(|component| component == name));
-        if has_component("k3s") {
-            Self::K3s
-        } else if has_component("rke2") {
-            Self::Rke2
-        } else {
-            Self::Systemd
-        }
-    }
-
-    /// Returns `true` if the platform, rather than its user, chooses the data directory.
-    pub(crate) const fn has_fixed_data_dir(self) -> bool {
-        match self {
-            Self::Systemd => false,
-            Self::K3s | Self::Rke2 => true,
-        }
-    }
-
-    /// Returns the steps that replace one member, as a clause.
-    pub(crate) const fn rejoin_steps(self) -> &'static str {
-        match self {
-            Self::Systemd => {
-                "follow docs/how-to/restore-one-member.md, or use `kubeadm join --control-plane` \
-                 on a kubeadm host"
-            }
-            Self::K3s | Self::Rke2 => {
-                "delete its Node, stop its service, move server/db aside, and start the service \
-                 with `server:` set to a healthy host (untested)"
-            }
-        }
-    }
+/// Recognizes k3s or RKE2 without a unit, by the path of the data directory or of the saved token.
+pub(crate) fn guess_server(data_dir: &Path, saved: Option<&SavedFiles>) -> Option<ServerCommands> {
+    let paths = || std::iter::once(data_dir).chain(saved_server_token_path(saved));
+    let has_component = |name: &&str| paths().any(|path| path.iter().any(|part| part == *name));
+    let distribution = ["k3s", "rke2"].into_iter().find(has_component)?;
+    Some(ServerCommands::with_defaults(distribution, data_dir.ancestors().nth(3)?))
 }
 
 /// Returns the path of the k3s or RKE2 server token among the saved files.

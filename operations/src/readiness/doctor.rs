@@ -16,6 +16,7 @@ use etcdr_schemas::{Diagnose, Message, Subcommand, message};
 
 use crate::Clock;
 use crate::backup::host_files;
+use crate::platform::detect::server_token_file;
 use crate::setup::key_pairs;
 use crate::setup::settings::Settings;
 use crate::setup::trust::recipients::Anchor;
@@ -133,11 +134,19 @@ impl ConfigChecker<'_> {
     /// Checks that the configured host files are readable and will be stored encrypted.
     fn check_host_files(&mut self, is_encrypted: bool) {
         let paths: Vec<_> = self.settings.config.files.iter().map(Into::into).collect();
+        let collected = host_files::collect(&paths);
+        if self.task.is_none()
+            && let Some(token) = server_token_file(&self.settings.config.etcd.endpoint)
+            && !collected.files.contains_key(&token)
+        {
+            let detail = format!("a restore needs {}, which is not saved", token.display());
+            let advice = "Add the server token to `files`, or keep a copy of it elsewhere.";
+            self.record_result("files", Checked::Warning, detail, Some(advice.into()));
+        }
         if paths.is_empty() {
             return;
         }
 
-        let collected = host_files::collect(&paths);
         if !is_encrypted {
             let advice = "Create an encrypted repository with --recipient, or remove `files` from \
                 the configuration.";

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use crate::kubernetes::kubeadm::MANIFESTS;
-use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::platform::detect::{Detection, MemberSearch, detect};
+use crate::platform::saved::HostView;
 use crate::systemd::{UnitProblem, is_systemd_running, run_program};
 
 pub(super) async fn is_in_use(unit: &str) -> bool {
@@ -25,7 +26,7 @@ pub(super) async fn find_member(host_name: &str) -> Option<String> {
         (Some(runner), _) => Vec::from_iter(runner.unit),
         (None, Some(UnitProblem::Ambiguous(units))) => units,
         (None, Some(UnitProblem::Unusable { unit, .. } | UnitProblem::Masked(unit))) => vec![unit],
-        (None, None) => Vec::new(),
+        (None, None | Some(UnitProblem::NoEtcd { .. })) => Vec::new(),
     };
     // The etcd of a running drill is no member.
     let units = units.into_iter().filter(|unit| !unit.contains("etcdr-drill"));

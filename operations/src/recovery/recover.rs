@@ -1,4 +1,4 @@
-//! Recovers a kubeadm control plane or an etcd under systemd, and prints the steps for other hosts.
+//! Recovers kubeadm, k3s or an etcd under systemd, and prints the steps for other hosts.
 //!
 //! ```text
 //! probe ─▶ diagnose ─▶ plan ─▶ preflight ─▶ execute ─▶ confirm
@@ -118,7 +118,7 @@ async fn run_request(
     let repetition = instructions::repetition_instruction(request, &facts);
     report.found.extend(repetition.iter().map(|it| format!("{} {}", it.why, it.commands.concat())));
 
-    let is_supported = facts.member.is_some()
+    let is_supported = facts.is_automated()
         || matches!(plan.task, RecoveryTask::RestoreHostFiles | RecoveryTask::ReclaimSpace);
     let mut is_refused = request.mode == Mode::Execute && !is_supported;
     let mut executed = None;
@@ -321,7 +321,7 @@ async fn preview_plan(
         let first =
             report.instructions.iter().find(|step| blockers.is_none() || !step.commands.is_empty());
         report.instead = first.map(to_alternative);
-    } else if facts.member.is_none() {
+    } else if !facts.is_automated() {
         let host_steps = report.instructions.iter().filter(|step| step.host.is_some());
         report.next = host_steps.flat_map(|step| step.commands.clone()).collect();
     }
@@ -365,7 +365,7 @@ fn describe_plan(
         .found
         .extend(checked.and_then(|it| Some(format!("Its {}", it.accounts_warning.as_ref()?))));
     report.source = source.map(|source| source.to_report(facts));
-    if is_dry_run && facts.member.is_some() {
+    if is_dry_run && facts.is_automated() {
         report.plan = instructions::dry_run_steps(request, facts, &plan.task);
     }
 }

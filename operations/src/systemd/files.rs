@@ -59,23 +59,26 @@ pub(crate) struct UnitFiles<'a> {
     pub(crate) reads_disk: bool,
     /// The saved files, which stand in for files that are missing from the disk.
     pub(crate) saved: &'a [HostFile],
+    /// The files that are about to replace those on the disk. They are among the saved ones too.
+    pub(crate) staged: &'a [HostFile],
     /// `true` if a masked unit has the definition that its mask hides.
     pub(crate) ignores_masks: bool,
 }
 
 impl<'a> UnitFiles<'a> {
     pub(crate) const fn on_disk(host_name: &'a str) -> Self {
-        Self { host_name, reads_disk: true, saved: &[], ignores_masks: false }
+        Self { host_name, reads_disk: true, saved: &[], staged: &[], ignores_masks: false }
     }
 
     pub(crate) const fn saved(host_name: &'a str, saved: &'a [HostFile]) -> Self {
-        Self { host_name, reads_disk: false, saved, ignores_masks: false }
+        Self { host_name, reads_disk: false, saved, staged: &[], ignores_masks: false }
     }
 
     /// Returns the text of a file, or `None` if there is no such file.
-    pub(super) fn read(&self, path: &Path) -> Result<Option<String>, UnitError> {
+    pub(crate) fn read(&self, path: &Path) -> Result<Option<String>, UnitError> {
         let saved = self.saved.iter().find(|file| file.path == path);
-        if self.reads_disk && !saved.is_some_and(replaces_template) {
+        let is_staged = self.staged.iter().any(|file| file.path == path);
+        if self.reads_disk && !is_staged && !saved.is_some_and(replaces_template) {
             match read_text(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(cause) => return Err(UnitError::Unreadable { path: path.to_owned(), cause }),
@@ -86,7 +89,7 @@ impl<'a> UnitFiles<'a> {
     }
 
     /// Returns the names of the entries of a directory.
-    fn list(&self, directory: &Path) -> BTreeSet<String> {
+    pub(crate) fn list(&self, directory: &Path) -> BTreeSet<String> {
         let entries = self.reads_disk.then(|| fs::read_dir(directory).ok()).flatten();
         let on_disk = entries.into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
         let saved = self.saved.iter().filter(|file| file.path.parent() == Some(directory));
@@ -96,14 +99,14 @@ impl<'a> UnitFiles<'a> {
         names.filter_map(|name| name.into_string().ok()).collect()
     }
 
-    /// Returns the names of the services that may run etcd: the administrator's own, and those that
-    /// are named after etcd.
-    pub(super) fn service_names(&self) -> BTreeSet<String> {
+    /// Returns the names of the services that may run `program`: the administrator's own, and those
+    /// that are named after it.
+    pub(crate) fn service_names(&self, program: &str) -> BTreeSet<String> {
         let enabled = Path::new(LOCAL_UNITS_DIR).join("multi-user.target.wants");
         let directories = UNIT_DIRS.iter().map(Path::new).chain([enabled.as_path()]);
         let names = directories.flat_map(|directory| {
             let is_local = directory == Path::new(LOCAL_UNITS_DIR);
-            self.list(directory).into_iter().filter(move |name| is_local || name.contains("etcd"))
+            self.list(directory).into_iter().filter(move |name| is_local || name.contains(program))
         });
 
         let is_service = |name: &String| name.ends_with(".service") && !name.contains("@.");

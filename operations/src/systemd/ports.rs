@@ -14,7 +14,7 @@ pub fn unit_using_port(address: &str) -> Option<String> {
 pub(super) fn find_unit_using_port(files: &UnitFiles<'_>, address: &str) -> Option<String> {
     let port = |url: &str| url.trim_end_matches('/').rsplit_once(':').map(|it| it.1.to_owned());
     let wanted = Some(port(address)?);
-    files.service_names().into_iter().find(|name| match Unit::read(name, files) {
+    files.service_names("etcd").into_iter().find(|name| match Unit::read(name, files) {
         Ok(unit) => {
             let urls = unit.map(|unit| unit.settings.listen_urls()).unwrap_or_default();
             urls.iter().any(|url| port(url) == wanted)

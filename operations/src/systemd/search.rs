@@ -34,6 +34,8 @@ pub(crate) enum UnitProblem {
     Unusable { unit: String, reason: String },
     /// This unit describes a member, but something else may run that member now.
     Masked(String),
+    /// This unit runs a Kubernetes server that has no etcd member, for this reason.
+    NoEtcd { unit: String, reason: &'static str },
 }
 
 /// An etcd process of a system service.
@@ -49,6 +51,7 @@ impl fmt::Display for UnitProblem {
         match self {
             Self::Ambiguous(units) => write!(f, "select one of {} with --unit", units.join(", ")),
             Self::Unusable { unit, reason } => write!(f, "cannot use {unit}: {reason}"),
+            Self::NoEtcd { unit, reason } => write!(f, "{unit} runs no etcd: {reason}"),
             Self::Masked(unit) => write!(f, "{unit} is masked. If it runs this member, unmask it"),
         }
     }
@@ -71,7 +74,7 @@ impl UnitSearch<'_> {
         files: &UnitFiles<'_>,
         running: &[RunningEtcd],
     ) -> Result<Option<Unit>, UnitProblem> {
-        let mut names = files.service_names();
+        let mut names = files.service_names("etcd");
         names.extend(running.iter().map(|process| process.unit.clone()));
         if let Some(name) = self.name {
             let unit = format!("{}.service", name.trim_end_matches(".service"));
@@ -112,7 +115,7 @@ impl UnitSearch<'_> {
     }
 
     /// Returns the reason why `unit` does not meet the criteria, or `None` if it does.
-    fn mismatch(&self, unit: &Unit, host_name: &str) -> Option<String> {
+    pub(crate) fn mismatch(&self, unit: &Unit, host_name: &str) -> Option<String> {
         let data_dir = unit.settings.data_dir();
         if self.data_dir.is_some_and(|wanted| real(wanted) != real(&data_dir)) {
             return Some(format!("its data directory is {}", data_dir.display()));

@@ -5,12 +5,11 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{LOCAL_UNITS_DIR, UnitError, UnitFiles, mount_points};
-use super::specifiers::{Specifiers, check_known};
-use super::syntax::{self, Environment};
+use super::service::Service;
+use super::specifiers::check_known;
+use super::syntax;
 use crate::support::process_settings::{ProcessSettings, StartCommand};
 
-/// The directives with which the paths in a unit can differ from those on the host.
-const PATH_MAPPING_DIRECTIVES: [&str; 3] = ["RootDirectory", "RootImage", "BindPaths"];
 /// The settings, apart from paths, that a recovery depends on.
 const MEMBER_SETTINGS: [&str; 6] = [
     "name",
@@ -43,32 +42,24 @@ pub(crate) struct Unit {
     asserted_patterns: Vec<String>,
 }
 
-/// The assignments of a unit file and its drop-ins.
-struct Directives<'a> {
-    specifiers: Specifiers<'a>,
-    assignments: Vec<(String, String)>,
-}
-
 impl Unit {
     /// Reads a unit. Returns `None` if it does not exist or is masked, and the reason if its etcd
     /// settings cannot be determined.
     pub(crate) fn read(name: &str, files: &UnitFiles<'_>) -> Result<Option<Self>, UnitError> {
-        let (mut definition_files, texts): (Vec<_>, Vec<_>) =
-            files.read_unit(name)?.into_iter().unzip();
-        let Some(fragment) = definition_files.first().cloned() else { return Ok(None) };
+        let Some(mut service) = Service::read(name, files)? else { return Ok(None) };
+        let Service { program, arguments, environment, working_dir, .. } = &service;
+        if !program.ends_with("etcd") {
+            return Err(format!("it starts etcd through {}", program.display()).into());
+        }
+        let read = |path: &Path| files.read(path);
+        let settings = ProcessSettings::read(arguments, environment, working_dir.clone(), read)?;
+        service.definition_files.extend(settings.config_file().map(Path::to_owned));
+        Self::new(service, settings).map(Some)
+    }
 
-        let assignments = texts.iter().flat_map(|text| syntax::parse_unit_file(text)).collect();
-        let specifiers = Specifiers { unit: name, fragment: &fragment, files };
-        let directives = Directives { specifiers, assignments };
-        directives.check_shares_host_paths()?;
-
-        let environment = directives.environment(files, &mut definition_files)?;
-        let (program, arguments) = directives.etcd_command(&environment)?;
-        let working_dir = directives.last("WorkingDirectory")?.unwrap_or_else(|| "/".to_owned());
-        let working_dir = PathBuf::from(working_dir.trim_start_matches('-'));
-        let settings =
-            ProcessSettings::read(&arguments, &environment, working_dir, |it| files.read(it))?;
-        definition_files.extend(settings.config_file().map(Path::to_owned));
+    /// Returns the unit of a `service` whose etcd has these `settings`.
+    pub(crate) fn new(service: Service, settings: ProcessSettings) -> Result<Self, UnitError> {
+        let Service { program, arguments, environment, .. } = service;
 
         // A join repeats every argument, but inherits the variables.
         let paths = [program.clone(), settings.data_dir(), settings.wal_dir()].into_iter();
@@ -86,17 +77,17 @@ impl Unit {
         }
 
         let variable = |name| environment.get(name).map(PathBuf::from);
-        Ok(Some(Self {
-            name: name.to_owned(),
-            user: directives.last("User")?.filter(|user| user != "root" && user != "0"),
-            group: directives.last("Group")?,
-            asserted_patterns: directives.list("AssertPathExistsGlob"),
-            start_conditions: ["Condition", "Assert"].map(|kind| directives.of_kind(kind)).concat(),
+        Ok(Self {
+            name: service.name,
+            user: service.user,
+            group: service.group,
+            asserted_patterns: service.asserted_patterns,
+            start_conditions: service.start_conditions,
             etcdctl_certificate: variable("ETCDCTL_CERT").zip(variable("ETCDCTL_KEY")),
+            definition_files: service.definition_files,
             settings,
-            definition_files,
             program,
-        }))
+        })
     }
 
     /// Returns the files that a new host needs to run this unit, apart from etcd itself.
@@ -192,111 +183,4 @@ pub(crate) fn real(path: &Path) -> PathBuf {
         Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?))
     });
     resolved.as_deref().unwrap_or(path).components().collect()
-}
-
-impl Directives<'_> {
-    /// Returns the values of a directive since its last empty assignment, which resets it.
-    fn list(&self, key: &str) -> Vec<String> {
-        let values = self.assignments.iter().filter(|(name, _)| name == key).map(|(_, it)| it);
-        let mut current: Vec<_> = values.rev().take_while(|value| !value.is_empty()).collect();
-        current.reverse();
-        current.iter().map(|it| self.specifiers.expand(it)).collect()
-    }
-
-    /// Returns the directives whose names start with `kind`. An empty one resets all of them.
-    fn of_kind(&self, kind: &str) -> Vec<String> {
-        let mut current = Vec::new();
-        for (name, value) in self.assignments.iter().filter(|(name, _)| name.starts_with(kind)) {
-            if value.is_empty() {
-                current.clear();
-            } else {
-                current.push(format!("{name}={}", self.specifiers.expand(value)));
-            }
-        }
-        current
-    }
-
-    fn last(&self, key: &str) -> Result<Option<String>, String> {
-        self.list(key).pop().map(|value| check_known(&value).map(|()| value)).transpose()
-    }
-
-    fn words(&self, key: &str) -> Result<Vec<String>, String> {
-        syntax::split_words(&self.list(key).join(" "))
-    }
-
-    fn check_shares_host_paths(&self) -> Result<(), String> {
-        for key in PATH_MAPPING_DIRECTIVES {
-            if self.last(key)?.is_some() {
-                return Err(format!("it uses {key}="));
-            }
-        }
-        match self.last("DynamicUser")?.as_deref() {
-            None | Some("no" | "false" | "off" | "0") => Ok(()),
-            Some(_) => Err("it uses DynamicUser=".to_owned()),
-        }
-    }
-
-    /// Returns the variables of the process, and adds the files that define them to `paths`. Files
-    /// override `Environment=`, and later files override earlier ones.
-    fn environment(
-        &self,
-        files: &UnitFiles<'_>,
-        paths: &mut Vec<PathBuf>,
-    ) -> Result<Environment, UnitError> {
-        let mut environment = Environment::new();
-        if let Some(directory) = self.words("StateDirectory")?.first() {
-            environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{directory}"));
-        }
-        for word in self.words("Environment")? {
-            environment.extend(word.split_once('=').map(|(name, it)| (name.into(), it.into())));
-        }
-
-        for entry in self.list("EnvironmentFile") {
-            check_known(&entry)?;
-            let path = entry.trim_start_matches('-');
-            // A file in /run may be written only when the unit starts.
-            let is_optional = entry.starts_with('-') && !path.starts_with("/run/");
-            if path.contains(['*', '?', '[']) {
-                return Err(format!("its EnvironmentFile= is the pattern {path}").into());
-            }
-            match files.read(Path::new(path))? {
-                Some(text) => environment.extend(syntax::parse_environment_file(&text)),
-                None if is_optional => continue,
-                None => return Err(format!("{path} does not exist").into()),
-            }
-            paths.push(path.into());
-        }
-
-        let unset = self.words("UnsetEnvironment")?;
-        environment
-            .retain(|name, it| !unset.contains(name) && !unset.contains(&format!("{name}={it}")));
-        Ok(environment)
-    }
-
-    /// Returns the program and the arguments of etcd, which may be the only command of a shell.
-    fn etcd_command(&self, environment: &Environment) -> Result<(PathBuf, Vec<String>), String> {
-        let [command] = &self.list("ExecStart")[..] else {
-            return Err("it does not have exactly one ExecStart=".to_owned());
-        };
-        let command = command.trim_start_matches('-');
-        if command.starts_with(['@', ':', '+', '!']) {
-            return Err("its ExecStart= has a prefix that etcdr does not support".to_owned());
-        }
-
-        let mut words = syntax::expand_command(&syntax::split_words(command)?, environment)?;
-        if let [shell, option, script] = &words[..]
-            && ["sh", "bash", "dash"].iter().any(|name| Path::new(shell).ends_with(name))
-            && option == "-c"
-        {
-            words = syntax::parse_shell_command(script, environment)?;
-        }
-
-        match words.split_first() {
-            Some((program, arguments)) if Path::new(program).ends_with("etcd") => {
-                Ok((program.into(), arguments.to_vec()))
-            }
-            Some((program, _)) => Err(format!("it starts etcd through {program}")),
-            None => Err("its ExecStart= is empty".to_owned()),
-        }
-    }
 }

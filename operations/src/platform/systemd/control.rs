@@ -21,6 +21,7 @@ use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::control::ETCD_GRACE_PERIOD;
 use crate::platform::layout::host_file_error;
+use crate::support::process_settings::StartCommand;
 use crate::support::wait::{EventCallback, PollTimer};
 use crate::systemd::{
     RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template, run_program,
@@ -32,18 +33,18 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// The control of one unit.
 #[derive(Debug)]
-pub(super) struct UnitControl {
+pub(crate) struct UnitControl {
     unit: Unit,
     /// The number of times that this run has started the unit.
     starts: AtomicU32,
 }
 
 impl UnitControl {
-    pub(super) const fn new(unit: Unit) -> Self {
+    pub(crate) const fn new(unit: Unit) -> Self {
         Self { unit, starts: AtomicU32::new(0) }
     }
 
-    pub(super) fn journal_dir(&self) -> PathBuf {
+    pub(crate) fn journal_dir(&self) -> PathBuf {
         Path::new("/var/lib/etcdr-recovery").join(&self.unit.name)
     }
 
@@ -56,13 +57,13 @@ impl UnitControl {
         self.unit.drop_in_path(&format!("{TEMPORARY_DROP_IN_PREFIX}hold.conf"))
     }
 
-    fn join_file(&self, extension: &str) -> PathBuf {
+    pub(crate) fn join_file(&self, extension: &str) -> PathBuf {
         let name = format!("{}.d/{TEMPORARY_DROP_IN_PREFIX}join.{extension}", self.unit.name);
         Path::new(RUNTIME_UNITS_DIR).join(name)
     }
 
     /// Holds the unit down, and moves the package's templates out of the way of the `saved` files.
-    pub(super) async fn prepare_for_settings(&self, saved: &[&HostFile]) -> Result<(), Error> {
+    pub(crate) async fn prepare_for_settings(&self, saved: &[&HostFile]) -> Result<(), Error> {
         self.hold().await?;
         for file in saved.iter().filter(|file| replaces_template(file)) {
             let mut aside = file.path.clone().into_os_string();
@@ -73,7 +74,7 @@ impl UnitControl {
     }
 
     /// Removing either file lets the unit start.
-    pub(super) fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         self.hold_marker().exists() && self.hold_drop_in().exists()
     }
 
@@ -90,15 +91,18 @@ impl UnitControl {
         write_synced(&marker, "", 0o600)
     }
 
-    pub(super) async fn stop(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
+    pub(crate) async fn stop(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
         self.hold().await?;
         // Without a quorum, etcd can hang in its shutdown, and systemd would wait for 90 s or more.
         let stop = async {
             if let Ok(stopped) = timeout(ETCD_GRACE_PERIOD, self.systemctl(&["stop"])).await {
                 return stopped;
             }
+            // The other processes of such a unit, as of k3s, run the host's containers.
+            let spares_others = self.show("KillMode").await? == "process";
+            let target = if spares_others { "--kill-who=main" } else { "--kill-who=all" };
             // This fails if etcd has just exited.
-            let _ = self.systemctl(&["kill", "--signal=KILL"]).await;
+            let _ = self.systemctl(&["kill", "--signal=KILL", target]).await;
             self.systemctl(&["stop"]).await
         };
         // A new machine gets the unit's file only once it is held.
@@ -115,9 +119,9 @@ impl UnitControl {
         Ok(())
     }
 
-    /// Starts etcd on its data, or as a new member of `joined_cluster`. The hold ends before the
+    /// Starts etcd on its data, or once with the `first_command`. The hold ends before the
     /// member can vote, so that a reboot does not cost the cluster its quorum.
-    pub(super) async fn start(&self, joined_cluster: Option<&str>) -> Result<(), Error> {
+    pub(crate) async fn start(&self, first_command: Option<&StartCommand>) -> Result<(), Error> {
         if self.starts.load(Ordering::Relaxed) > 0 && !self.is_held() {
             return self.keep_running().await;
         }
@@ -130,14 +134,13 @@ impl UnitControl {
         );
         write_synced(&path, &text, 0o644)?;
 
-        if let Some(initial_cluster) = joined_cluster {
+        if let Some(command) = first_command {
             let config_path = self.join_file("json");
-            let command = self.unit.settings.join_command(initial_cluster, &config_path);
             if let Some(content) = &command.config_file {
                 write_synced(&config_path, content, 0o600)?;
                 self.give_to_user(&config_path).await?;
             }
-            write_synced(&self.join_file("conf"), &self.unit.join_drop_in(&command), 0o644)?;
+            write_synced(&self.join_file("conf"), &self.unit.join_drop_in(command), 0o600)?;
         }
 
         if self.show("UnitFileState").await? == "disabled" {
@@ -147,7 +150,7 @@ impl UnitControl {
     }
 
     /// Starts etcd on its existing data.
-    pub(super) async fn end_hold(&self) -> Result<(), Error> {
+    pub(crate) async fn end_hold(&self) -> Result<(), Error> {
         remove_synced(&self.hold_marker())?;
         remove_synced(&self.hold_drop_in())?;
         self.reload().await?;
@@ -162,7 +165,7 @@ impl UnitControl {
         self.systemctl(&["start", "--no-block"]).await.map(drop)
     }
 
-    pub(super) async fn keep_running(&self) -> Result<(), Error> {
+    pub(crate) async fn keep_running(&self) -> Result<(), Error> {
         let is_down = ["inactive", "failed"].contains(&self.show("ActiveState").await?.as_str());
         let restarts: u32 = self.show("NRestarts").await?.parse().unwrap_or(0);
         let starts = self.starts.load(Ordering::Relaxed);
@@ -177,23 +180,23 @@ impl UnitControl {
         Ok(())
     }
 
-    pub(super) async fn is_running(&self) -> bool {
+    pub(crate) async fn is_running(&self) -> bool {
         self.show("MainPID").await.is_ok_and(|pid| pid != "0")
     }
 
     /// Removes the settings of a join. etcd keeps running, and ignores them once it has data.
-    pub(super) async fn remove_join_settings(&self) -> Result<(), Error> {
+    pub(crate) async fn remove_join_settings(&self) -> Result<(), Error> {
         remove_synced(&self.join_file("conf"))?;
         remove_synced(&self.join_file("json"))?;
         self.reload().await
     }
 
-    pub(super) async fn reload(&self) -> Result<(), Error> {
+    pub(crate) async fn reload(&self) -> Result<(), Error> {
         self.run("systemctl", &["daemon-reload"]).await.map(drop)
     }
 
     /// Creates etcd's directories if they are missing, and gives them to the unit's user.
-    pub(super) async fn prepare_directories(&self) -> Result<(), Error> {
+    pub(crate) async fn prepare_directories(&self) -> Result<(), Error> {
         let settings = &self.unit.settings;
         for directory in [settings.data_dir()].iter().chain(&settings.path("wal-dir")) {
             create_dirs(directory, 0o700).map_err(host_file_error(directory))?;
@@ -213,7 +216,7 @@ impl UnitControl {
         Ok(())
     }
 
-    async fn show(&self, property: &str) -> Result<String, Error> {
+    pub(crate) async fn show(&self, property: &str) -> Result<String, Error> {
         let line = self.systemctl(&["show", "--property", property]).await?;
         Ok(line.split_once('=').map_or("", |(_, value)| value.trim()).to_owned())
     }
@@ -226,19 +229,19 @@ impl UnitControl {
         run_program(program, arguments).await.map_err(|reason| self.failure(reason))
     }
 
-    pub(super) fn failure(&self, reason: String) -> Error {
+    pub(crate) fn failure(&self, reason: String) -> Error {
         RecoverError::UnitFailed { unit: self.unit.name.clone(), reason }.into()
     }
 }
 
-fn write_synced(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
+pub(crate) fn write_synced(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     create_dirs(path.parent().unwrap_or(path), 0o755).map_err(host_file_error(path))?;
     let mut file = OutFile::in_place_of(path).map_err(Error::HostWrite)?;
     io::Write::write_all(&mut file, text.as_bytes()).map_err(host_file_error(path))?;
     file.set_mode(mode).and_then(|()| file.commit()).map_err(Error::HostWrite)
 }
 
-fn remove_synced(path: &Path) -> Result<(), Error> {
+pub(crate) fn remove_synced(path: &Path) -> Result<(), Error> {
     match durable::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result.map_err(host_file_error(path)),

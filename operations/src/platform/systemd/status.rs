@@ -7,12 +7,14 @@ use etcdr_schemas::message::quote;
 
 use super::obstacles::find_start_obstacle;
 use crate::platform::etcd_log::last_error_in_journal;
-use crate::platform::status::{ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
+use crate::platform::status::{
+    ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceCommands, ServiceStatus, query,
+};
 use crate::support::response_timeout::response_timeout;
 use crate::systemd::{Unit, run_program};
 
 /// Reads the state of a unit, and the journal of its last start if that failed.
-pub(super) async fn of_unit(unit: &Unit) -> ServiceStatus {
+pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
     let properties = "--property=LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
                           MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";
     let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
@@ -44,6 +46,23 @@ pub(super) async fn of_unit(unit: &Unit) -> ServiceStatus {
         start_obstacle: find_start_obstacle(unit).await,
         missing_user: find_missing_user(unit).await,
         ..status
+    }
+}
+
+pub(crate) fn commands(unit: &Unit, status: Option<&ServiceStatus>) -> ServiceCommands {
+    let name = quote(&unit.name);
+    let has_failed = status.is_some_and(|it| it.has_failed_unit);
+    let reset =
+        if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
+    ServiceCommands {
+        start: format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}"),
+        start_delay: "",
+        show_log: format!("journalctl -u {name} -n 50 --no-pager"),
+        show_api_server_log: None,
+        renew_certificates: None,
+        create_certificates: None,
+        data_dir_setting: "etcd's data-dir setting",
+        settings_files: unit.definition_files.clone(),
     }
 }
 

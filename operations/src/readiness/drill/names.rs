@@ -50,6 +50,8 @@ pub const ALARMS: &str = "alarms";
 pub const COMPACTED: &str = "revision.compacted";
 /// Checks that new revisions are higher than any that clients may have seen.
 pub const RAISED: &str = "revision.raised";
+/// Checks that a snapshot has the server token. It is listed only for the data of k3s or RKE2.
+pub(crate) const TOKEN: &str = "server.token";
 /// Checks that a user-specified key exists.
 pub const EXPECT_KEY: &str = "expect.key";
 /// Checks the number of keys under a user-specified prefix.
@@ -79,7 +81,7 @@ pub const DAMAGE: &str = "damage.named";
 /// Checks that a missing decryption key is reported before any download.
 pub const KEY: &str = "key.named";
 
-/// The names of all checks except [`FRESH`], in the order in which they run.
+/// The names of all checks except [`FRESH`] and `server.token`, in the order in which they run.
 pub const ALL: [&str; 33] = [
     SANDBOX,
     BINARY,

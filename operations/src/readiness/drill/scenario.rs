@@ -97,7 +97,10 @@ async fn create_runner<'a>(
         fetched_file: None,
         member_count,
         target_version: request.etcd.minor,
-        etcd_binaries: locate_etcd_binaries(request, sandbox.path()).await?,
+        etcd_binaries: match locate_etcd_binaries(request, sandbox.path()).await {
+            Ok(binaries) => binaries,
+            Err(abort) => return Err(name_saved_version(abort, repository, request).await),
+        },
         timer: timer.clone(),
         checks: DrillCheckResults::default(),
         observations: ScenarioObservations::default(),
@@ -106,6 +109,20 @@ async fn create_runner<'a>(
     let sandbox_dir = sandbox.path().display().to_string();
     runner.checks.record(names::SANDBOX, true, "a private directory", sandbox_dir);
     Ok(runner)
+}
+
+/// Adds the version that saved the newest snapshot to the `abort` for a missing binary.
+async fn name_saved_version(
+    abort: ScenarioAbort,
+    repository: &Repository,
+    request: &DrillRequest,
+) -> ScenarioAbort {
+    let read = async {
+        let newest = repository.list(&request.cluster).await.ok()?.ids.into_iter().max()?;
+        repository.manifest(&request.cluster, &newest).await.ok()?.manifest.source.server_version
+    };
+    let Some(version) = read.await else { return abort };
+    ScenarioAbort { expected: format!("etcd {version}, as in the newest snapshot"), ..abort }
 }
 
 /// Finds the etcd binaries. [`Defect::NoEtcd`] searches `empty_dir` instead, so that the search

@@ -31,6 +31,8 @@ const STATE: &str = "agent:
   # Local state, used to detect unexpected changes to the repository.
   state_dir: /var/lib/etcdr
 ";
+/// The record that the user has chosen to save no host files.
+const NO_FILES: &str = "files: []";
 
 /// Formats the settings of a section that have a value.
 pub(super) fn settings<const N: usize>(pairs: [(&str, Option<String>); N]) -> String {
@@ -82,16 +84,19 @@ pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> Result
     // These two lists keep the user's entries.
     let Config { drills, files, .. } = &installed.config;
     let saves_files = request.is_update && !request.omits_host_files && !files.is_empty();
-    for (is_wanted, key, current, path) in [
-        (host.has_copy(DRILL_KEY_PATH), "drills.public_keys", &drills.public_keys, DRILL_KEY_PATH),
-        (saves_files, "files", files, CONFIG_PATH),
-    ] {
-        if is_wanted && !current.iter().any(|it| it == path) {
-            text = set_setting(
-                &text,
-                key,
-                &current.iter().map(String::as_str).chain([path]).collect(),
-            )?;
+    let mut added_files = Vec::from_iter(saves_files.then(|| CONFIG_PATH.to_owned()));
+    // Earlier versions saved nothing on such a server, although nobody chose that.
+    if request.is_update && host.needs_token() && !installed.text.contains(NO_FILES) {
+        added_files = host.host_files.iter().map(path_text).collect();
+    }
+    let added_keys = Vec::from_iter(host.has_copy(DRILL_KEY_PATH).then(|| DRILL_KEY_PATH.into()));
+
+    for (key, current, mut added) in
+        [("drills.public_keys", &drills.public_keys, added_keys), ("files", files, added_files)]
+    {
+        added.retain(|path| !current.contains(path));
+        if !added.is_empty() {
+            text = set_setting(&text, key, &current.iter().cloned().chain(added).collect())?;
         }
     }
     Ok(text)
@@ -152,6 +157,8 @@ fn new_configuration(request: &Request, host: &HostFacts) -> String {
     if !host.host_files.is_empty() {
         text += "# Saved with each snapshot, together with the settings and keys that they name.\n";
         text += &format!("files:\n{}", list("  ", host.host_files.iter().map(path_text)));
+    } else if host.needs_token() {
+        text += &format!("# Keep the server token elsewhere: a restore needs it.\n{NO_FILES}\n");
     }
     text += "# Continuous backup.\nstream:\n  enabled: true\n";
     if request.heartbeat_url.is_some() {

@@ -12,8 +12,9 @@ use super::error::refusal;
 use super::installed::Installed;
 use super::{EtcdAccess, Request};
 use crate::Error;
-use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::platform::detect::{Detection, MemberSearch, detect};
 use crate::platform::member::LocalMember;
+use crate::platform::saved::HostView;
 use crate::setup::settings::Settings;
 use crate::systemd::{UnitProblem, UnitSearch};
 

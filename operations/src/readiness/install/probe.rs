@@ -52,6 +52,11 @@ pub(super) struct HostFacts {
 }
 
 impl HostFacts {
+    /// Returns `true` if the member's data cannot be used without a server token.
+    pub(super) fn needs_token(&self) -> bool {
+        self.runner.as_ref().is_some_and(|runner| runner.profile.tokens.is_some())
+    }
+
     /// Returns the configuration that this host's agent runs with.
     pub(super) fn current(&self) -> Option<&Installed> {
         self.installed.as_ref().filter(|it| !it.is_restored)

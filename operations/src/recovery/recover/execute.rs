@@ -38,6 +38,7 @@ use super::plan::{
 };
 use super::preflight::admission::identify_cluster;
 use super::preflight::clients::ClientImpact;
+use super::preflight::server_token::token_of_cluster;
 use super::preflight::source::CheckedSource;
 use super::preflight::{Preflight, run_preflight_checks};
 use super::probe::connect_options;
@@ -148,9 +149,12 @@ impl RecoveryRun<'_> {
 
     /// Reports the verified source. A journal already has the decisions about clients.
     fn accept_source(&mut self, task: &RecoveryTask, checked: CheckedSource) -> Result<(), Error> {
-        let CheckedSource { source, impact, built, accounts_warning, .. } = checked;
+        let CheckedSource { source, impact, built, accounts_warning, token, .. } = checked;
         if matches!(task, RecoveryTask::Restore(_)) {
             impact.check_consent(self.request)?;
+        }
+        if let Some((tokens, token)) = self.facts.tokens().zip(token) {
+            tokens.keep(&token)?;
         }
         self.report.next.extend(impact.patroni_advice());
         (self.impact, self.built_source) = (impact, built);
@@ -609,8 +613,9 @@ impl RecoveryRun<'_> {
             let expectation = Box::pin(self.expect_cluster(host, journal.join)).await?;
             let writes = expectation.check_no_newer_local_writes(journal.join.seed_revision);
             writes.map_err(|rejection| expectation.rejection_error(rejection, url))?;
-            let target =
-                identify_cluster(&host.connect.with_endpoint(url), &expectation, on_event).await?;
+            let connect = host.connect.with_endpoint(url);
+            let target = identify_cluster(&connect, &expectation, on_event).await?;
+            let token = Box::pin(token_of_cluster(context, self.facts, host, &connect)).await?;
 
             join.cluster_id = Some(target.cluster_id);
             journal.joined_cluster = join.cluster_id;
@@ -621,6 +626,9 @@ impl RecoveryRun<'_> {
                 self.steps.record(format!("Removed {}", counted(removed, "lost member")));
             }
             join.retire_old_member().await?;
+            if let Some((tokens, token)) = self.facts.tokens().zip(token) {
+                tokens.install(&token)?;
+            }
             journal.before = journal.moved_aside_from(&host.data_dir);
             self.record_completed_phase(journal, RecoveryPhase::Restored)?;
             self.steps.record(format!(

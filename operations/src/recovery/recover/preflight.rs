@@ -5,6 +5,7 @@ pub(super) mod clients;
 mod encryption;
 mod live_copy;
 pub(super) mod lost_members;
+pub(super) mod server_token;
 pub(super) mod source;
 mod space;
 
@@ -23,7 +24,7 @@ use super::plan::target::ExpectedCluster;
 use super::plan::{RecoveryTask, removable_members};
 use super::probe::connect_options;
 use super::probe::facts::{JournalState, RecoveryFacts};
-use super::request::RecoveryRequest;
+use super::request::{JoinOptions, RecoveryRequest};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::health::MIN_FREE_BYTES;
@@ -107,19 +108,8 @@ async fn check_task(
         return Err(RecoverError::DuplicateManifest(copy.clone()).into());
     }
 
-    let check_join = async |url: &str, options| {
-        check_host(facts, host, true)?;
-        let (connect, _credentials) = connect_options(context, facts)?;
-        let expectation = ExpectedCluster::new(facts, options, request.force);
-        check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
-        if expectation.join_options.wait {
-            return Ok(());
-        }
-        let (connect, removable) = (connect.with_endpoint(url), removable_members(request, facts));
-        lost_members::find_members_to_remove(&connect, host, &removable, context.on_event)
-            .await
-            .map(drop)
-    };
+    let check_join =
+        |url, options| Box::pin(check_join(request, context, facts, host, url, options));
     match task {
         RecoveryTask::Restore(sources) => {
             check_host(facts, host, false)?;
@@ -148,6 +138,28 @@ async fn check_task(
         _ => {}
     }
     Ok(None)
+}
+
+async fn check_join(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    host: &LocalMember,
+    url: &str,
+    options: JoinOptions,
+) -> Result<(), Error> {
+    check_host(facts, host, true)?;
+    let (connect, _credentials) = connect_options(context, facts)?;
+    let expectation = ExpectedCluster::new(facts, options, request.force);
+    check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
+    if expectation.join_options.wait {
+        return Ok(());
+    }
+
+    let (connect, removable) = (connect.with_endpoint(url), removable_members(request, facts));
+    server_token::token_of_cluster(context, facts, host, &connect).await?;
+    lost_members::find_members_to_remove(&connect, host, &removable, context.on_event).await?;
+    Ok(())
 }
 
 /// Checks that no host files are missing, that etcd's manifest can be edited, that the disk is not

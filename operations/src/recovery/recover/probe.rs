@@ -46,8 +46,9 @@ use super::host::journal::Journal;
 use super::host::local::{self, LocalDatabase, WalReplayState};
 use super::request::{Action, JoinOptions, RecoveryRequest};
 use crate::Error;
-use crate::platform::detect::{Detection, HostView, MemberSearch, detect};
+use crate::platform::detect::{Detection, MemberSearch, detect};
 use crate::platform::member::LocalMember;
+use crate::platform::saved::HostView;
 use crate::platform::saved::{find_saved_tls_files, regular_file_content};
 use crate::platform::unmanaged::default_data_dir;
 use crate::recovery::restore::open_source;
@@ -258,6 +259,8 @@ fn read_host_facts(
     let view = HostView::Restored {
         saved: &mut backups.host_files,
         staged,
+        has_backups: !backups.recovery_points.is_empty()
+            || matches!(request.action, Action::RestoreDirectory(_)),
         keeps_unknown_files: request.action == Action::RestoreFiles,
     };
     let Detection { member: host, problem } = detect(member_search(request, context), view)?;

@@ -107,6 +107,12 @@
           - volumeMounts: [{mountPath: /var/lib/kubelet, readOnly: true, mountPropagation: HostToContainer}]
         volumes: {not: [{hostPath: {path: /var/lib/kubelet/instance-config.yaml}}]}
 
+- name: host files of k3s
+  values: {platform: k3s}
+  expect:
+    release/agent.yaml: {files: [/var/lib/rancher/k3s/server/cred, /var/lib/rancher/k3s/server/db/etcd/name, /etc/systemd/system/k3s.service]}
+    pod/release: {spec: {containers: [{volumeMounts: [{mountPath: /etc/systemd/system, readOnly: true}]}]}}
+
 - name: host files of RKE2
   values: {platform: rke2}
   expect:

@@ -87,13 +87,7 @@ fn only_the_platform_module_names_a_platform() {
         ["src/platform", "src/systemd", "src/kubernetes", "tests", "deprecated", "host_control"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
     let findings = |path: &str, text: &str| -> Vec<String> {
-        let names = [
-            "platform::kubeadm",
-            "Host::read",
-            "find_on_host",
-            "EtcdPlatform::Systemd",
-            "EtcdPlatform::K3s",
-        ];
+        let names = ["platform::kubeadm", "Host::read", "find_on_host", "\"k3s\"", "\"rke2\""];
         let used = names.iter().filter(|name| without_tests(text).contains(**name));
         used.map(|name| format!("{path}: must not use {name}")).collect()
     };

@@ -75,6 +75,35 @@ impl Admission for ClusterJoin<'_> {
             }
         }
     }
+
+    async fn wait_for_voter(&self) -> Result<(), Error> {
+        let Self { host, cluster_id, .. } = *self;
+        let mut wait = PollTimer::start(self.on_event);
+        let mut stalled_since = wait.elapsed();
+        loop {
+            let membership = query_membership(&self.connect_options(), host, cluster_id).await;
+            if let Ok((others, own_member)) = membership {
+                if others.member_with_peer_urls(&own_member).is_some_and(|it| !it.learner) {
+                    return Ok(());
+                }
+                // etcd admits one learner at a time, which may be this member or another.
+                if others.members().iter().any(|member| member.learner) {
+                    stalled_since = wait.elapsed();
+                }
+            }
+
+            let timeout = (stalled_since + POD_START_STOP_TIMEOUT).min(LEARNER_CATCH_UP_TIMEOUT);
+            if !wait.sleep_before_retry(timeout, "the member to become a voter").await {
+                return Err(host.platform.not_ready_error("it is not a voting member".to_owned()));
+            }
+            // The platform exits whenever the cluster cannot admit it yet.
+            let _ = host.platform.keep_running().await;
+        }
+    }
+
+    fn url(&self) -> &str {
+        self.cluster_url
+    }
 }
 
 impl ClusterJoin<'_> {

@@ -11,12 +11,13 @@ use super::RecoveryRun;
 use crate::Error;
 use crate::backup::host_files::{self, agent_config};
 use crate::error::recover::unconfirmed_recovery_error;
-use crate::platform::detect::{HostView, detect};
+use crate::platform::detect::detect;
 use crate::platform::member::LocalMember;
 use crate::platform::readdress::{
     AddressChange, contains_address, first_address, replace_addresses,
 };
 use crate::platform::relocation::{Moved, overlay, text_of, with_text};
+use crate::platform::saved::HostView;
 use crate::platform::swap::FileSwap;
 use crate::recovery::recover::confirm;
 use crate::recovery::recover::host::journal::{Journal, RecoveryPhase};

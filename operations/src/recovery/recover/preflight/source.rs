@@ -11,11 +11,13 @@ use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 use super::clients::ClientImpact;
 use super::encryption;
 use super::live_copy::copy_running_member;
+use super::server_token::find_token;
 use crate::Error;
 use crate::archive::accounts::stale_accounts_warning;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
+use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::used_bytes_of;
@@ -47,6 +49,8 @@ pub(crate) struct CheckedSource {
     pub(crate) built: Option<resolve::Source<BuiltMoment>>,
     /// The reason why a time may not have the users and roles of that time.
     pub(crate) accounts_warning: Option<String>,
+    /// The server token that the data needs.
+    pub(crate) token: Option<Token>,
     /// The size of the database file, or 0 if it was not read.
     pub(super) file_bytes: u64,
     /// The size without the space that etcd has preallocated, if that differs.
@@ -225,6 +229,7 @@ async fn check_source(
         }
     }
     Ok(CheckedSource {
+        token: None,
         source,
         impact: ClientImpact::default(),
         built: None,
@@ -271,6 +276,24 @@ async fn verify_source_or_copy(
     // The restore copies the whole file, including the space that etcd has preallocated.
     checked.file_bytes = file.metadata()?.len();
     Ok(checked)
+}
+
+/// Checks that the control plane can decrypt the data, and returns any server token that it needs.
+async fn check_keys(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    data: impl Future<Output = Result<KeySource, Error>>,
+) -> Result<Option<Token>, Error> {
+    // With its token, such a server takes the keys of the Secrets from the data itself.
+    if let Some(tokens) = facts.tokens() {
+        let keys = BootstrapKeys::of_database(data.await?).await?;
+        return find_token(context, facts, tokens, &keys).await.map(Some);
+    }
+    if facts.control_plane().is_some_and(|it| it.has_api_server) {
+        let config = encryption::load_encryption_config(facts)?;
+        encryption::check_decryptable(config, data.await?).await?;
+    }
+    Ok(None)
 }
 
 /// Verifies every record of a source, and checks the encryption keys. Returns the source with its
@@ -322,11 +345,7 @@ async fn verify_source(
         resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
     };
 
-    if facts.control_plane().is_some_and(|it| it.has_api_server) {
-        let config = encryption::load_encryption_config(facts)?;
-        encryption::check_decryptable(config, open_keys().await?).await?;
-    }
-
+    let token = Box::pin(check_keys(context, facts, open_keys())).await?;
     let revision = match source.location {
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
@@ -342,6 +361,7 @@ async fn verify_source(
     let is_reusable = data_dir.is_some() && is_point_in_time;
     let accounts_warning = accounts_warning(&built)?;
     Ok(CheckedSource {
+        token,
         source,
         impact,
         built: is_reusable.then_some(built),

@@ -46,6 +46,10 @@ pub(super) fn check_space_for_restore(
         space.add(&copy, if is_linked { 0 } else { *file_bytes })?;
     }
 
+    if host.profile.copies_database {
+        space.add(&host.data_dir.with_file_name("etcd-tmp"), used_bytes.unwrap_or(*file_bytes))?;
+    }
+
     space.check().map_err(|error| match error {
         EngineError::NoSpace { path, needed, available }
             if host.data_dir.join("member/snap").starts_with(&path) =>

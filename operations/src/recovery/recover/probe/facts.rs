@@ -22,7 +22,10 @@ use crate::platform::health::HostHealth;
 use crate::platform::member::LocalMember;
 use crate::platform::profile::ControlPlane;
 use crate::platform::relocation::{Move, MoveObstacle};
+use crate::platform::server_commands::ServerCommands;
+use crate::platform::server_token::TokenStore;
 use crate::platform::status::ServiceStatus;
+use crate::platform::unmanaged::guess_server;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::host::relocation::{MoveRecord, Proposal, Relocation};
@@ -187,6 +190,23 @@ impl RecoveryFacts {
             saved: self.backups.host_files.as_ref().map_or(&[], |saved| &saved.files),
             now,
         }
+    }
+
+    /// Returns `true` if a recovery can stop and start this host's member.
+    pub(crate) fn is_automated(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.profile.manual_commands.is_none())
+    }
+
+    /// Returns the commands of the k3s or RKE2 server that the operator recovers by hand.
+    pub(crate) fn manual_commands(&self) -> Option<ServerCommands> {
+        match &self.member {
+            Some(member) => member.profile.manual_commands.clone(),
+            None => guess_server(&self.data_dir, self.backups.host_files.as_ref()),
+        }
+    }
+
+    pub(crate) fn tokens(&self) -> Option<&TokenStore> {
+        self.member.as_ref()?.profile.tokens.as_ref()
     }
 
     pub(crate) fn control_plane(&self) -> Option<&ControlPlane> {

@@ -19,7 +19,10 @@ pub(super) fn find_lock_holder(
     // An etcd in a crash loop may have started since the service was read.
     let may_be_own = match service.pid {
         Some(pid) => pid == holder.pid,
-        None => program == "etcd" && service.process != ProcessState::Stopped,
+        None => {
+            program.trim_end_matches("-server") == member.profile.process.program
+                && service.process != ProcessState::Stopped
+        }
     };
     // etcdr takes the lock only for a moment, to test it.
     (!may_be_own && program != "etcdr").then_some((holder.pid, program))

@@ -43,6 +43,9 @@ impl HostReader<'_> {
     pub(super) async fn read(mut self) -> Result<RecoveryFacts, Error> {
         let request = self.request;
         let mut facts = self.read_with(&[])?;
+        if facts.member.is_some() && !facts.is_automated() {
+            return Ok(facts);
+        }
         let mut proposal = None;
         let may_move = request.action.replaces_data() && request.action != Action::Undo;
         if may_move && unfinished_move(request, &facts).is_none() && request.move_from.is_none() {

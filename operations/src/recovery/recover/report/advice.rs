@@ -7,8 +7,7 @@ use etcdr_schemas::report::RecoverInstruction;
 use super::choice::{choose_between_backups_and_others, choose_between_clusters};
 use super::relocation::{fence_instruction, own_join_instruction};
 use super::remedy::Remedy;
-use crate::platform::manual::kubeadm_join_steps;
-use crate::platform::unmanaged::EtcdPlatform;
+use crate::platform::manual::{kubeadm_join_steps, rejoin_steps};
 use crate::recovery::recover::cause::{Cause, check_start};
 use crate::recovery::recover::diagnosis::{
     Diagnosis, diagnose_members, failed_peers, peer_with_newer_data, running_former_peers,
@@ -138,7 +137,7 @@ impl RecoveryAdviser<'_> {
     }
 
     /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
-    fn own_client_url(&self) -> String {
+    pub(crate) fn own_client_url(&self) -> String {
         let listed = self
             .facts
             .stop_declarations
@@ -170,7 +169,7 @@ impl RecoveryAdviser<'_> {
         rollback: bool,
     ) -> RecoverInstruction {
         let facts = self.facts;
-        if facts.member.is_some() {
+        if facts.is_automated() {
             let options = JoinOptions { rollback, ..JoinOptions::default() };
             let join = Action::Join(url.to_owned(), options);
             if host == facts.member_name {
@@ -183,11 +182,7 @@ impl RecoveryAdviser<'_> {
 
     /// Returns the steps that replace the member on `host`, if etcdr cannot run them.
     pub(crate) fn manual_rejoin(&self, host: &str, url: &str) -> RecoverInstruction {
-        let facts = self.facts;
-        let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
-        let steps = platform.rejoin_steps();
-        let why = format!("Replace only the member {host}: {steps}. To list the members:");
-        host_instruction(host, why, format!("etcdctl --endpoints {} member list", quote(url)))
+        rejoin_steps(host, url, self.facts.manual_commands().as_ref())
     }
 
     /// Returns the instruction that undeletes a recent mass deletion, or that searches for deleted
@@ -307,10 +302,17 @@ impl RecoveryAdviser<'_> {
         let kubernetes_dir = quote(&kubernetes_dir.to_string_lossy());
 
         match situation {
+            Diagnosis::ApiServerDown if service.show_api_server_log.is_none() => {
+                let why = "etcd needs no restore. Read the server's log, and start it again:";
+                self.instructions_for_this_host(
+                    why,
+                    format!("{} && {}", service.show_log, service.start),
+                )
+            }
             Diagnosis::ApiServerDown if !health.is_kubelet_stopped => self
                 .instructions_for_this_host(
                     API_SERVER_ADVICE,
-                    service.show_api_server_log.unwrap_or(service.show_log),
+                    service.show_api_server_log.unwrap_or_default(),
                 ),
             Diagnosis::FilesLost => self.instructions_for_this_host(
                 "Restore the missing host files first:",
@@ -407,12 +409,16 @@ impl RecoveryAdviser<'_> {
             format!("mv -T --backup=numbered {} {aside}", quote(&file))
         });
         let diagnose_again = self.request.render_command(Subcommand::Recover.command());
+        let why = if facts.host_health.has_sqlite_data {
+            "This server has started a cluster of its own on SQLite, but the backups are of etcd. \
+             If it is to get their data, set its state, token and credentials aside:"
+        } else {
+            "etcd's settings here do not describe a cluster member, but the saved ones do. etcdr \
+             overwrites no file, so move these aside. The recovery then restores the saved ones:"
+        };
         RecoverInstruction {
             host: Some(facts.member_name.clone()),
-            why: "etcd's settings here do not describe a cluster member, but the saved ones do. \
-                  etcdr overwrites no file, so move these aside. The recovery then restores the \
-                  saved ones:"
-                .to_owned(),
+            why: why.to_owned(),
             commands: stop.into_iter().chain(moves).chain([diagnose_again]).collect(),
         }
     }

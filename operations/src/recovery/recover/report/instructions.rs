@@ -9,7 +9,6 @@ use super::choice::choose_between_backups_and_others;
 use super::relocation::{ask_for_peer_addresses, describe_removal, file_steps, join_of_peer};
 use crate::platform::manual::ManualRestore;
 use crate::platform::profile::Phrases;
-use crate::platform::unmanaged::EtcdPlatform;
 use crate::recovery::recover::diagnosis::Diagnosis;
 use crate::recovery::recover::host::journal::{Origin, RecoveryPhase};
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
@@ -36,10 +35,10 @@ pub(crate) fn plan_instructions(
             return restore_instructions(request, facts, plan, source);
         }
         RecoveryTask::AlreadyJoined => return Vec::new(),
-        RecoveryTask::JoinCluster(url, _) if facts.member.is_none() => {
+        RecoveryTask::JoinCluster(url, _) if !facts.is_automated() => {
             return vec![RecoveryAdviser { request, facts }.manual_rejoin(&facts.member_name, url)];
         }
-        RecoveryTask::StopPods if facts.member.is_none() => {
+        RecoveryTask::StopPods if !facts.is_automated() => {
             let why = "Stop etcd manually. On the host that you restore, pass --others-stopped.";
             return vec![instruction_without_host(why, [])];
         }
@@ -225,7 +224,7 @@ fn restore_instructions(
     plan: &RecoveryPlan,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
-    let Some(host) = &facts.member else {
+    let (Some(host), true) = (&facts.member, facts.is_automated()) else {
         return manual_restore_instructions(request, facts, source);
     };
 
@@ -253,7 +252,7 @@ fn restore_instructions(
 
     instructions.splice(..0, ask_for_peer_addresses(request, facts));
 
-    let mut why = String::new();
+    let mut why = host.profile.phrases.caveat.map_or(String::new(), |text| format!("{text} "));
     if !give_up.is_empty() {
         let names: Vec<_> = give_up.iter().map(|peer| peer.member.name.as_str()).collect();
         why += &format!(
@@ -281,9 +280,9 @@ fn manual_restore_instructions(
     facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> Vec<RecoverInstruction> {
-    let platform = EtcdPlatform::detect(&facts.data_dir, facts.backups.host_files.as_ref());
+    let server = facts.manual_commands();
     let is_guessed = facts.unit_problem.is_some() || facts.database.is_none();
-    if !platform.has_fixed_data_dir() && request.data_dir.is_none() && is_guessed {
+    if server.is_none() && request.data_dir.is_none() && is_guessed {
         let why = "etcdr cannot determine etcd's data directory, and etcd would start empty after \
                    a restore into another one. To get the steps, pass etcd's --data-dir as DIR:";
         let command = request.action.command().args(request.force.then_some("--restore"));
@@ -315,6 +314,7 @@ fn manual_restore_instructions(
     let restore = ManualRestore {
         host_name: &facts.member_name,
         data_dir: &facts.data_dir,
+        client_url: &RecoveryAdviser { request, facts }.own_client_url(),
         verify_command: verify,
         base_restore_command: restore,
         backup_name: if let SourceLocation::Backup(name) = &source.location {
@@ -328,7 +328,7 @@ fn manual_restore_instructions(
             .then(|| request.render_confirmed_command(&Action::RestoreFiles)),
         render_command: &|command| request.render_command(command),
     };
-    restore.instructions(platform)
+    restore.instructions(server.as_ref())
 }
 
 /// Returns the instructions for choosing a source: the reason for the choice, and one command per

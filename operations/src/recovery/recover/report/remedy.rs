@@ -191,13 +191,8 @@ impl Remedy<'_> {
                     quote_paths(&[directory])
                 ),
             ),
-            Cause::CertificatesExpired(files) => match service.renew_certificates {
-                Some(command) => (
-                    "Expired certificates stop the cluster, but do not affect its data. Renew the \
-                     certificates, then restart the static pods by moving their manifests out of \
-                     the manifests directory for 20 seconds:",
-                    command.to_owned(),
-                ),
+            Cause::CertificatesExpired(files) => match service.renew_certificates.clone() {
+                Some(renewal) => renewal,
                 None => (
                     "The data is intact. Renew the certificates with the tool that issued them. To \
                      list the files:",

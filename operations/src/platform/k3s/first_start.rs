@@ -1,0 +1,42 @@
+//! Prepares the first start of a server on new data, without editing the user's files.
+
+use std::fs::File;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use super::health::TOMBSTONE;
+use super::server::{NAME_FILE, Server};
+use crate::Error;
+use crate::backup::host_files;
+use crate::platform::layout::host_file_error;
+use crate::platform::systemd::control::{remove_synced, write_synced};
+use crate::support::process_settings::StartCommand;
+
+/// Makes the server accept whatever CAs and keys its new data has. It replaces a file that differs
+/// only if that file is older, and exits otherwise. A copy of each goes to `journal_dir`.
+pub(super) fn prepare_files(server: &Server, journal_dir: &Path) -> Result<(), Error> {
+    let collected = host_files::collect(&["tls", "cred"].map(|name| server.path(name)));
+    let files: Vec<_> = collected.files.into_values().collect();
+    let mut copies = (1..u16::MAX).map(|number| journal_dir.join(format!("credentials-{number}")));
+    if let Some(copy) = copies.find(|path| !path.exists()) {
+        host_files::export(&files, &copy).map_err(host_file_error(&copy))?;
+    }
+    for file in &files {
+        let backdated = File::open(&file.path).and_then(|file| file.set_modified(UNIX_EPOCH));
+        backdated.map_err(host_file_error(&file.path))?;
+    }
+
+    write_synced(&server.path(NAME_FILE), server.unit.settings.name(), 0o600)?;
+    remove_synced(&server.path(TOMBSTONE))
+}
+
+/// Returns the command that joins the server at `url`, or that ignores any configured one if `url`
+/// is empty. Without a configured token, a joining server would start an empty SQLite cluster.
+pub(super) fn command(server: &Server, url: &str) -> StartCommand {
+    let is_replaced = |name: &str| ["server", "token", "token-file"].contains(&name);
+    let mut arguments = vec!["server".to_owned()];
+    arguments.extend(server.settings.flags_without(is_replaced));
+    arguments.push(format!("--server={url}"));
+    arguments.push(format!("--token-file={}", server.path("token").display()));
+    StartCommand { arguments, unset_variables: vec!["K3S_URL".to_owned()], config_file: None }
+}

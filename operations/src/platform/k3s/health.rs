@@ -1,0 +1,124 @@
+//! Examines the files of a server, and explains its own reasons not to start.
+
+use std::fs;
+use std::path::PathBuf;
+
+use chrono::{DateTime, Utc};
+
+use super::server::{GENERATED_CONFIG, NAME_FILE, NODE_PASSWORD, SQLITE_FILE, Server};
+use crate::platform::health::{HostHealth, is_expired};
+use crate::platform::saved::SavedFiles;
+use crate::platform::server_token::TokenStore;
+use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
+use crate::support::instructions::quote_paths;
+
+/// What a server creates at its first start without etcd.
+const SQLITE_STATE: [&str; 6] =
+    ["token", "tls", "cred", "db/state.db-wal", "db/state.db-shm", SQLITE_FILE];
+/// The file in which a member records that it was removed.
+pub(super) const TOMBSTONE: &str = "db/etcd/tombstone";
+
+pub(super) fn examine_files(
+    health: &mut HostHealth,
+    server: &Server,
+    saved: Option<&SavedFiles>,
+    now: DateTime<Utc>,
+) {
+    // The server writes its other files again, and takes its CAs from the data.
+    let mut needed = server.unit.definition_files.clone();
+    needed.extend(["token", NAME_FILE].map(|name| server.path(name)));
+    health.needs_restorable_files = needed.iter().any(|it| health.restorable_files.contains(it));
+    health.mismatched_ca_files.clear();
+
+    let certificate = server.path("tls/etcd/client.crt");
+    if server.has_wal() && is_expired(&certificate, now) {
+        health.expired_certificates.push(certificate);
+    }
+    health.has_sqlite_data = server.uses_sqlite();
+    health.default_settings = default_installation(server, saved);
+}
+
+/// Returns the files of a default installation that are in the way of the cluster's own.
+fn default_installation(server: &Server, saved: Option<&SavedFiles>) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    let has_run_etcd = server.has_wal() || server.path(GENERATED_CONFIG).exists();
+    let is_clustered =
+        server.settings.is_enabled("cluster-init") || server.settings.get("server").is_some();
+    if !has_run_etcd && (!is_clustered || server.uses_sqlite()) {
+        paths.extend(server.unit.definition_files.iter().cloned().chain([NODE_PASSWORD.into()]));
+        paths.retain(|path| {
+            let versions = saved.and_then(|saved| saved.content(path)).zip(fs::read(path).ok());
+            versions.is_some_and(|(saved, current)| saved != current)
+        });
+    }
+    if server.uses_sqlite() {
+        paths.extend(SQLITE_STATE.iter().map(|name| server.path(name)).filter(|it| it.exists()));
+    }
+    paths
+}
+
+/// Returns the reason why the server cannot run a restored or a new member.
+pub(super) fn find_problem(server: &Server, health: &HostHealth) -> Option<String> {
+    let problem = if let Some(point) = &health.unmounted_disk {
+        &format!("{} is not mounted", point.display())
+    } else if !health.default_settings.is_empty() {
+        "it is a default installation. `etcdr recover` prints how to set that aside"
+    } else if server.settings.is_enabled("cluster-reset") {
+        "it sets cluster-reset, which would split the cluster"
+    } else if !server.unit.settings.has_peer_urls() {
+        "its address is unknown, so set node-ip"
+    } else {
+        return None;
+    };
+    Some(problem.to_owned())
+}
+
+/// Adds the failures that only these servers have to the `status` of the unit.
+pub(super) fn explain(status: &mut ServiceStatus, server: &Server, tokens: &TokenStore) {
+    if let Some(obstacle) = status.start_obstacle.as_mut().filter(|it| it.code == "program_missing")
+    {
+        obstacle.advice =
+            "Install the version that this server ran, and do not start it. To check:";
+    }
+    if status.pid.is_none() && server.path(TOMBSTONE).exists() {
+        let reason = "the member was removed from its cluster, and has left a tombstone";
+        status.process = ProcessState::Failed(reason.to_owned());
+    }
+    if let ProcessState::Failed(error) = &mut status.process {
+        *error = tokens.redact(error);
+        if status.start_obstacle.is_none() {
+            status.start_obstacle = find_obstacle(error, server, tokens);
+        }
+    }
+}
+
+fn find_obstacle(error: &str, server: &Server, tokens: &TokenStore) -> Option<StartObstacle> {
+    let (code, advice, command) = if error.contains("encrypted with different token") {
+        let (advice, command) = match &tokens.configured {
+            Some((_, files)) => (
+                "Set the cluster's current token, or disable the configured one:",
+                TokenStore::removal_command(files),
+            ),
+            None if !tokens.file.exists() => return None,
+            None => (
+                "Copy this file from another server. Or move it aside, and `etcdr recover` \
+                 restores the saved one:",
+                format!("ls -l {}", quote_paths(&[&tokens.file])),
+            ),
+        };
+        ("token_mismatch", advice, command)
+    } else if error.contains("newer than datastore") {
+        let [tls, cred] = ["tls", "cred"].map(|name| quote_paths(&[server.path(name)]));
+        let advice = "Copy these files and backdate them, so that the server takes them from its \
+                      data again. If the error returns, check the server's token:";
+        let command = format!(
+            "cp -a {tls} {cred} \"$(mktemp -d {tls}.XXXX)\" && find {tls} {cred} -type f -exec \
+             touch -d @0 {{}} +"
+        );
+        ("files_newer", advice, command)
+    } else {
+        return None;
+    };
+    let summary = format!("{} fails to run: {error}", server.commands.distribution);
+    Some(StartObstacle { code, summary, advice, command, is_current: false })
+}

@@ -1,0 +1,103 @@
+//! The commands with which an operator resets or rejoins a server of k3s or RKE2.
+
+use std::path::{Path, PathBuf};
+
+use etcdr_schemas::message::quote;
+
+use crate::support::instructions::quote_paths;
+
+/// The settings of one server that its commands depend on.
+#[derive(Debug, Clone)]
+pub(crate) struct ServerCommands {
+    /// `k3s` or `rke2`.
+    pub(crate) distribution: &'static str,
+    pub(crate) program: PathBuf,
+    pub(crate) unit: String,
+    /// The server's `data-dir`.
+    pub(crate) root: PathBuf,
+    pub(crate) config_file: PathBuf,
+    /// The flags for the settings that only the unit has, without secrets.
+    pub(crate) unit_flags: Vec<String>,
+    /// The port at which servers join.
+    pub(crate) port: u16,
+}
+
+impl ServerCommands {
+    pub(crate) fn with_defaults(distribution: &'static str, root: &Path) -> Self {
+        let (unit, port) =
+            if distribution == "k3s" { ("k3s", 6443) } else { ("rke2-server", 9345) };
+        Self {
+            distribution,
+            program: distribution.into(),
+            unit: unit.to_owned(),
+            root: root.to_owned(),
+            config_file: format!("/etc/rancher/{distribution}/config.yaml").into(),
+            unit_flags: Vec::new(),
+            port,
+        }
+    }
+
+    /// Returns a path in the directory `server`.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.root.join("server").join(name)
+    }
+
+    pub(crate) fn drop_in_dir(&self) -> PathBuf {
+        format!("{}.d", self.config_file.display()).into()
+    }
+
+    /// Returns the URL at which to join the server that has etcd's `client_url`.
+    pub(crate) fn join_url(&self, client_url: &str) -> String {
+        let host = client_url.rsplit_once(':').map_or(client_url, |(host, _)| host);
+        format!("{host}:{}", self.port)
+    }
+
+    pub(crate) fn start(&self) -> String {
+        format!("systemctl enable --now {}", quote(&self.unit))
+    }
+
+    pub(crate) fn stop(&self) -> Vec<String> {
+        let mut commands = vec![format!("systemctl stop {}", quote(&self.unit))];
+        // Stopping RKE2's unit leaves its static pods running, including etcd.
+        if self.distribution == "rke2" {
+            let script = self.program.with_file_name("rke2-killall.sh");
+            commands.push(format!("RKE2_DATA_DIR={}", quote_paths(&[&self.root, &script])));
+        }
+        commands
+    }
+
+    /// Returns the command that makes this server the only member, with the data of any `snapshot`.
+    /// It does not read the unit's settings.
+    pub(crate) fn reset(&self, snapshot: Option<&str>) -> String {
+        let mut command = format!("{} server --cluster-reset", quote_paths(&[&self.program]));
+        for flag in &self.unit_flags {
+            command.extend([" ", &quote(flag)]);
+        }
+        let Some(snapshot) = snapshot else { return command };
+        // On a new host, the reset would replace the token file with a random token.
+        format!(
+            "{}_TOKEN=\"$(cat {})\" {command} --cluster-reset-restore-path={snapshot} \
+             --etcd-s3=false",
+            self.distribution.to_uppercase(),
+            quote_paths(&[self.path("token")])
+        )
+    }
+
+    /// Returns the commands that join a stopped server to the one that has etcd's `client_url`.
+    /// Without a configured token, the server would start an empty cluster.
+    pub(crate) fn rejoin(&self, client_url: &str) -> Vec<String> {
+        let (token, directory) = (self.path("token"), self.drop_in_dir());
+        let server = quote(&format!("server: {}", self.join_url(client_url)));
+        let token_file = quote(&format!("token-file: {}", token.display()));
+        let [token, drop_in, directory, data] =
+            [token, directory.join("zz-etcdr-join.yaml"), directory, self.path("db/etcd")]
+                .map(|path| quote_paths(&[path]));
+        vec![
+            format!("test -s {token}"),
+            format!("mkdir -p {directory} {data}"),
+            format!("printf '%s\\n' {server} {token_file} > {drop_in}"),
+            format!("mv -T {data} {data}.$(date +%s)"),
+            self.start(),
+        ]
+    }
+}

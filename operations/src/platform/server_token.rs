@@ -1,0 +1,254 @@
+//! The server token of k3s and RKE2, which encrypts the CAs and keys that they keep in etcd.
+//!
+//! The name of that bootstrap key is derived from the token, so a token can be matched with data
+//! without decrypting anything.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use etcdr_node::Client;
+use etcdr_repository::{FileContent, Identities, Repository};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_restore_engine::outfile;
+use etcdr_schemas::pb::etcd::RangeRequest;
+use etcdr_schemas::{ClusterName, Diagnose as _, Sha256Digest, SnapshotId};
+use tokio::task::spawn_blocking;
+
+use super::layout::{host_file_error, list_paths_with_prefix};
+use crate::Error;
+use crate::snapshots::get::KeySource;
+use crate::support::instructions::quote_paths;
+use crate::systemd::read_text;
+
+const KEY_PREFIX: &str = "/bootstrap/";
+const KEY_PREFIX_END: &str = "/bootstrap0";
+const HASH_DIGITS: usize = 12;
+/// A cluster has one bootstrap key, and two during a rotation.
+const MAX_KEYS: u8 = 100;
+
+/// A token, in its short form or as `K10<CA hash>::<user>:<secret>`. It cannot be printed.
+#[derive(Clone)]
+pub(crate) struct Token(String);
+
+/// The bootstrap keys of a database. Other platforms have none.
+#[derive(Debug, Default)]
+pub(crate) struct BootstrapKeys(BTreeSet<String>);
+
+/// The tokens of one server.
+#[derive(Debug, Clone)]
+pub(crate) struct TokenStore {
+    /// The file that the server writes, and that it reads unless a token is configured.
+    pub(crate) file: PathBuf,
+    /// The token in the user's settings, and the files that may set it.
+    pub(crate) configured: Option<(Token, Vec<PathBuf>)>,
+    /// The directory in which recoveries keep every token that they have used or replaced.
+    pub(crate) kept_dir: PathBuf,
+}
+
+/// The result of a search of the backups.
+pub(crate) enum SavedToken {
+    Found(SnapshotId, Token),
+    Missing,
+    NoHostFiles,
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TOKEN")
+    }
+}
+
+impl Token {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let token = Self(String::from_utf8_lossy(text).trim().to_owned());
+        (!token.secret().is_empty()).then_some(token)
+    }
+
+    fn read(path: &Path) -> Result<Option<Self>, Error> {
+        match read_text(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Self::parse(text.map_err(host_file_error(path))?.as_bytes())),
+        }
+    }
+
+    fn write(&self, path: &Path) -> Result<(), Error> {
+        outfile::replace(path, format!("{}\n", self.0).as_bytes()).map_err(Error::HostWrite)
+    }
+
+    fn secret(&self) -> &str {
+        let long_form = self.0.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
+        long_form.unwrap_or(&self.0)
+    }
+
+    fn hash(&self) -> String {
+        Sha256Digest::of(self.secret().as_bytes()).to_string().chars().take(HASH_DIGITS).collect()
+    }
+
+    pub(crate) fn bootstrap_key(&self) -> String {
+        format!("{KEY_PREFIX}{}", self.hash())
+    }
+}
+
+/// Returns `true` if `path` is the token with which k3s or RKE2 encrypts its bootstrap data.
+pub(super) fn is_k3s_or_rke2_token(path: &Path) -> bool {
+    path.ends_with("server/token")
+}
+
+fn parse_bootstrap_key(key: &[u8]) -> Option<String> {
+    let hash = key.strip_prefix(KEY_PREFIX.as_bytes())?;
+    let is_hash = hash.len() == HASH_DIGITS && hash.iter().all(u8::is_ascii_hexdigit);
+    is_hash.then(|| String::from_utf8_lossy(key).into_owned())
+}
+
+impl BootstrapKeys {
+    pub(crate) async fn of_database(source: KeySource) -> Result<Self, Error> {
+        let scan = move || {
+            let select = |row: RowKey, record: &KeyValue<'_>| {
+                Some(((parse_bootstrap_key(record.key)?, row.tombstone), record.key.len()))
+            };
+            // Records arrive in revision order, so the last one of each key decides.
+            let mut keys = BTreeSet::new();
+            source.open_mvcc_records()?.select(&select, &mut |(key, is_deleted)| {
+                if is_deleted {
+                    keys.remove(&key);
+                } else if keys.len() < MAX_KEYS.into() {
+                    keys.insert(key);
+                }
+            })?;
+            Ok(Self(keys))
+        };
+        spawn_blocking(scan).await?
+    }
+
+    pub(crate) async fn of_cluster(client: &Client) -> Result<Self, etcdr_node::Error> {
+        let request = RangeRequest {
+            key: KEY_PREFIX.into(),
+            range_end: KEY_PREFIX_END.into(),
+            limit: MAX_KEYS.into(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let records = client.range(request).await?.kvs;
+        Ok(Self(records.iter().filter_map(|record| parse_bootstrap_key(&record.key)).collect()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn accept(&self, token: &Token) -> bool {
+        self.0.contains(&token.bootstrap_key())
+    }
+
+    /// Searches the host files of every snapshot, newest first, because of token rotations.
+    pub(crate) async fn find_saved_token(
+        &self,
+        repository: &Repository,
+        cluster: &ClusterName,
+        identities: &Identities,
+    ) -> Result<SavedToken, Error> {
+        let mut ids = repository.list(cluster).await?.ids;
+        ids.sort();
+        let (mut searched, mut first_error) = (Vec::new(), None);
+        for id in ids.into_iter().rev() {
+            let read = async {
+                let manifest = repository.manifest(cluster, &id).await?.manifest;
+                let Some(archive) = &manifest.files else { return Ok(Vec::new()) };
+                if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
+                    return Ok(Vec::new());
+                }
+                let files = repository.host_files(&manifest, identities).await?;
+                searched.push(archive.fingerprint);
+                Ok::<_, Error>(files)
+            };
+            let files = match read.await {
+                Ok(files) => files,
+                // Each further request to a storage that is down would be retried for minutes.
+                Err(error) if !error.is_permanent() => return Err(error),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
+            for file in files.iter().filter(|file| is_k3s_or_rke2_token(&file.path)) {
+                if let FileContent::Bytes(text) = &file.content
+                    && let Some(token) = Token::parse(text).filter(|token| self.accept(token))
+                {
+                    return Ok(SavedToken::Found(id, token));
+                }
+            }
+        }
+        match first_error {
+            Some(error) => Err(error),
+            None if searched.is_empty() => Ok(SavedToken::NoHostFiles),
+            None => Ok(SavedToken::Missing),
+        }
+    }
+}
+
+impl TokenStore {
+    pub(crate) fn current(&self) -> Result<Option<Token>, Error> {
+        Token::read(&self.file)
+    }
+
+    /// Returns the token on this host that matches `keys`. It may have been moved aside.
+    pub(crate) fn find(&self, keys: &BootstrapKeys) -> Result<Option<Token>, Error> {
+        let own = [self.file.clone(), self.file.with_extension("etcdr-before")];
+        for path in own.into_iter().chain(list_paths_with_prefix(&self.kept_dir, "")) {
+            if let Some(token) = Token::read(&path)?.filter(|token| keys.accept(token)) {
+                return Ok(Some(token));
+            }
+        }
+        Ok(self.configured.clone().map(|(token, _)| token).filter(|token| keys.accept(token)))
+    }
+
+    /// Stores `token` for a start after an interruption, or for `--undo`.
+    pub(crate) fn keep(&self, token: &Token) -> Result<(), Error> {
+        token.write(&self.kept_dir.join(token.hash()))
+    }
+
+    /// Makes `token` the server's, and keeps the old one. The server must be held down.
+    pub(crate) fn install(&self, token: &Token) -> Result<(), Error> {
+        if let Some(old) = self.current()? {
+            self.keep(&old)?;
+        }
+        token.write(&self.file)
+    }
+
+    /// Returns the command that disables a token in a configuration file or an environment file.
+    pub(crate) fn removal_command(files: &[PathBuf]) -> String {
+        let pattern = "^(token(-file)?:|(K3S|RKE2)_TOKEN(_FILE)?=)";
+        format!("sed -Ei --follow-symlinks 's/{pattern}/# &/' {}", quote_paths(files))
+    }
+
+    /// Removes this server's secrets from a line of its log.
+    pub(crate) fn redact(&self, line: &str) -> String {
+        let configured = self.configured.clone().map(|(token, _)| token);
+        let tokens = configured.into_iter().chain(self.current().ok().flatten());
+        tokens.fold(line.to_owned(), |line, token| line.replace(token.secret(), "TOKEN"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_token_is_found_again_and_never_printed() {
+        let root = tempfile::tempdir().unwrap();
+        let [file, kept_dir] = ["token", "kept"].map(|name| root.path().join(name));
+        let store = TokenStore { file, configured: None, kept_dir };
+        let [old, new] =
+            ["K10aa::server:abc\n", "s3cret"].map(|it| Token::parse(it.as_bytes()).unwrap());
+        // The SHA-256 of "abc" is the first example of FIPS 180.
+        let keys = BootstrapKeys(["/bootstrap/ba7816bf8f01".to_owned()].into());
+        assert!(keys.accept(&old) && !keys.accept(&new));
+        assert!(store.find(&keys).unwrap().is_none());
+
+        store.install(&old).unwrap();
+        store.install(&new).unwrap();
+        assert_eq!(store.find(&keys).unwrap().unwrap().0, "K10aa::server:abc");
+        assert_eq!(format!("{new:?}, {}", store.redact("bad s3cret")), "TOKEN, bad TOKEN");
+    }
+}
