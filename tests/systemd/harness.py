@@ -32,6 +32,8 @@ EVENTS_ETCDCTL = "command etcdctl --endpoints 127.0.0.1:2383"
 NOT_COVERED = 21
 # The keys and values that etcd has acknowledged.
 acknowledged = {}
+# The texts that no command may print.
+secrets = []
 
 
 def check(condition, message):
@@ -54,6 +56,7 @@ def run(host, script, codes=(0,)):
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     output = result.stdout + result.stderr
     check(codes is None or result.returncode in codes, f"{host}$ {script}\n{output}")
+    check(not any(it in output for it in secrets), f"{script} prints a secret:\n{output}")
     if "etcdr recover" in script and "-o json" not in script:
         print(f"{host}$ {script}\n{output}", flush=True)
     return result
@@ -135,13 +138,15 @@ def diagnose(host, situations, command="etcdr recover"):
 def follow(report, *hosts, before=""):
     """Runs the printed commands, one for each of `hosts`, and returns the last one's output."""
     steps = [(it.get("host"), line) for it in report["instructions"] for line in it["commands"]]
+    # k3s adds a suffix to the names of its members.
+    steps = [(str(member).split("-")[0], line) for member, line in steps]
     check(sorted(host for host, _ in steps) == sorted(hosts), f"not one each: {steps}")
     with ThreadPoolExecutor() as pool:
         running = []
         for host, command in steps:
             began = time.monotonic()
             running.append(pool.submit(run, host, f"{before}\n{command}".strip(), (0, 3)))
-            stopped = f"test -e {DROP_INS}/zz-etcdr-hold.conf && ! pgrep -x etcd"
+            stopped = "ls /etc/systemd/system/*/zz-etcdr-hold.conf && ! pgrep -x 'etcd|k3s.*'"
             while "--wait" in command and run(host, stopped, None).returncode:
                 check(not running[-1].done(), f"{host} did not wait")
         for result in running:
