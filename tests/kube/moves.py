@@ -29,6 +29,7 @@ cp1, cp2, cp3, cp4 = (Host(f"cp{number}") for number in range(1, 5))
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 SAVE = "etcdr snapshot save --agent unix:///run/etcdr/agent.sock"
 PKI = "/etc/kubernetes/pki"
+EXPIRE_CA = f"openssl x509 -in /opt/ca.crt -key {PKI}/ca.key -days -1 -out {PKI}/ca.crt"
 REFUSED = (21,)
 
 
@@ -118,7 +119,7 @@ def another_machine_without_endpoint():
 
 
 def renumbered_without_endpoint():
-    """The move is refused twice, then made, and undone when the old address is back."""
+    """The move is refused three times, then made, and undone when the old address is back."""
     cluster_id, manifests = cp1.status()["header"]["cluster_id"], cp1.manifests()
     with Writer(cp1) as writer:
         until("20 acknowledged writes", lambda: len(writer.acknowledged) >= 20)
@@ -126,7 +127,9 @@ def renumbered_without_endpoint():
     command = printed_command(cp1, "address_changed")
 
     obstacles = [
-        (f"mv {PKI}/ca.key /opt", f"mv /opt/ca.key {PKI}", "external CA"),
+        # With the identity, etcdr would restore the saved key.
+        (f"mv {PKI}/ca.key /opt; unset ETCDR_IDENTITY", f"mv /opt/ca.key {PKI}", "external CA"),
+        (f"cp {PKI}/ca.crt /opt; {EXPIRE_CA}", f"mv /opt/ca.crt {PKI}", "has expired"),
         ("PATH=/opt/etcdr:/usr/local/bin:/usr/sbin:/usr/bin", "true", "Install kubeadm"),
     ]
     for create, remove, reason in obstacles:
@@ -154,11 +157,8 @@ def one_moves_and_one_joins():
     await_archive(cp1)
     power_off(cp1, cp2, cp3)
 
-    # The first machine gets the address that cp3 had, to which the load balancer leads.
-    for host, address in ((cp4, cp3.address), (cp2, "10.99.0.22")):
-        (OPERATOR / f"{host}.address").write_text(address)
     wipe(cp4)
-    command = printed_command(cp4, ("no_saved_files", "quorum_lost"))
+    command = printed_command(cp4, "no_saved_files")
     with Command(cp4, command) as running:
         check(any(step.startswith("Wrote") for step in running.steps()), "no files were written")
     power_off(cp4)
@@ -167,8 +167,10 @@ def one_moves_and_one_joins():
     cp4.run("! pgrep -x etcd && ! pgrep -x kube-apiserver")
     execute(cp4, command)
 
+    # The second machine has the address of cp3, but not its name.
+    (OPERATOR / "cp2.address").write_text(cp3.address)
     wipe(cp2)
-    move(cp2, "no_saved_files")
+    move(cp2, "member_lost")
     for host in (cp4, cp2):
         check(marker in host.config_maps(), f"{host} lacks the last write")
         await_lease(host, host.member_name)
@@ -176,8 +178,10 @@ def one_moves_and_one_joins():
 
 
 def saved_certificates_expired():
-    config = "{apiVersion: kubeadm.k8s.io/v1beta4, kind: ClusterConfiguration, %s}"
-    config %= "certificateValidityPeriod: 1m, kubernetesVersion: '$(kubeadm version -o short)'"
+    config = (
+        "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n"
+        "certificateValidityPeriod: 1m\nkubernetesVersion: $(kubeadm version -o short)"
+    )
     kubelet = "/var/lib/kubelet/pki/kubelet-client-current.pem"
     marker, _ = cp1.write()
     cp1.run(

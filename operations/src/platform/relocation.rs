@@ -19,7 +19,7 @@ use crate::support::wait::EventCallback;
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A member that is to run at the address `to`. If that equals `from`, only expired certificates
-/// change.
+/// and the setting for the Node's name change.
 pub(crate) struct Move<'a> {
     /// The name that the member and its Node keep.
     pub(crate) name: &'a str,
@@ -44,6 +44,8 @@ pub(crate) struct FileChanges {
     pub(crate) reissued: Vec<PathBuf>,
     /// Those among them that have expired, and that the cluster needs.
     pub(crate) expired: Vec<PathBuf>,
+    /// The name that the edits give the Node, which would otherwise be named after the machine.
+    pub(crate) node_name: Option<String>,
 }
 
 /// A reason to refuse a move before any change, with the steps that overcome it.

@@ -41,25 +41,21 @@ pub(super) fn plan_move(server: &Server, planned: &Move<'_>) -> Result<FileChang
         return Err(MoveObstacle::new(reason, advice).with_command(command));
     }
 
-    let added = added_settings(server, planned);
+    // Without these settings, the server would choose another Node name or address.
+    let is_unset = |name| server.settings.get(name).is_none();
+    let mut added = String::new();
+    if planned.is_new_machine && is_unset("node-name") {
+        let node = planned.name.rsplit_once('-').map_or(planned.name, |(node, _)| node);
+        added += &format!("node-name: {}\nwith-node-id: false\n", Value::from(node));
+        changes.node_name = Some(node.to_owned());
+    }
+    if from != to && is_unset("node-ip") && default_address() != Some(to) {
+        added += &format!("node-ip: \"{to}\"\n");
+    }
     if !added.is_empty() {
         let content = FileContent::Bytes((text + &added).into());
         let file = HostFile { path: drop_in, mode: 0o644, uid: 0, gid: 0, content };
         overlay(&mut changes.edited, &[file]);
     }
     Ok(changes)
-}
-
-/// Returns the settings without which the server would choose another Node name or address.
-fn added_settings(server: &Server, planned: &Move<'_>) -> String {
-    let is_unset = |name| server.settings.get(name).is_none();
-    let mut text = String::new();
-    if planned.is_new_machine && planned.from != planned.to && is_unset("node-name") {
-        let node = planned.name.rsplit_once('-').map_or(planned.name, |(node, _)| node);
-        text += &format!("node-name: {}\nwith-node-id: false\n", Value::from(node));
-    }
-    if planned.from != planned.to && is_unset("node-ip") && default_address() != Some(planned.to) {
-        text += &format!("node-ip: \"{}\"\n", planned.to);
-    }
-    text
 }

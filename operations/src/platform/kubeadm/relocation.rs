@@ -26,7 +26,9 @@ pub(super) fn plan_move(
         let Some(file) = planned.read(&path)? else { continue };
         let mut edited = planned.readdress(&file).unwrap_or_else(|| file.clone());
         if planned.is_new_machine && path == Path::new(KUBELET_FLAGS) {
-            edited = with_text(&edited, with_node_name(&text_of(&edited), planned.name));
+            let named = with_text(&edited, with_node_name(&text_of(&edited), planned.name));
+            changes.node_name = (named != edited).then(|| planned.name.to_owned());
+            edited = named;
         }
         if edited != file {
             changes.edited.push(edited);

@@ -36,7 +36,7 @@ pub struct MoveRecord {
 pub(crate) struct Relocation {
     pub(crate) record: MoveRecord,
     pub(crate) changes: FileChanges,
-    /// `true` if nothing moves, and a restore or a join only needs new certificates.
+    /// `true` if the address stays, and only certificates or the Node's name need care.
     pub(crate) is_renewal: bool,
 }
 

@@ -164,7 +164,8 @@ impl HostReader<'_> {
     }
 
     /// Plans the renewal of expired certificates that the diagnosis of the files on this host's
-    /// disk does not cover: the saved ones, and those in kubeconfigs.
+    /// disk does not cover: the saved ones, and those in kubeconfigs. On a machine with the old
+    /// address but another name, the Node also keeps its name.
     async fn plan_renewal(
         &self,
         facts: &RecoveryFacts,
@@ -179,7 +180,8 @@ impl HostReader<'_> {
 
         let record = unmoved_record(member, &member.name);
         let changes = self.plan_files(facts, member, &record)?;
-        if changes.expired.is_empty() {
+        let is_other = |node: &String| !node.eq_ignore_ascii_case(&self.context.host_name);
+        if changes.expired.is_empty() && !changes.node_name.as_ref().is_some_and(is_other) {
             return Ok(None);
         }
         self.check_issuer(facts, member, Relocation { record, changes, is_renewal: true }).await
