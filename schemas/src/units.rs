@@ -19,7 +19,7 @@ pub use crate::deprecated::Shown;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Span(pub Duration);
 
-/// A size in bytes, written as `1024`, `512KiB`, `50MiB` or `2GB`.
+/// A size in bytes, written as `1024`, `512KiB`, `50MiB` or `1.5GB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Size(pub u64);
 
@@ -173,16 +173,24 @@ impl FromStr for Size {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (digits, unit) = text.split_at(digits_end);
-        let number: u64 = digits.parse().map_err(|_| UnitError::Size(text.to_owned()))?;
+        let invalid_size = || UnitError::Size(text.to_owned());
+        let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+        let (number, unit) = text.split_at(number_end);
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits: u64 = format!("{whole}{fraction}").parse().map_err(|_| invalid_size())?;
 
         let unit = unit.trim().to_ascii_lowercase();
         let unit_entry = SIZE_UNITS.iter().find(|(name, _)| *name == unit);
         let (_, unit_bytes) = unit_entry.ok_or(UnitError::SizeUnit(unit))?;
 
-        let total = number.checked_mul(*unit_bytes);
-        total.map(Self).ok_or_else(|| UnitError::TooLarge(text.to_owned()))
+        // A fraction of a byte is a forgotten unit.
+        if *unit_bytes == 1 && number.contains('.') {
+            return Err(invalid_size());
+        }
+
+        let scaled = u128::from(digits) * u128::from(*unit_bytes);
+        let total = fraction.chars().fold(scaled, |total, _| total / 10);
+        total.try_into().map(Self).map_err(|_| UnitError::TooLarge(text.to_owned()))
     }
 }
 
@@ -375,6 +383,9 @@ mod tests {
             ("1024", 1024, "1KiB"),
             ("50MiB", 50 << 20, "50MiB"),
             ("2GB", 2_000_000_000, "1953125KiB"),
+            ("1.5GB", 1_500_000_000, "1500000000"),
+            ("0.25 GiB", 256 << 20, "256MiB"),
+            ("1.1KiB", 1126, "1126"),
         ];
 
         for (text, bytes, formatted) in cases {
@@ -382,7 +393,7 @@ mod tests {
             assert_eq!((size.0, size.to_string().as_str()), (bytes, formatted));
         }
 
-        for text in ["", "MiB", "5 parsec", "-1", "99999999999TiB"] {
+        for text in ["", "MiB", "5 parsec", "-1", "99999999999TiB", "1.5", "1.2.3GB", ".GB"] {
             assert!(text.parse::<Size>().is_err(), "{text:?}");
         }
     }

@@ -72,11 +72,12 @@ mod tests {
             ("5gb", 5_000_000_000),
             ("7 KiB", 7_168),
             ("2T", 2 << 40),
+            ("1.5GiB", 3 << 29),
         ];
         for (text, expected) in valid_cases {
             assert_eq!(parse_size(text).unwrap(), expected, "{text}");
         }
-        for text in ["", "GiB", "-1", "1.5GiB", "5 bits", "99999999TiB"] {
+        for text in ["", "GiB", "-1", "1,5GiB", "5 bits", "99999999TiB"] {
             assert!(parse_size(text).is_err(), "{text}");
         }
     }
