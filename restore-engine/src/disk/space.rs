@@ -60,15 +60,18 @@ impl TemporarySpace {
         let own_device = dir.metadata()?.dev();
         let is_same_disk = |device| device == own_device || POOLED_TYPES.contains(&kind);
         let is_etcd = |name: String| name == "etcd" || name.starts_with("k3s");
-        let etcd =
-            LockHolder::find(|it| is_same_disk(it.device) && it.program().is_some_and(is_etcd));
+        // A sandbox can hide the processes of other users, and the list of locks.
+        let hides_processes = fs::read("/proc/1/comm").is_err();
+        let etcd = LockHolder::find(|it| {
+            is_same_disk(it.device) && it.program().map_or(hides_processes, is_etcd)
+        });
         let mut kubelet_dirs = KUBELET_DIRS.iter().flat_map(fs::metadata);
 
         let sharing = Sharing {
             is_in_memory: IN_MEMORY_TYPES.contains(&kind),
             // A rescue shell has neither /proc nor a running etcd.
             has_running_etcd: etcd
-                .map_or_else(|error| error.kind() != io::ErrorKind::NotFound, |it| it.is_some()),
+                .map_or_else(|_| Path::new("/proc/self").exists(), |it| it.is_some()),
             has_kubelet: kubelet_dirs.any(|it| is_same_disk(it.dev())),
         };
         Ok(Self { dir: dir.to_owned(), sharing })

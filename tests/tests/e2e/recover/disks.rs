@@ -127,6 +127,15 @@ fn temporary_files_leave_room_for_a_running_etcd() {
         for args in commands {
             run(&host, args).assert_code(1).assert_stderr(&disk).assert_stderr("TMPDIR");
         }
+        // `ProcSubset=pid` hides the list of locks, and `ProtectProc=invisible` their holders.
+        for hide in [
+            "mount -t proc -o subset=pid none /proc",
+            "mount -t proc none /proc; for it in 1 $(pidof etcd); do mount -B /etc /proc/$it; done",
+        ] {
+            shell(&host, hide);
+            run(&host, commands[0]).assert_code(1).assert_stderr("TMPDIR");
+            shell(&host, "umount -l /proc");
+        }
         host.power_off();
         for args in commands {
             run(&host, args).assert_ok();
