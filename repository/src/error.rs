@@ -19,7 +19,7 @@ mod fault;
 pub(crate) mod response;
 
 pub use fault::StoreFault;
-pub(crate) use fault::{RepositoryGone, RequestTimeout};
+pub(crate) use fault::{IdentityFailure, RepositoryGone, RequestTimeout};
 
 /// An error from a caller's [`crate::Tap`], which is passed through unchanged.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -5,6 +5,7 @@ mod azure;
 pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;
+mod identity;
 mod local;
 pub(crate) mod location;
 pub(crate) mod objects;
@@ -236,6 +237,9 @@ fn open_s3(
 
     let mut plain_http = false;
     for (key, value) in &mut settings {
+        if *key == AmazonS3ConfigKey::ContainerAuthorizationTokenFile {
+            identity::EMPTY_TOKEN_FILE.clone_into(value);
+        }
         if matches!(key, AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint) {
             plain_http |= is_plain_http(value);
             if virtual_hosted {
@@ -259,6 +263,8 @@ fn open_s3(
         .with_client_options(client_options)
         .with_http_connector(connector)
         .with_retry(no_retry_config());
+    let unmarked = builder.clone().build().map_err(to_error)?;
+    let builder = builder.with_credentials(identity::with_marked_errors(unmarked.credentials()));
     let store = builder.clone().build().map_err(to_error)?;
 
     let prefix = Path::from(bucket.prefix.as_str());
@@ -363,6 +369,7 @@ fn build_connector(
         http::HttpTimeouts { response, transfer, retry_policy },
         metadata_skip_reason,
         options.skipped_keys.clone(),
+        options.variables.get(identity::CONTAINER_TOKEN_VARIABLE).map(Into::into),
     )
 }
 

@@ -78,7 +78,16 @@ pub enum StoreFault {
     /// The backend is overloaded, dropped the connection or had an internal error. A retry may
     /// succeed.
     Unavailable,
+    /// An identity service refused to issue credentials, so the backend received no request.
+    IdentityRefused,
+    /// An identity service failed to issue credentials, but a retry may succeed.
+    IdentityUnavailable,
 }
+
+/// A failure to get credentials, with its cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct IdentityFailure(#[source] pub(crate) object_store::Error);
 
 /// A request that exceeded one of etcdr's own timeouts.
 #[derive(Debug, thiserror::Error)]
@@ -138,6 +147,9 @@ impl StoreFault {
     pub fn from_error(error: &object_store::Error) -> Self {
         let causes = error_chain(error);
         let texts: Vec<String> = causes.iter().map(ToString::to_string).collect();
+        if let Some(IdentityFailure(cause)) = causes.iter().find_map(|it| it.downcast_ref()) {
+            return classify_identity_failure(Self::from_error(cause), &texts);
+        }
 
         texts
             .iter()
@@ -300,6 +312,29 @@ fn classify_batch_delete_failure(text: &str) -> Option<StoreFault> {
     match failure.rsplit_once("(code: ")?.1.get(..3)?.parse().ok()? {
         409 => Some(Locked),
         status => classify_http_status(status),
+    }
+}
+
+/// Classifies an error of an identity service, which would be `fault` if the backend had sent it.
+fn classify_identity_failure(fault: StoreFault, texts: &[String]) -> StoreFault {
+    /// The codes that AWS STS and OAuth 2.0 services send with status 400, but expect a retry for.
+    const RETRIED_CODES: [&str; 4] = [
+        "IDPCommunicationError",
+        "InvalidIdentityToken",
+        "temporarily_unavailable",
+        "server_error",
+    ];
+
+    let mut responses = texts.iter().filter_map(|text| StoreErrorResponse::find_in_text(text));
+    let expects_retry = responses.any(|it| RETRIED_CODES.contains(&it.code.as_str()));
+    // object_store reports an unreadable token file only as text.
+    let lacks_token = texts.iter().any(|text| text.contains("token file"));
+    if fault == NoCredentials {
+        NoCredentials
+    } else if expects_retry || fault.is_transient() && !lacks_token {
+        IdentityUnavailable
+    } else {
+        IdentityRefused
     }
 }
 
@@ -610,7 +645,8 @@ const ACCESS_DENIED_FAULT: StoreFaultInfo = permanent_fault(
 const NOT_PERMITTED_FAULT: StoreFaultInfo = permanent_fault(
     "access denied by the file system",
     "Check that the directory's owner and mode (`ls -ld`) give access to the user that runs \
-     etcdr, and that the directory is not immutable (`lsattr -d`).",
+     etcdr, and that the directory is not immutable (`lsattr -d`). On NFS, root_squash denies \
+     root too: see docs/how-to/back-up-to-a-share.md.",
 );
 const BAD_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "invalid credentials",
@@ -627,6 +663,16 @@ const NO_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or the GOOGLE_* or AZURE_* equivalents), or \
      set repository.credentials_file. etcdr does not read AWS_PROFILE or ~/.aws; to use \
      credentials from there, export them with `aws configure export-credentials --format env`.",
+);
+const IDENTITY_REFUSED_FAULT: StoreFaultInfo = permanent_fault(
+    "cannot get credentials from the identity service",
+    "Check the token file, and that this host or service account has a role and may assume it. The \
+     storage backend has not received the request.",
+);
+const IDENTITY_UNAVAILABLE_FAULT: StoreFaultInfo = transient_fault(
+    "the identity service did not issue credentials",
+    "Check that the identity service is running and reachable, and that it trusts the token's \
+     issuer. Then retry.",
 );
 const CLOCK_SKEW_FAULT: StoreFaultInfo = permanent_fault(
     "the clock skew between this host and the storage backend is too large",
@@ -778,6 +824,8 @@ impl StoreFault {
             Self::Unreachable => STORE_UNREACHABLE_FAULT,
             Self::Unanswered => REQUEST_TIMED_OUT_FAULT,
             Self::Unavailable => STORE_UNAVAILABLE_FAULT,
+            Self::IdentityRefused => IDENTITY_REFUSED_FAULT,
+            Self::IdentityUnavailable => IDENTITY_UNAVAILABLE_FAULT,
         }
     }
 }

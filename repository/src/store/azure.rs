@@ -20,15 +20,18 @@ pub(super) fn open_azure(
     let skip_reason = super::location::imds_skip_reason(&options.variables, "AZURE_");
 
     let builder = MicrosoftAzureBuilder::new();
-    let store = settings
+    let builder = settings
         .into_iter()
         .fold(builder, |builder, (key, value)| builder.with_config(key, value))
         .with_container_name(&container.name)
         .with_client_options(client_options)
         .with_http_connector(super::build_connector(options, skip_reason))
-        .with_retry(super::no_retry_config())
-        .build()
-        .map_err(|source| super::store_settings_error(location, &source))?;
+        .with_retry(super::no_retry_config());
+
+    let to_error = |source| super::store_settings_error(location, &source);
+    let unmarked = builder.clone().build().map_err(to_error)?;
+    let credentials = super::identity::with_marked_errors(unmarked.credentials());
+    let store = builder.with_credentials(credentials).build().map_err(to_error)?;
     Ok(super::with_prefix(store, container))
 }
 

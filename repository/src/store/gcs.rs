@@ -20,15 +20,18 @@ pub(super) fn open_gcs(
         super::backend_settings(options, &GoogleConfigKey::BaseUrl)?;
     inline_service_account(&mut settings);
     let builder = GoogleCloudStorageBuilder::new();
-    let store = settings
+    let builder = settings
         .into_iter()
         .fold(builder, |builder, (key, value)| builder.with_config(key, value))
         .with_bucket_name(&bucket.name)
         .with_client_options(client_options)
         .with_http_connector(super::build_connector(options, None))
-        .with_retry(super::no_retry_config())
-        .build()
-        .map_err(|source| super::store_settings_error(location, &source))?;
+        .with_retry(super::no_retry_config());
+
+    let to_error = |source| super::store_settings_error(location, &source);
+    let unmarked = builder.clone().build().map_err(to_error)?;
+    let credentials = super::identity::with_marked_errors(unmarked.credentials());
+    let store = builder.with_credentials(credentials).build().map_err(to_error)?;
     Ok(super::with_prefix(store, bucket))
 }
 

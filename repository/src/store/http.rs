@@ -6,6 +6,7 @@
 //! code, message and region, but no credentials ([`StoreErrorResponse`]).
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,9 +29,9 @@ use object_store::{
 };
 use quick_xml::events::Event;
 
-use super::activity;
 use super::proxy::bypasses_proxy;
 use super::retry::RetryPolicy;
+use super::{activity, identity};
 use crate::error::StoreFault;
 use crate::error::response::StoreErrorResponse;
 
@@ -67,6 +68,7 @@ pub(crate) struct StoreHttpConnector {
     timeouts: HttpTimeouts,
     imds_skip_reason: ImdsSkipReason,
     invalid_key_count: Option<Arc<AtomicU64>>,
+    container_token_file: Option<PathBuf>,
     clients: Mutex<Vec<(ClientCacheKey, HttpClient)>>,
 }
 
@@ -79,8 +81,15 @@ impl StoreHttpConnector {
         timeouts: HttpTimeouts,
         imds_skip_reason: ImdsSkipReason,
         invalid_key_count: Option<Arc<AtomicU64>>,
+        container_token_file: Option<PathBuf>,
     ) -> Self {
-        Self { timeouts, imds_skip_reason, invalid_key_count, clients: Mutex::new(Vec::new()) }
+        Self {
+            timeouts,
+            imds_skip_reason,
+            invalid_key_count,
+            container_token_file,
+            clients: Mutex::new(Vec::new()),
+        }
     }
 }
 
@@ -104,6 +113,7 @@ impl HttpConnector for StoreHttpConnector {
             timeouts,
             imds_skip_reason,
             invalid_key_count,
+            container_token_file: self.container_token_file.clone(),
         });
         clients.push((cache_key, client.clone()));
         Ok(client)
@@ -145,11 +155,17 @@ struct TimeoutHttpClient {
     timeouts: HttpTimeouts,
     imds_skip_reason: ImdsSkipReason,
     invalid_key_count: Option<Arc<AtomicU64>>,
+    container_token_file: Option<PathBuf>,
 }
 
 #[async_trait]
 impl HttpService for TimeoutHttpClient {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let token_file = self.container_token_file.as_deref();
+        if let Err(reason) = identity::prepare_token(&mut request, token_file) {
+            return Ok(error_response(http::StatusCode::UNAUTHORIZED, "InvalidTokenFile", reason));
+        }
+
         if let Some(root) = listing_root_element(request.uri()) {
             let page = require_listing(self.send_once(request).await?, root).await?;
             match &self.invalid_key_count {
@@ -221,6 +237,7 @@ impl TimeoutHttpClient {
             return Ok(no_credentials_response(reason));
         }
 
+        let is_azure_metadata = request.uri().path().starts_with("/metadata/identity/");
         let size = request.body().content_length();
         let timeout =
             if expects_fast_response(request.method(), request.uri(), request.headers(), size) {
@@ -233,6 +250,13 @@ impl TimeoutHttpClient {
 
         match result {
             Err(_) if is_metadata_service => Ok(no_credentials_response(IMDS_FAILURE_REASON)),
+            // Azure's service responds like this while it is being updated, and expects a retry.
+            Ok(response)
+                if is_azure_metadata && matches!(response.status().as_u16(), 404 | 410) =>
+            {
+                let message = format!("the metadata service responded with {}", response.status());
+                Ok(error_response(http::StatusCode::SERVICE_UNAVAILABLE, "Updating", message))
+            }
             Ok(response)
                 if is_metadata_service
                     && matches!(response.status().as_u16(), 400..=402 | 404..=428) =>

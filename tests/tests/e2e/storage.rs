@@ -5,6 +5,7 @@ mod capabilities;
 mod error_responses;
 mod failures;
 mod full_disk;
+mod identities;
 mod local_directories;
 mod network;
 mod s3_servers;
