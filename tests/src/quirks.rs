@@ -67,6 +67,8 @@ pub struct Quirks {
     pub rejects_part_checksum: AtomicBool,
     /// Responds with 412 to a write whose `If-Match` has the quotes of the ETag, like Ceph.
     pub rejects_quoted_etag: AtomicBool,
+    /// Responds with 412 to every write with `If-Match`, like Ceph RGW 16 in a versioned bucket.
+    pub rejects_every_etag: AtomicBool,
     /// The number of further copies that fail with status 200 and an error in the body.
     pub failing_copies: AtomicU64,
     /// Responds with 403 instead of 404 for missing objects, as Ceph does if the policy allows
@@ -188,7 +190,9 @@ impl Quirks {
         }
 
         let has_quotes = headers.get("if-match").is_some_and(|tag| tag.as_bytes().contains(&b'"'));
-        if is_write && has_quotes && is_on(&self.rejects_quoted_etag) {
+        let is_rejected = has_quotes && is_on(&self.rejects_quoted_etag)
+            || headers.contains_key("if-match") && is_on(&self.rejects_every_etag);
+        if is_write && is_rejected {
             return Some(error_response(412, "PreconditionFailed", ""));
         }
         if headers.contains_key("x-amz-copy-source") && self.take_failing_copy() {

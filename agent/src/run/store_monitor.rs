@@ -12,7 +12,7 @@ use etcdr_operations::{audit, drill_reports};
 use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
-    Repository, StoreWait, VerificationStatus, WriteCondition,
+    Repository, StoreWait, VerificationStatus,
 };
 use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
@@ -441,7 +441,7 @@ impl ConditionalWriteCheck {
 async fn test_conditional_writes(shared: &SharedState) -> Result<(bool, bool), Error> {
     let settings = Settings { ignores_condition: false, ..(*shared.settings()).clone() };
     let repository = settings.open().await?;
-    if repository.write_condition() == WriteCondition::NotKept {
+    if repository.info().conditional_writes == Some(false) {
         return Ok((false, false));
     }
 
@@ -452,6 +452,7 @@ async fn test_conditional_writes(shared: &SharedState) -> Result<(bool, bool), E
     if let Err(error) = probed.deleted {
         tracing::debug!(%error, "cannot delete the object used to test conditional writes");
     }
+    write_condition::record(&settings, probed.kept);
     Ok((probed.kept, true))
 }
 

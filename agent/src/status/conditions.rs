@@ -156,9 +156,8 @@ pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
 pub(super) static NO_CONDITIONAL_WRITES: WarningKind =
     non_urgent_kind("store.unconditional", || {
         message![
-            "Run only one agent, or use a storage backend that supports If-None-Match. Without \
-         If-None-Match, agents cannot use locks to coordinate, and scheduled defragmentation is \
-         disabled."
+            etcdr_operations::write_condition::UNCONDITIONAL_ADVICE,
+            " Agents cannot use locks to coordinate, and scheduled defragmentation is disabled."
         ]
     });
 pub(super) const CONDITIONAL_WRITES_UNSUPPORTED_TEXT: &str =

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_operations::settings::Error;
+use etcdr_operations::write_condition::UNCONDITIONAL_ADVICE;
 use etcdr_operations::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
 use etcdr_schemas::report::InitReport;
@@ -15,11 +16,6 @@ use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
 use crate::{context, output};
-
-/// The warning for a storage backend that does not support conditional writes.
-const NO_CONDITIONAL_WRITES_WARNING: &str = "the storage backend does not support conditional \
-    writes (If-None-Match, or hard links on a file system). Make sure that only one agent or job \
-    writes to this repository at a time.";
 
 /// Returns the warning for a recipient list that is not signed with the configured operator key.
 fn unsigned_recipients_warning() -> Message {
@@ -146,7 +142,9 @@ impl Args {
             warnings.push(NoticeKind::InitUnsigned.with(unsigned_recipients_warning()));
         }
         if repository.write_condition() == WriteCondition::NotKept {
-            warnings.push(NoticeKind::StoreUnconditional.with(NO_CONDITIONAL_WRITES_WARNING));
+            warnings.push(NoticeKind::StoreUnconditional.with(format!(
+                "the storage backend does not support conditional writes. {UNCONDITIONAL_ADVICE}"
+            )));
         }
         if let Some(outer) =
             alias::enclosing(settings, settings.config.repository.display_name()).await

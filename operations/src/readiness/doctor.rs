@@ -16,10 +16,10 @@ use etcdr_schemas::{Diagnose, Message, Subcommand, message};
 
 use crate::Clock;
 use crate::backup::host_files;
-use crate::setup::key_pairs;
 use crate::setup::settings::Settings;
 use crate::setup::trust::recipients::Anchor;
 use crate::setup::trust::{self, RecipientChoice};
+use crate::setup::{key_pairs, write_condition};
 use crate::systemd::unit_using_port;
 
 /// Runs all configuration checks and returns their results.
@@ -67,6 +67,14 @@ pub(super) async fn examine_for(
 #[must_use]
 pub fn can_list_repository(checks: &[ConfigCheck]) -> bool {
     checks.iter().any(|check| check.name == "store.list" && check.result == Checked::Passed)
+}
+
+/// Records in the local state whether `checks` have found conditional writes, if they could tell.
+pub fn record_write_condition(settings: &Settings, checks: &[ConfigCheck]) {
+    let result = checks.iter().find(|check| check.name == "store.create").map(|check| check.result);
+    if let Some(result @ (Checked::Passed | Checked::Warning)) = result {
+        write_condition::record(settings, result == Checked::Passed);
+    }
 }
 
 /// Runs the configuration checks and collects their results.

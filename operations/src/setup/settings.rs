@@ -376,11 +376,17 @@ impl Settings {
         {
             tracing::debug!(%error, "cannot claim the state directory of an earlier version");
         }
-        // An unreadable pin is ignored here, because `trust` reports it.
-        if let Some(pin) = lookup.and_then(|lookup| lookup.folder().pin().ok().flatten()) {
-            repository = repository.with_id(&pin.repository_id);
+        let mut ignores_condition = self.ignores_condition;
+        // Unreadable state is ignored here, because `trust` reports it.
+        if let Some(state) = lookup.map(|lookup| lookup.folder())
+            && let Ok(pin) = state.pin()
+        {
+            ignores_condition |= state.has_lost_conditional_writes();
+            if let Some(pin) = pin {
+                repository = repository.with_id(&pin.repository_id);
+            }
         }
-        if self.ignores_condition {
+        if ignores_condition {
             repository = repository.without_write_condition();
         }
         if self.downloads.is_fast {

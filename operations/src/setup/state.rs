@@ -227,6 +227,23 @@ impl StateFolder {
         self.0.join("stream").join(cluster.as_str())
     }
 
+    fn lost_condition_file(&self) -> PathBuf {
+        self.0.join("unconditional.json")
+    }
+
+    /// Returns `true` if this host's last probe proved that conditional writes do not work. An
+    /// unreadable record proves nothing.
+    pub(crate) fn has_lost_conditional_writes(&self) -> bool {
+        matches!(read_json(&self.lost_condition_file()), Ok(Some(true)))
+    }
+
+    pub(crate) fn set_lost_conditional_writes(&self, is_lost: bool) -> io::Result<()> {
+        if self.has_lost_conditional_writes() == is_lost {
+            return Ok(());
+        }
+        write_json(&self.lost_condition_file(), &is_lost)
+    }
+
     fn seen_snapshots_file(&self) -> PathBuf {
         self.0.join("newest.json")
     }

@@ -1,16 +1,23 @@
 //! Tests whether the storage backend supports conditional writes (create only if absent).
 //!
 //! Locks and manifests depend on conditional writes. The result that `init` recorded can become
-//! outdated if the storage backend is upgraded or a gateway is placed in front of it.
+//! outdated if the storage backend is upgraded, gets versioning, or is placed behind a gateway.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Claim, Error, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
 
+use super::settings::Settings;
+
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]
 pub use crate::deprecated::{By, Probed};
+
+/// The advice for a storage backend without conditional writes, whenever it lost them.
+pub const UNCONDITIONAL_ADVICE: &str = "Make sure that only one agent or job writes to this \
+    repository at a time, or use storage with conditional writes (If-None-Match, or hard links on \
+    a file system). On Ceph RGW, bucket versioning can be the cause.";
 
 /// The schedule name under which test locks are written. It is not a valid name for a user's
 /// schedule.
@@ -40,7 +47,7 @@ pub struct ProbeResult {
 ///
 /// # Errors
 /// Returns [`Error::Store`] if the storage backend denies a request or is unreachable. The test is
-/// inconclusive in that case.
+/// inconclusive in that case, and also if the first write is rejected or is not listed afterward.
 pub async fn probe(
     repository: &Repository,
     cluster: &ClusterName,
@@ -52,8 +59,17 @@ pub async fn probe(
     let number = newest.ok().flatten().map_or(0, |claim| claim.number + 1);
 
     let lock_record = |instance: &str| test_lock_record(instance, writer.agent, now);
-    let first_succeeded =
-        repository.write_claim(&slot, number, &lock_record(writer.instance)).await?;
+    let first_record = lock_record(writer.instance);
+    let first_succeeded = match repository.write_claim(&slot, number, &first_record).await {
+        Err(error) if error.store_fault().is_some_and(StoreFault::lacks_conditional_writes) => {
+            let unconditional = repository.clone().without_write_condition();
+            unconditional.write_claim(&slot, number, &first_record).await?
+        }
+        written => written?,
+    };
+    if !first_succeeded {
+        return Err(Error::AlreadyExists { key: "the test lock".to_owned() });
+    }
     // Skip etcdr's own existence check, so that only the storage backend is tested.
     let second_write =
         repository.write_claim_without_precheck(&slot, number, &lock_record("another")).await;
@@ -64,6 +80,11 @@ pub async fn probe(
     let second_succeeded = if is_unsupported { false } else { second_write? };
 
     let stored = repository.newest_claim(&slot).await?;
+    let deleted = repository.delete_claim(&slot, number).await;
+    if stored.is_none() && !is_unsupported && !second_succeeded {
+        let reason = "the storage backend does not list it after it was written".to_owned();
+        return Err(Error::Damaged { key: "the test lock".to_owned(), reason, truncated: false });
+    }
     Ok(ProbeResult {
         kept: !is_unsupported
             && is_conditional_write_enforced(
@@ -73,8 +94,18 @@ pub async fn probe(
                 writer.instance,
             ),
         stored_at: stored.map(|claim| claim.stored_at),
-        deleted: repository.delete_claim(&slot, number).await,
+        deleted,
     })
+}
+
+/// Records the result of a [`probe`] in the local state. Until another probe finds conditional
+/// writes, [`Settings::open`] then treats the storage backend as one that never had them.
+pub fn record(settings: &Settings, is_kept: bool) {
+    if let Ok(Some(state)) = settings.state()
+        && let Err(error) = state.set_lost_conditional_writes(!is_kept)
+    {
+        tracing::warn!(%error, "cannot record whether conditional writes work");
+    }
 }
 
 /// Returns the lock slot in which the process `instance` writes its test locks.

@@ -173,15 +173,32 @@ pub(crate) async fn replace(
     }
 
     let mut written = writer.put_conditional(&PutMode::Update(version.clone())).await;
-    if matches!(written, Err(Error::AlreadyExists { .. }))
-        && let Some(unquoted) = writer.unquoted_if_current(version).await?
-    {
-        written = writer.put_conditional(&PutMode::Update(unquoted)).await;
+    for mode in alternative_conditions(version) {
+        // A backend may ignore these conditions, so they are never sent for a changed object.
+        let is_rejected = matches!(written, Err(Error::AlreadyExists { .. }));
+        if !is_rejected || !writer.is_current(version).await? {
+            break;
+        }
+        written = writer.put_conditional(&mode).await;
     }
     match written {
         Err(error) if error.store_fault() == Some(StoreFault::Unsupported) => writer.put().await,
         written => written,
     }
+}
+
+/// Returns the conditions to try if the backend rejects a write although `version` is current.
+///
+/// Ceph RGW returns ETags in quotes, but responds with 412 if `If-Match` has them. In a versioned
+/// bucket, it rejects every `If-Match`, and ignores `If-None-Match`. The last condition is the
+/// probe for that: the object exists, so only a backend without conditional writes accepts it.
+fn alternative_conditions(version: &UpdateVersion) -> Vec<PutMode> {
+    let quoted = version.e_tag.iter().filter(|e_tag| e_tag.starts_with('"'));
+    let unquoted = quoted.map(|e_tag| {
+        let e_tag = Some(e_tag.trim_matches('"').to_owned());
+        PutMode::Update(UpdateVersion { e_tag, version: version.version.clone() })
+    });
+    unquoted.chain([PutMode::Create]).collect()
 }
 
 /// Writes an object unconditionally, overwriting any existing object.
@@ -266,24 +283,15 @@ impl ObjectWriter<'_> {
         }
     }
 
-    /// Returns `version` without the quotes of its ETag, if the object still has that ETag.
-    ///
-    /// Ceph RGW returns ETags in quotes, but responds with 412 if `If-Match` has them. Another
-    /// backend may ignore the unquoted form, so it is never sent for an object that has changed.
-    async fn unquoted_if_current(&self, version: &UpdateVersion) -> Result<Option<UpdateVersion>> {
-        let Some(e_tag) = version.e_tag.as_ref().filter(|e_tag| e_tag.starts_with('"')) else {
-            return Ok(None);
-        };
+    /// Returns `true` if the object still has the ETag of `version`.
+    async fn is_current(&self, version: &UpdateVersion) -> Result<bool> {
         let current = with_retries(self.retry_policy, || {
             with_timeout(self.retry_policy, "stat", self.key, self.store.head(self.key))
         });
         match current.await {
-            Ok(current) if current.e_tag == version.e_tag => {
-                let e_tag = Some(e_tag.trim_matches('"').to_owned());
-                Ok(Some(UpdateVersion { e_tag, version: version.version.clone() }))
-            }
-            Err(error) if error.store_fault() != Some(StoreFault::Missing) => Err(error),
-            _ => Ok(None),
+            Ok(current) => Ok(current.e_tag.is_some() && current.e_tag == version.e_tag),
+            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 

@@ -49,10 +49,10 @@ pub const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
 pub const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
 
 kinds! {
-    /// `init` found that the storage backend does not support conditional writes, so only one
-    /// writer at a time is safe.
+    /// The storage backend does not support conditional writes, so only one writer at a time is
+    /// safe.
     STORE_UNCONDITIONAL = "store.unconditional", Notice,
-        "Allow only one writer at a time in this repository: a single agent or a single job.";
+        crate::setup::write_condition::UNCONDITIONAL_ADVICE;
     /// The snapshot data that a manifest refers to is missing.
     IMAGE_MISSING = "image.missing", Damage, USE_ANOTHER,
         [(Subcommand::SnapshotList, &[])];

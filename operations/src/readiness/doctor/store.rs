@@ -2,7 +2,7 @@
 //! writes and deletion.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error, Repository, SnapshotName, WriteCondition};
+use etcdr_repository::{Error, Repository, SnapshotName};
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, UpkeepTask};
@@ -188,7 +188,7 @@ impl ConfigChecker<'_> {
         let by = ProbeWriter { instance, agent: "config check" };
         match write_condition::probe(repository, cluster, by, now).await {
             Ok(probed) => {
-                self.check_conditional_writes(probed.kept, repository.write_condition());
+                self.check_conditional_writes(probed.kept, repository);
                 self.check_delete_permission(probed.deleted);
                 if self.task.is_none() && !repository.location().is_local() {
                     match Box::pin(repository.test_upload(cluster, now)).await {
@@ -209,22 +209,15 @@ impl ConfigChecker<'_> {
         }
     }
 
-    /// Compares the observed support for conditional writes with the support that was `recorded`
-    /// when the repository was initialized.
-    fn check_conditional_writes(&mut self, is_supported: bool, recorded: WriteCondition) {
-        let advice = "Let only one agent or job write to this repository at a time, or \
-                    use a storage backend that supports conditional writes (If-None-Match).";
-        if recorded == WriteCondition::NotKept {
-            let detail = "the storage backend does not support conditional writes, so etcdr checks \
-                          whether an object exists before writing it";
-            self.record_result("store.create", Checked::Warning, detail, Some(advice.into()));
-        } else if is_supported {
-            self.record_passed("store.create", "conditional writes are supported");
-        } else {
-            let detail = "the storage backend ignored a conditional write and overwrote an object, \
-                but the repository was initialized to rely on conditional writes";
-            self.record_result("store.create", Checked::Failed, detail, Some(advice.into()));
+    /// Warns unless both `init` and this check have found conditional writes.
+    fn check_conditional_writes(&mut self, is_supported: bool, repository: &Repository) {
+        if is_supported && repository.info().conditional_writes != Some(false) {
+            return self.record_passed("store.create", "conditional writes are supported");
         }
+        let detail = "the storage backend does not support conditional writes, so etcdr checks \
+                      whether an object exists before writing it";
+        let advice = write_condition::UNCONDITIONAL_ADVICE;
+        self.record_result("store.create", Checked::Warning, detail, Some(advice.into()));
     }
 
     /// Records whether objects can be deleted, which only pruning requires.

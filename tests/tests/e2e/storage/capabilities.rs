@@ -10,6 +10,9 @@ use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use hyper::Method;
+use serde_json::json;
+
+use crate::one_member_cluster;
 
 /// Imports the shared test snapshot.
 fn import(backup: &BackupFixture) -> etcdr_tests::process::CommandOutput {
@@ -51,6 +54,48 @@ fn second_init_fails_even_without_conditional_writes() {
     let audit = backup.run(&["audit", "--dry-run"]);
     let audit = if audit.code == 2 { backup.run(&["audit"]) } else { audit };
     assert!(audit.stderr.contains("store.unconditional"), "{}", audit.stderr);
+}
+
+#[test]
+fn rejected_condition_is_bypassed_only_if_the_backend_has_no_conditional_writes() {
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    import(&backup).assert_ok();
+    backup.run(&["snapshot", "hold", "latest", "--reason", "litigation"]).assert_ok();
+
+    s3.quirks.rejects_every_etag.store(true, Ordering::Relaxed);
+    for is_lost in [false, true] {
+        s3.quirks.ignores_condition.store(is_lost, Ordering::Relaxed);
+        let release = backup.run(&["snapshot", "hold", "latest", "--release"]);
+        assert_eq!(release.code == 0, is_lost, "{release:?}");
+        let shown = backup.run_json(&["snapshot", "show", "latest"]).to_string();
+        assert_eq!(shown.contains("litigation"), !is_lost, "{shown}");
+    }
+}
+
+#[test]
+fn backend_that_loses_conditional_writes_works_like_one_that_never_had_them() {
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let cluster = one_member_cluster(&mut backup);
+    let config = json!({"etcd": {"endpoint": cluster.endpoint()}, "repository": {"url": s3.url()}});
+    let file = backup.path("check.yaml");
+    std::fs::write(&file, config.to_string()).unwrap();
+
+    for quirk in [&s3.quirks.ignores_condition, &s3.quirks.rejects_condition] {
+        for is_lost in [true, false] {
+            quirk.store(is_lost, Ordering::Relaxed);
+            let report = backup.run(&["config", "check", "--config", &file, "-o", "json"]).json();
+            let mut checks = report["checks"].as_array().unwrap().iter();
+            let check = checks.find(|check| check["name"] == "store.create").unwrap();
+            assert_eq!(check["result"], if is_lost { "warning" } else { "passed" }, "{check}");
+            assert_eq!(check.to_string().contains("versioning"), is_lost, "{check}");
+
+            let _ = backup.save();
+            let audit = backup.run_json(&["audit"]).to_string();
+            assert_eq!(audit.contains("store.unconditional"), is_lost, "{audit}");
+        }
+    }
 }
 
 #[test]
@@ -96,7 +141,7 @@ fn upload_checksums_are_sent_if_required_and_omitted_if_rejected() {
 fn delayed_listing_is_not_reported_as_missing_snapshot() {
     let s3 = S3Server::start();
     let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
-    let _cluster = crate::one_member_cluster(&mut backup);
+    let _cluster = one_member_cluster(&mut backup);
     let id = backup.save();
     backup.run(&["verify", "latest", "--level", "manifest"]).assert_ok();
 
