@@ -9,7 +9,7 @@ use etcdr_operations::settings::Settings;
 use etcdr_operations::systemd::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner, WrittenPeriod};
-use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message, secrets};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message, secrets};
 
 use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
@@ -47,14 +47,14 @@ impl Global {
         self.add_overrides(&mut overrides);
 
         let path = self.config_path();
-        let mut document = match &path {
+        let document = match &path {
             Some(path) => read_config_document(path)
                 .map_err(|problems| invalid_config_error(path, &problems))?,
             None => YamlDocument::default(),
         };
 
         let periods = WrittenPeriod::all_in(&document.value);
-        let config = config::resolve(document.value.take(), &overrides.values, Runner::Command);
+        let config = config::resolve(document.value.clone(), &overrides.values, Runner::Command);
         let mut config = config.map_err(|error| match (error, &path) {
             (ResolveConfigError::File(problems), Some(path)) => {
                 invalid_config_error(path, &document.add_line_numbers(problems))
@@ -92,6 +92,7 @@ impl Global {
             user_state,
             ..Settings::default()
         };
+        output::print_notices(&self.settings.file_notices(&document.value), self.quiet);
         Ok(periods)
     }
 }
@@ -117,6 +118,13 @@ pub(crate) fn load_agent_settings_and_periods(
     let config = resolve_agent_config(&mut document)?;
     let settings = configuration::check(config, context::object_store_env_vars());
     Ok((settings.map_err(|problems| document.add_line_numbers(problems))?, periods))
+}
+
+/// Returns the notes on an agent's configuration file at `path`, and on the files that it names.
+pub(crate) fn agent_file_notices(settings: &Settings, path: &Path) -> Vec<Notice> {
+    // A pipe cannot be read again.
+    let document = path.is_file().then(|| read_config_document(path).ok()).flatten();
+    settings.file_notices(&document.unwrap_or_default().value)
 }
 
 /// Prints a note for each retention period whose unit is easy to misread. `--quiet` does not hide

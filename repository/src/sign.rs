@@ -14,7 +14,7 @@ use std::io::Cursor;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use chrono::{DateTime, NaiveDateTime, Utc};
+use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use etcdr_schemas::stream::HistoryRecord;
 use etcdr_schemas::{ClusterName, SnapshotId, key_text};
 use minisign::{KeyPair, SecretKeyBox, SignatureBox};
@@ -258,9 +258,11 @@ struct TrustedKey {
 impl TrustedKey {
     fn parse_earlier(line: &str) -> Option<Self> {
         let (key, until) = line.strip_prefix(EARLIER_KEY_PREFIX)?.split_once(" until ")?;
+        let until = until.trim();
+        let start_of_day = |date: NaiveDate| date.and_time(NaiveTime::MIN).and_utc();
         Some(Self {
-            key: minisign::PublicKey::from_base64(key).ok()?,
-            retired_at: Some(until.parse().ok()?),
+            key: minisign::PublicKey::from_base64(key.trim()).ok()?,
+            retired_at: Some(until.parse().or_else(|_| until.parse().map(start_of_day)).ok()?),
         })
     }
 }
@@ -295,14 +297,15 @@ impl PublicKey {
     /// Parses a public key file, or only its base64 line. `origin` identifies the key in errors.
     ///
     /// After a rotation, the file ends with a line `earlier KEY until TIME` for each earlier key.
-    /// minisign ignores these lines.
+    /// minisign ignores these lines. A date without a time is midnight UTC, and `#` starts a
+    /// comment. Of several other keys, only the last one counts.
     ///
     /// # Errors
     /// Returns [`Error::BadKey`] if the text is not a minisign public key.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
         let text = key_text::key(text.as_bytes());
         let (earlier, rest): (Vec<_>, Vec<_>) =
-            text.lines().partition(|it| it.starts_with(EARLIER_KEY_PREFIX));
+            lines_without_comments(&text).partition(|it| it.starts_with(EARLIER_KEY_PREFIX));
         let mut keys = minisign::PublicKey::from_base64(rest.last().unwrap_or(&""))
             .map(Self::from_single_key)
             .map_err(|_| bad_key_error(origin, "not a minisign public key"))?;
@@ -311,6 +314,18 @@ impl PublicKey {
             keys.0.push(TrustedKey::parse_earlier(line).ok_or_else(invalid)?);
         }
         Ok(keys)
+    }
+
+    /// Returns the keys in a public key file that [`Self::read`] does not trust, in base64.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::read`].
+    pub fn read_ignored(path: &Path) -> Result<Vec<String>> {
+        let text = files::read_bounded_text_file(path, MAX_PUBLIC_KEY_FILE_BYTES)?;
+        let trusted = Self::parse(&text, &path.display().to_string())?;
+        let keys = lines_without_comments(&text).flat_map(minisign::PublicKey::from_base64);
+        let ignored = keys.filter(|key| trusted.0.iter().all(|it| it.key != *key));
+        Ok(ignored.map(|key| key.to_base64()).collect())
     }
 
     /// Returns the lines with which a new public key file keeps trusting these keys, at most for
@@ -405,6 +420,11 @@ impl PublicKey {
         }
         Err(last_error)
     }
+}
+
+fn lines_without_comments(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().filter_map(|line| line.split('#').next()).map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with("untrusted comment:"))
 }
 
 /// Rejects an object that is dated at or after the retirement of its key. An undated object counts
@@ -584,6 +604,27 @@ mod tests {
                 public.verify_manifest(&id(), b"manifest", &valid[..len]).is_err(),
                 "length {len}"
             );
+        }
+    }
+
+    #[test]
+    fn public_key_file_may_have_comments_and_plain_dates() {
+        let current = generate().unwrap().public_file;
+        let old = generate_keys().1.0[0].key.to_base64();
+        let midnight = "2026-11-22T00:00:00Z".parse().ok();
+        let cases = [
+            ("# rotated by ops".to_owned(), Some(vec![None])),
+            (format!("# earlier {old} until 2026-11-22"), Some(vec![None])),
+            (format!("earlier {old} until 2026-11-22 # leaked"), Some(vec![None, midnight])),
+            (format!("earlier {old}  until 2026-11-22T01:00:00+01:00"), Some(vec![None, midnight])),
+            (format!("earlier {old} until # 2026-11-22"), None),
+            (format!("earlier {old} until 2026-22-11"), None),
+            (format!("earlir {old} until 2026-11-22"), None),
+        ];
+        for (line, expected) in cases {
+            let keys = PublicKey::parse(&format!("{current}\n{line}\n"), "p").ok();
+            let ends = keys.map(|keys| keys.0.iter().map(|it| it.retired_at).collect::<Vec<_>>());
+            assert_eq!(ends, expected, "{line}");
         }
     }
 

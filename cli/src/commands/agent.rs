@@ -236,7 +236,8 @@ impl Args {
         let path = global.config_path().ok_or_else(config::config_not_found_error)?;
         log_startup(global, &path);
         file_watch::enable(wait_off_the_runtime);
-        for notice in global.settings.server_encryption_notices() {
+        let file_notices = config::agent_file_notices(&global.settings, &path);
+        for notice in [global.settings.server_encryption_notices(), file_notices].concat() {
             tracing::info!(code = notice.code, "{}", notice.text);
         }
         let environment =

@@ -101,6 +101,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     };
     let loaded = config::load_agent_settings_and_periods(&path).map(|(settings, periods)| {
         config::explain_retention_periods(&periods);
+        config::agent_file_notices(&settings, &path).iter().for_each(output::print_notice);
         settings
     });
     let mut recorded = None;

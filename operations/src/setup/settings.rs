@@ -24,9 +24,11 @@ use crate::setup::state::{self, StateFolder, StateLookup};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 mod credentials;
+mod file_notes;
 mod lost_info;
 pub(crate) mod secondaries;
 
+pub(crate) use file_notes::ignored_key_notes;
 pub use secondaries::Unreachable;
 pub(crate) use secondaries::query_secondaries_in_background;
 
@@ -237,13 +239,7 @@ impl Settings {
         });
 
         if let Some(file) = &repository.credentials_file {
-            let invalid_file_error = |error| Error::Local {
-                what: format!("cannot use {file}"),
-                source: io::Error::new(io::ErrorKind::InvalidData, error),
-            };
-            let text = read_secret(file, |bytes| Ok(key_text::lines(bytes)))?;
-            let from_file = credentials::parse_credentials(&text).map_err(invalid_file_error)?;
-            credentials::override_environment(&mut variables, from_file);
+            credentials::override_environment(&mut variables, read_credentials(file)?);
         }
         Ok(variables)
     }
@@ -520,6 +516,14 @@ impl Settings {
 /// Parses a repository URL, ignoring the `files+` prefix that marks external snapshots.
 fn parse_storage_location(url: &str) -> Result<Location, Error> {
     Ok(url.strip_prefix(EXTERNAL_URL_PREFIX).unwrap_or(url).parse()?)
+}
+
+fn read_credentials(file: &str) -> Result<BTreeMap<String, String>, Error> {
+    let text = read_secret(file, |bytes| Ok(key_text::lines(bytes)))?;
+    credentials::parse_credentials(&text).map_err(|error| Error::Local {
+        what: format!("cannot use {file}"),
+        source: io::Error::new(io::ErrorKind::InvalidData, error),
+    })
 }
 
 /// Reads the first line of a file that is not blank.

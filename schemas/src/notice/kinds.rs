@@ -74,6 +74,8 @@ notice_kinds! {
     CompletionsZshPath = "completions.zsh_path", Note;
     /// etcd's systemd unit would start an empty cluster after losing its data.
     ConfigCanBootstrap = "config.can_bootstrap", Note;
+    /// A credentials file or an `until` of `repository.trust` is empty, and has no effect.
+    ConfigEmpty = "config.empty", Note;
     /// A flag or environment variable overrides a setting.
     ConfigOverridden = "config.overridden", Note;
     /// A retention period is in minutes or seconds, but could be mistaken for months or days.
@@ -192,6 +194,8 @@ notice_kinds! {
     KeysConfiguredRecipients = "keys.configured_recipients", Warning;
     /// No configured decryption key can decrypt the snapshot.
     KeysIdentityMismatch = "keys.identity_mismatch", Note;
+    /// A public key file has several keys, of which only the last one counts.
+    KeysPublicKeyIgnored = "keys.public_key_ignored", Note;
     /// The signing key is missing or does not match the public key.
     KeysSigningMismatch = "keys.signing_mismatch", Warning;
     /// A restore, rollback, reset or fork separates the backup from earlier ones.

@@ -7,6 +7,7 @@ mod agent;
 mod capture;
 mod drills;
 mod etcd;
+mod file_notes;
 mod node;
 mod repository;
 mod secrets;

@@ -82,6 +82,13 @@ const BACKEND_CREDENTIALS: [BackendCredentials; 3] = [
     },
 ];
 
+/// The variables that are names for one setting.
+const SYNONYMS: [&[&str]; 3] = [
+    &["AWS_REGION", "AWS_DEFAULT_REGION"],
+    &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"],
+    &["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"],
+];
+
 /// Overrides `environment` with the variables of a credentials file. If the file sets a key or a
 /// token, none of that backend's credentials come from the environment, because a mix is invalid or
 /// belongs to someone else.
@@ -94,6 +101,9 @@ pub(super) fn override_environment(
         for name in backend.secrets.iter().chain(backend.selectors) {
             environment.remove(*name);
         }
+    }
+    for names in SYNONYMS.iter().filter(|names| names.iter().any(is_set)) {
+        environment.retain(|name, _| !names.contains(&name.as_str()));
     }
     environment.extend(file);
 }
@@ -302,6 +312,10 @@ mod tests {
                 "AZURE_STORAGE_ACCESS_KEY AZURE_CREDENTIAL_TYPE",
                 "AZURE_CLIENT_ID AZURE_TENANT_ID",
             ),
+            ("AWS_DEFAULT_REGION=r", "AWS_REGION", "AWS_ENDPOINT_URL"),
+            ("AWS_DEFAULT_REGION=", "", "AWS_REGION"),
+            ("AWS_ENDPOINT_URL=e", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL_STS"),
+            ("AZURE_ENDPOINT=e", "AZURE_STORAGE_ENDPOINT", ""),
             ("AZURE_STORAGE_ACCOUNT_NAME=n", "", "AZURE_STORAGE_ACCOUNT_KEY"),
             (
                 "GOOGLE_SERVICE_ACCOUNT=/k",
