@@ -83,6 +83,9 @@ enum Request {
         #[arg(long)]
         yes: bool,
     },
+    /// Restart the agent's service when a path in its sandbox is outdated (for internal use)
+    #[command(hide = true)]
+    WatchSandbox,
     /// Pause one or all schedules, on this agent or on all agents
     ///
     /// A pause does not interrupt a snapshot that is already in progress. It also does not affect
@@ -158,6 +161,12 @@ impl Request {
         match self {
             Self::Install(args) => args.run(global).await,
             Self::Uninstall { yes } => install::uninstall(yes, global).await,
+            Self::WatchSandbox => {
+                file_watch::enable(wait_off_the_runtime);
+                let watch =
+                    etcdr_operations::install::watch_sandbox(&|| notify_systemd(Notice::Ready));
+                match watch.await {}
+            }
             Self::Pause(args) => args.run(global, true).await,
             Self::Resume(args) => args.run(global, false).await,
             Self::Ready(args) => args.run(global).await,
@@ -225,7 +234,10 @@ impl Args {
     }
 
     pub(super) const fn is_installation(&self) -> bool {
-        matches!(self.request, Some(Request::Install(_) | Request::Uninstall { .. }))
+        matches!(
+            self.request,
+            Some(Request::Install(_) | Request::Uninstall { .. } | Request::WatchSandbox)
+        )
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {

@@ -23,6 +23,7 @@ mod access;
 mod changes;
 mod configuration;
 mod confirm;
+mod directory;
 mod error;
 mod execute;
 mod files;
@@ -34,17 +35,20 @@ mod rehearsal;
 mod removal;
 mod report;
 mod retention;
+mod sandbox_watch;
 mod storage;
 mod store;
 mod trusted_keys;
 mod uninstall;
 mod units;
 pub mod upkeep;
+mod user;
 
 #[cfg(test)]
 mod tests;
 
 pub use error::InstallError;
+pub use sandbox_watch::watch_sandbox;
 pub use storage::{NETWORK_VARIABLES, installed_variables};
 
 /// The options of `etcdr agent install`.
@@ -89,6 +93,14 @@ pub struct Request {
     pub sandbox: Option<Sandbox>,
     /// The [`NETWORK_VARIABLES`] of this process, which the services get too.
     pub variables: BTreeMap<String, String>,
+}
+
+impl Request {
+    /// Returns the given file of public keys, or the one beside the signing key.
+    fn public_key_file(&self) -> Option<PathBuf> {
+        let beside = self.signing_key.as_ref().map(|key| key.with_file_name("signing.pub"));
+        self.public_key.clone().or(beside)
+    }
 }
 
 /// The confinement of an agent that needs private files.
@@ -161,6 +173,8 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     let planned = files::plan_files(request, host, &text, &views)?;
     let changes = changes::Changes::find(&planned, request.is_update)?;
     let settings = &configuration::settings_for_checks(&text, request, host)?;
+    store::report_file_notes(settings, request.public_key_file().as_deref(), context);
+    let uid = directory::check(&host.location, context).await?;
     let has_repository = Box::pin(store::check(settings, context, host)).await?;
     if has_repository && !request.takes_over {
         Box::pin(store::check_ancestor_ended(settings, context, host)).await?;
@@ -186,8 +200,9 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
         store::test_heartbeat(settings).await?;
     }
 
+    let owner = user::create(uid).await.map_err(error::failure)?;
     if !has_repository {
-        Box::pin(store::create(settings, context, host)).await?;
+        Box::pin(store::create(settings, context, host, owner)).await?;
     }
     if let Some(current) = host.current() {
         store::keep_local_state(&current.config, settings)?;
@@ -195,7 +210,7 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     let has_new_key = host.current().is_some() && changes.has(paths::SIGNING_KEY_PATH.as_ref());
     let installation =
         execute::Installation { request, context, host, settings, planned, changes, enables_prune };
-    report.snapshot = Some(Box::pin(installation.run()).await?);
+    report.snapshot = Some(Box::pin(installation.run(owner)).await?);
     if has_new_key
         && let Err(error) = Box::pin(trusted_keys::sign_again(settings, (context.clock)())).await
     {

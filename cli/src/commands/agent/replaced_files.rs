@@ -9,7 +9,8 @@ use etcdr_operations::stop::StopFlag;
 
 use crate::environment::non_empty_variable;
 
-/// The variable with which the sandbox's drop-in enables this.
+/// The variable with which the drop-in of an earlier version enables this. `agent install --update`
+/// replaces it with `watch-etcdr-agent.service`, which also notices mounts.
 const VARIABLE: &str = "ETCDR_EXIT_ON_REPLACED_FILES";
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The mounts that change in ordinary operation, or that matter only at startup.

@@ -18,8 +18,6 @@ use crate::backup::host_files::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH}
 use crate::setup::settings::Settings;
 use crate::systemd::run_program;
 
-const USER: &str = "etcdr";
-
 /// An installation whose checks have passed.
 pub(super) struct Installation<'a> {
     pub(super) request: &'a Request,
@@ -33,14 +31,7 @@ pub(super) struct Installation<'a> {
 
 impl Installation<'_> {
     /// Returns the snapshot that shows that the agent works.
-    pub(super) async fn run(&self) -> Result<SnapshotId, Error> {
-        let owner = create_user().await.map_err(failure)?;
-        if let Some(directory) = self.host.location.directory_path()
-            && fs::metadata(directory).is_ok_and(|metadata| metadata.uid() == 0)
-        {
-            let (owner, directory) = (format!("{USER}:"), directory.to_string_lossy());
-            run_program("chown", &["-hR", "--", &owner, &directory]).await.map_err(failure)?;
-        }
+    pub(super) async fn run(&self, owner: Owner) -> Result<SnapshotId, Error> {
         let restarts = self.needs_restart().await;
         if restarts || !self.changes.files.is_empty() {
             self.rehearse(owner).await?;
@@ -139,20 +130,4 @@ async fn systemctl(arguments: &[&str]) -> Result<(), String> {
     let log = ["--unit", AGENT_UNIT, "--lines=3", "--output=cat", "--no-pager"];
     let log = run_program("journalctl", &log).await.unwrap_or_default();
     Err(format!("{reason} {}", log.trim()).replace('\n', " "))
-}
-
-/// Returns the IDs of the agent's user and group, which are created if they are missing.
-pub(super) async fn create_user() -> Result<Owner, String> {
-    let look_up = async || {
-        let entry = run_program("getent", &["passwd", USER]).await?;
-        let mut ids = entry.split(':').skip(2).map_while(|id| id.parse().ok());
-        ids.next().zip(ids.next()).ok_or_else(|| format!("the user {USER} has no IDs"))
-    };
-    if let Ok(ids) = look_up().await {
-        return Ok(ids);
-    }
-    let options = "--system --user-group --no-create-home --home-dir /nonexistent --shell \
-                   /usr/sbin/nologin";
-    run_program("useradd", &options.split(' ').chain([USER]).collect::<Vec<_>>()).await?;
-    look_up().await
 }

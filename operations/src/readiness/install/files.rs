@@ -9,7 +9,7 @@ use super::paths::{HEADER, PRUNE_CONFIG_PATH, REPOSITORY_DROP_IN, access_drop_in
 use super::probe::HostFacts;
 use super::storage::plan_environment;
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_file, unit_word};
-use super::{Request, Sandbox};
+use super::{Request, Sandbox, sandbox_watch};
 use crate::Error;
 use crate::backup::host_files::agent_config::CONFIG_PATH;
 
@@ -33,10 +33,14 @@ pub(super) fn plan_files(
         files.push(PlannedFile::new(PRUNE_CONFIG_PATH, FileKind::Text, text));
     }
 
+    files.extend(sandbox_watch::plan_files(host.program.path));
     let directory = host.location.directory_path();
     if let Some(directory) = directory {
-        let text = format!("[Service]\nReadWritePaths={}\n", unit_word("", directory)?);
-        files.push(unit_file(REPOSITORY_DROP_IN, text));
+        // Without its share, the agent still starts, and reports the missing repository.
+        let text = format!("[Service]\nReadWritePaths={}\n", unit_word("-", directory)?);
+        // The text of an earlier version must not fail a repeated run.
+        let kind = if host.current().is_some() { FileKind::Derived } else { FileKind::Text };
+        files.push(PlannedFile { kind, ..unit_file(REPOSITORY_DROP_IN, text) });
     }
     let kind = if request.sandbox.is_some() { FileKind::Text } else { FileKind::Derived };
     for (unit, access) in [(AGENT_UNIT, &views.agent), (AUDIT_UNIT, &views.audit)] {
@@ -62,7 +66,7 @@ fn access_drop_in(
     }
     text += &format!(
         "TemporaryFileSystem=/:ro\nMountAPIVFS=yes\nProtectSystem=no\nProtectHome=no\n\
-         Environment=ETCDR_EXIT_ON_REPLACED_FILES=1\nBindReadOnlyPaths={}\n",
+         BindReadOnlyPaths={}\n",
         SYSTEM_PATHS.join("\nBindReadOnlyPaths=")
     );
     let lists = [("BindReadOnlyPaths", &access.mounted), ("InaccessiblePaths", &access.hidden)];
@@ -72,7 +76,7 @@ fn access_drop_in(
         }
     }
     if let Some(directory) = repository {
-        text += &format!("BindPaths={}\n", unit_word("", directory)?);
+        text += &format!("BindPaths={}\n", unit_word("-", directory)?);
     }
     Ok(text)
 }

@@ -56,7 +56,7 @@ pub(super) async fn check(
 }
 
 /// Returns the agent's unit followed by its drop-ins, as they will be with `files`.
-fn read_agent_unit(files: &[PlannedFile]) -> String {
+pub(super) fn read_agent_unit(files: &[PlannedFile]) -> String {
     let read = |path: &Path| match files.iter().find(|file| file.path == path) {
         Some(file) => Some(String::from_utf8_lossy(&file.content).into_owned()),
         None => read_text(path).ok(),

@@ -12,18 +12,19 @@ use etcdr_schemas::report::{Checked, ConfigCheck};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{ExitCode, Message, NoticeKind, message};
 
-use super::Context;
+use super::changes::Owner;
 use super::error::refusal;
 use super::installed::Installed;
 use super::member::ProvedMember;
 use super::paths::{HEADER, STATE_DIR};
 use super::probe::HostFacts;
 use super::trusted_keys::report_distrusted;
+use super::{Context, directory};
 use crate::Error;
 use crate::backup::ancestor::{AncestorCheck, Initiator, REHEARSAL_GUIDE};
 use crate::readiness::doctor;
 use crate::recovery::recover::{Event, Overlap, PeerAddresses, was_restored_after_revision};
-use crate::setup::settings::Settings;
+use crate::setup::settings::{Settings, ignored_key_notes};
 use crate::support::webhook;
 
 /// A cluster whose newest snapshot is older than this is no longer being backed up.
@@ -167,6 +168,7 @@ pub(super) async fn create(
     settings: &Settings,
     context: &Context<'_>,
     host: &HostFacts,
+    owner: Owner,
 ) -> Result<(), Error> {
     let now = (context.clock)();
     let info = RepositoryInfo {
@@ -186,6 +188,7 @@ pub(super) async fn create(
             if let (repository, Some(key)) = (created?, settings.signing_key()?) {
                 repository.sign_info(&key, now).await?;
             }
+            directory::hand_over(&host.location, owner).await?;
         }
     }
     let needs_repository = |check: &ConfigCheck| {
@@ -203,6 +206,18 @@ async fn run_config_checks(
     let instance = format!("{:016x}", context.random >> 64);
     let checks = Box::pin(doctor::examine(settings, &instance, &*context.clock)).await;
     report_checks(checks.iter().filter(|check| applies(check)), context)
+}
+
+/// Passes on the notes about the files of `settings`, and about a `public_key` that is copied.
+pub(super) fn report_file_notes(
+    settings: &Settings,
+    public_key: Option<&Path>,
+    context: &Context<'_>,
+) {
+    let notes = settings.file_notices(&serde_json::Value::Null).into_iter();
+    for note in notes.chain(public_key.into_iter().flat_map(ignored_key_notes)) {
+        (context.on_event)(Event::Info(&format!("note: {}", note.text)));
+    }
 }
 
 /// Passes on the warnings among `checks`, and returns the first failure as an error.

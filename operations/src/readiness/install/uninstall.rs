@@ -11,6 +11,7 @@ use super::paths::{
     COPIES, CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, PRUNE_CONFIG_PATH, REPOSITORY_DROP_IN,
     access_drop_in_name,
 };
+use super::sandbox_watch::{WATCH_DROP_IN, WATCH_UNIT};
 use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_path};
 use super::{Context, probe, removal};
@@ -33,7 +34,7 @@ pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<Ins
         return Err(refusal(ExitCode::NotCovered, reason, next));
     }
 
-    let mut units = vec!["etcdr-audit.timer", AUDIT_UNIT, AGENT_UNIT];
+    let mut units = vec!["etcdr-audit.timer", AUDIT_UNIT, AGENT_UNIT, WATCH_UNIT];
     let mut paths: Vec<PathBuf> = vec![DRILL_KEY_PATH.into(), ENVIRONMENT_PATH.into()];
     paths.extend(COPIES.map(|(path, _)| path.into()));
     paths.extend(COPIED_FILES.map(|(_, name)| Path::new(CREDENTIALS_PATH).with_file_name(name)));
@@ -45,7 +46,9 @@ pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<Ins
         units.extend(["etcdr-prune.timer", "etcdr-prune.service"]);
         paths.push(PRUNE_CONFIG_PATH.into());
     }
-    paths.extend(units.iter().chain([&REPOSITORY_DROP_IN]).map(|name| unit_path(name)));
+    paths.extend(
+        units.iter().chain([&REPOSITORY_DROP_IN, &WATCH_DROP_IN]).map(|name| unit_path(name)),
+    );
     // The configuration goes last, so that the same command finishes an interrupted run.
     let files = removal::select_existing(paths.into_iter().chain([CONFIG_PATH.into()]));
 

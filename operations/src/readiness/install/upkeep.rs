@@ -15,7 +15,7 @@ use super::error::{during, failure, refusal};
 use super::retention::check_first_prune;
 use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{Program, unit_path};
-use super::{Context, probe, removal};
+use super::{Context, directory, probe, removal, store, user};
 use crate::Error;
 use etcdr_schemas::units::Span;
 use task::Task;
@@ -115,8 +115,13 @@ async fn install_tasks(
     let mut report = new_report(&tasks, request.is_confirmed, context);
     let mut files = plan::plan_shared_files(request, &tasks, &program);
     let mut plans = Vec::new();
+    let mut uid = None;
     for task in tasks {
         let plan = plan::plan_task(task, request, &program).await?;
+        if plans.is_empty() {
+            store::report_file_notes(&plan.settings, None, context);
+        }
+        uid = uid.or(directory::check(&plan.settings.location()?, context).await?);
         let (id_file, lines) = Box::pin(check::check_task(&plan, context)).await?;
         let config = task.file(task::CONFIG);
         removal::mention_kept_settings(&config, context);
@@ -140,11 +145,19 @@ async fn install_tasks(
     if request.is_confirmed {
         if let Some(plan) = plans.iter().find(|it| changes.has(&it.task.file(task::HEARTBEAT_URL)))
         {
-            super::store::test_heartbeat(&plan.settings).await?;
+            store::test_heartbeat(&plan.settings).await?;
         }
+        let owner = user::create(uid).await.map_err(failure)?;
         let enables_prune = report.instructions.is_empty();
-        Box::pin(execute::install(&plans, &changes, request.is_update, enables_prune, context))
-            .await?;
+        Box::pin(execute::install(
+            &plans,
+            &changes,
+            owner,
+            request.is_update,
+            enables_prune,
+            context,
+        ))
+        .await?;
     }
     Ok(report)
 }

@@ -12,9 +12,8 @@ use super::task::{CONFIG, Task, UNCONFIRMED, UPKEEP_DIR};
 use crate::Error;
 use crate::management::upkeep::UpkeepReader;
 use crate::readiness::install::Context;
-use crate::readiness::install::changes::{Changes, remove_if_present};
+use crate::readiness::install::changes::{Changes, Owner, remove_if_present};
 use crate::readiness::install::error::failure_with;
-use crate::readiness::install::execute::create_user;
 use crate::readiness::install::store::keep_local_state;
 use crate::recovery::recover::Event;
 use crate::setup::settings::Settings;
@@ -26,6 +25,7 @@ const MAX_SHOWN_LINES: &str = "--lines=16";
 pub(super) async fn install(
     plans: &[TaskPlan],
     changes: &Changes,
+    owner: Owner,
     is_update: bool,
     enables_prune: bool,
     context: &Context<'_>,
@@ -39,7 +39,9 @@ pub(super) async fn install(
         is_proven &= !task.file(UNCONFIRMED).exists() && is_scheduled(*task).await;
     }
 
-    if !is_proven && let Err(reason) = Box::pin(write_and_prove(plans, changes, context)).await {
+    if !is_proven
+        && let Err(reason) = Box::pin(write_and_prove(plans, changes, owner, context)).await
+    {
         changes.revert().map_err(|second| unfinished(format!("{reason}; {second}")))?;
         systemctl(&["daemon-reload"]).await.map_err(unfinished)?;
         let safe = "No backup was deleted, no timer was enabled, and the previous files are back.";
@@ -79,9 +81,9 @@ async fn announce_prune(settings: &Settings, now: DateTime<Utc>) -> Result<(), E
 async fn write_and_prove(
     plans: &[TaskPlan],
     changes: &Changes,
+    owner: Owner,
     context: &Context<'_>,
 ) -> Result<(), String> {
-    let owner = create_user().await?;
     run_program("install", &["-d", "-m755", UPKEEP_DIR]).await?;
     for TaskPlan { task, installed, settings, .. } in plans {
         let (group, directory) = (task.group(), task.directory());
