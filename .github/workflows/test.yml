@@ -39,11 +39,19 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged
-    timeout-minutes: 120
+    # Its rows in tests/last-passed.txt add up to five hours.
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
-      - run: scripts/apt-install age zstd iproute2
+      # scripts/kube-packages gets MinIO with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+          post-cleanup: none
+      - run: scripts/test-tools && scripts/kube-packages
       - run: make test-long
   # Kubernetes 1.34 and later ship these versions, which Debian does not package.
   etcd-release:
@@ -74,4 +82,5 @@ jobs:
           grep -F "$archive" SHA256SUMS | sha256sum --check --strict
           tar --extract --file "$archive" --strip-components=1 --no-same-owner
           ./etcd --version | grep -Fx "etcd Version: $VERSION"
+      - run: scripts/test-tools
       - run: make test-versions
