@@ -18,6 +18,9 @@ help:
 	@echo "make test-systemd   every scenario on hosts with real systemd"
 	@echo "make test-api       compile the cli of every release against the libraries"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
+	@echo "make test-ceph      storage tests against Ceph RGW, with and without versioning"
+	@echo "make test-nfs       two agents, a prune and a restore on real NFS"
+	@echo "make test-arm64     a backup cycle with the binary in ETCDR_TEST_ARM64"
 	@echo "make test-soak      three agents under random faults for 30 minutes"
 	@echo "make bench          speed and memory, side by side with the official tools"
 	@echo "make lint           formatting and lints, as CI runs them"
@@ -54,8 +57,8 @@ test-sweep: setup-quick
 test-api:
 	scripts/check-api --all
 
-test-azure: setup-quick
-	scripts/test-azure
+test-azure test-ceph test-nfs test-arm64: setup-quick
+	scripts/$@
 
 test-soak: setup-quick
 	ETCDR_TEST_SOAK_MINUTES=30 RUST_TEST_NOCAPTURE=1 scripts/test extended dependencies::soak_
@@ -97,4 +100,4 @@ setup: setup-quick
 	scripts/debian-systems & scripts/kube-packages && wait $$!
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-ceph test-nfs test-arm64 test-soak binary bench lint audit dist setup-quick setup

@@ -74,8 +74,25 @@ jobs:
           post-cleanup: none
       - run: chmod +x dist/etcdr-x86_64-linux
       - run: ETCDR_BIN="$PWD/dist/etcdr-x86_64-linux" .ci/run
+  test-arm64:
+    needs: dist
+    runs-on: ubuntu-24.04-arm
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v7
+        with:
+          path: dist
+          merge-multiple: true
+      - run: chmod +x dist/etcdr-*-linux
+      - run: ETCDR_BIN="$PWD/dist/etcdr-x86_64-linux" make test-arm64
+        env:
+          ETCDR_TEST_ARM64: dist/etcdr-aarch64-linux
   publish:
-    needs: [dist, test]
+    needs: [dist, test, test-arm64]
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     permissions:

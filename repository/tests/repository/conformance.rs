@@ -1,5 +1,5 @@
 //! A conformance suite that runs the same tests against memory, a local disk and an S3 server.
-//! `make test-azure` adds Azurite.
+//! `make test-azure` adds Azurite, and `make test-ceph` adds Ceph RGW.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::support::s3::S3Server;
 use crate::support::{
     AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, read_image_to_end, save,
-    test_repository_info, test_seal_options, time_at_hour,
+    test_hold, test_repository_info, test_seal_options, time_at_hour,
 };
 use etcdr_repository::{
-    Chain, Error, Identities, Location, PublicKey, Repository, SealOptions, SigningKey,
+    Chain, Error, HoldState, Identities, Location, PublicKey, Repository, SealOptions, SigningKey,
     SnapshotName, StoreOptions, SweepOptions, SweepSummary, keys, sign,
 };
+use etcdr_schemas::hold::Hold;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SignatureState, SweptKind};
 use etcdr_schemas::repository::{AgentRecipients, RepositoryInfo};
@@ -29,30 +30,52 @@ struct TestStore {
     options: StoreOptions,
     server: Option<S3Server>,
     dir: Option<tempfile::TempDir>,
+    /// `true` for a versioned bucket of Ceph RGW 16, which has no conditional writes.
+    is_versioned: bool,
 }
 
 impl TestStore {
     fn disk() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let location = Location::directory(dir.path().join("repository"));
-        Self { location, options: StoreOptions::default(), server: None, dir: Some(dir) }
+        Self {
+            location,
+            options: StoreOptions::default(),
+            server: None,
+            dir: Some(dir),
+            is_versioned: false,
+        }
     }
 
     async fn s3() -> Self {
         let server = S3Server::start().await;
         let location = "s3://bucket/some/prefix".parse().unwrap();
-        Self { location, options: server.options(), server: Some(server), dir: None }
+        Self {
+            location,
+            options: server.options(),
+            server: Some(server),
+            dir: None,
+            is_versioned: false,
+        }
     }
 
-    /// Returns a new prefix in the Azurite container, if there is one.
-    fn azure() -> Option<Self> {
+    /// Returns a new prefix in each bucket of the server that a script has started, if any.
+    fn external() -> impl Iterator<Item = Self> {
         static NEXT_PREFIX: AtomicU32 = AtomicU32::new(0);
-        let container = std::env::var("ETCDR_TEST_AZURE_CONTAINER").ok()?;
-        let prefix = NEXT_PREFIX.fetch_add(1, Ordering::Relaxed);
-        let location = format!("az://{container}/conformance/{prefix}").parse().unwrap();
-        let variables = std::env::vars().filter(|(name, _)| name.starts_with("AZURE_STORAGE_"));
-        let options = StoreOptions::from_variables(variables);
-        Some(Self { location, options, server: None, dir: None })
+        let buckets = [
+            ("az", "ETCDR_TEST_AZURE_CONTAINER", false),
+            ("s3", "ETCDR_TEST_CEPH_BUCKET", false),
+            ("s3", "ETCDR_TEST_CEPH_VERSIONED_BUCKET", true),
+        ];
+        buckets.into_iter().filter_map(|(scheme, variable, is_versioned)| {
+            let bucket = std::env::var(variable).ok()?;
+            let prefix = NEXT_PREFIX.fetch_add(1, Ordering::Relaxed);
+            let location = format!("{scheme}://{bucket}/conformance/{prefix}").parse().unwrap();
+            let own = if scheme == "az" { "AZURE_STORAGE_" } else { "AWS_" };
+            let variables = std::env::vars().filter(|(name, _)| name.starts_with(own));
+            let options = StoreOptions::from_variables(variables);
+            Some(Self { location, options, server: None, dir: None, is_versioned })
+        })
     }
 
     /// Counts the files that incomplete uploads have left in the backend.
@@ -75,14 +98,17 @@ impl TestStore {
 async fn init_on_all_backends(keys: &AgeKeys) -> Vec<(Repository, Option<TestStore>)> {
     let memory = crate::support::init_test_repository(Arc::new(InMemory::new()), keys).await;
     let mut repositories = vec![(memory, None)];
-    for backend in [TestStore::disk(), TestStore::s3().await].into_iter().chain(TestStore::azure())
+    for backend in
+        [TestStore::disk(), TestStore::s3().await].into_iter().chain(TestStore::external())
     {
         let created =
             Repository::init(&backend.location, &backend.options, test_repository_info(keys))
                 .await
                 .unwrap();
-        let expected_info =
-            RepositoryInfo { conditional_writes: Some(true), ..test_repository_info(keys) };
+        let expected_info = RepositoryInfo {
+            conditional_writes: Some(!backend.is_versioned),
+            ..test_repository_info(keys)
+        };
         assert_eq!(created.info(), &expected_info);
         let opened = Repository::open(&backend.location, &backend.options).await.unwrap();
         assert_eq!(opened.info(), &expected_info);
@@ -147,9 +173,10 @@ async fn saved_snapshots_can_be_listed_and_read() {
             let data = incompressible_bytes(size, hour);
             let manifest =
                 save(&repository, hour, &data, test_seal_options(&keys), None).await.unwrap();
-            // Azure bills for deleted objects, so the data keeps its staging key there.
+            // Deleted objects can be billed, so the data keeps its staging key there.
             let is_azure = repository.location().to_string().starts_with("az://");
-            let suffix = if is_azure { ".part" } else { ".db.zst.age" };
+            let is_versioned = backend.as_ref().is_some_and(|it| it.is_versioned);
+            let suffix = if is_azure || is_versioned { ".part" } else { ".db.zst.age" };
             assert!(manifest.image.key.ends_with(suffix), "{}", manifest.image.key);
             repository.verify_object(&manifest.image, &NoProgress).await.unwrap();
             let loaded = repository.manifest(&cluster, &id_at_hour(hour)).await.unwrap();
@@ -193,6 +220,20 @@ async fn snapshot_id_can_be_committed_only_once() {
 
         // An identical existing manifest indicates a write whose response was lost, not a conflict.
         repository.commit(first, None).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hold_can_be_changed_and_released() {
+    let (cluster, id, now) = (ClusterName::default(), id_at_hour(1), time_at_hour(2));
+    for (repository, _backend) in init_on_all_backends(&AgeKeys::new()).await {
+        for reason in ["first", "second", "third"] {
+            let hold = Hold { reason: reason.to_owned(), ..test_hold(1) };
+            repository.change_hold(&cluster, &id, now, |_| Some(hold.clone())).await.unwrap();
+            let stored = repository.hold_of(&cluster, &id, now).await.unwrap();
+            assert!(matches!(stored, Some(HoldState::Holds(it)) if it.reason == reason));
+        }
+        assert!(repository.release(&cluster, &id).await.unwrap());
     }
 }
 
