@@ -115,7 +115,10 @@ pub struct RecoverCause {
     /// - The disk: `not_mounted`, `data_moved`, `disk_read_only`, `disk_full`.
     ///
     /// - The service: `held`, `runtime_stopped`, `kubelet_stopped`, `duplicate_manifest`,
-    ///   `image_unavailable`, `unit_masked`, `user_missing`, `stopped`, `starting`.
+    ///   `image_unavailable`, `unit_masked`, `user_missing`, `dependency_failed`,
+    ///   `program_missing`, `condition_failed`, `setup_failed`, `stopped`, `starting`.
+    ///
+    /// - k3s and RKE2: `token_mismatch`, `files_newer`.
     ///
     /// - etcd: `certificates_expired`, `peer_certificate`, `flag_rejected`, `database_locked`,
     ///   `frozen`, `exited`, `unknown`, and the symptoms `killed` and `start_limit`.
