@@ -104,7 +104,7 @@ impl Announcement<'_> {
             match name {
                 "cluster-info" => is_endpoint = contains_address(&updated, new),
                 "kube-proxy" if contains_address(&updated, new) => {
-                    self.restart_kube_proxy().await?
+                    self.restart_kube_proxy().await?;
                 }
                 _ => {}
             }

@@ -153,7 +153,7 @@ impl<'a> Issuer<'a> {
             "kind": "InitConfiguration",
             "localAPIEndpoint": {"advertiseAddress": to},
             // No phase uses the socket, but kubeadm would fail if it detected several.
-            "nodeRegistration": {"name": name, "criSocket": "unix:///run/containerd/containerd.sock"},
+            "nodeRegistration": {"name": name, "criSocket": "unix:///unused.sock"},
         });
         let mut cluster = json!({
             "apiVersion": api_version,

@@ -444,7 +444,7 @@ impl RecoveryRun<'_> {
                 confirm::wait_for_etcd(host, self.context.on_event).await?;
             }
             _ if let Some(id) = kept_cluster => {
-                Box::pin(self.move_member(host, &mut journal, id)).await?
+                Box::pin(self.move_member(host, &mut journal, id)).await?;
             }
             Origin::Cluster(url) => Box::pin(self.join_cluster(host, &url, &mut journal)).await?,
             _ => Box::pin(self.restore_and_start_etcd(host, &mut journal)).await?,

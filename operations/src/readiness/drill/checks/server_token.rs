@@ -28,7 +28,7 @@ impl ScenarioRunner<'_> {
 
         match saved.map_err(|error| ScenarioAbort::from_error(TOKEN, EXPECTED, &error))? {
             SavedToken::Found(id, _) => {
-                self.checks.record(TOKEN, true, EXPECTED, format!("in {id}"))
+                self.checks.record(TOKEN, true, EXPECTED, format!("in {id}"));
             }
             SavedToken::NoHostFiles => self.checks.record_skipped(TOKEN, EXPECTED, UNSAVED_NOTE),
             SavedToken::Missing => {

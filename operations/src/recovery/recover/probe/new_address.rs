@@ -98,7 +98,8 @@ mod tests {
         let global = |address| json!({"local": address, "scope": "global"});
         let temporary = json!({"local": "2001:db8::8", "scope": "global", "temporary": true});
         let output = json!([
-            {"ifname": "eth0", "addr_info": [global("198.51.100.2"), global("2001:db8::2"), temporary]},
+            {"ifname": "eth0",
+                "addr_info": [global("198.51.100.2"), global("2001:db8::2"), temporary]},
             {"ifname": "eth1", "addr_info": [global("198.51.100.3"), {"local": "fe80::1"}]},
             {"ifname": "cni0", "addr_info": [global("2001:db8::9")]},
         ]);

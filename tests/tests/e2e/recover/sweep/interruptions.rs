@@ -200,9 +200,9 @@ pub(super) fn sweep_moves(stride: usize) {
             let value = format!("{number} {fault:?} {reaction:?}");
             moving.host.put(&value);
             if has_data {
-                moving.renumber()
+                moving.renumber();
             } else {
-                moving.replace_machine()
+                moving.replace_machine();
             }
 
             let earlier = read_journal(&moving.host);
