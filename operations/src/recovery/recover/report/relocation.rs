@@ -123,10 +123,12 @@ pub(crate) fn own_join_instruction(
     why: &str,
 ) -> RecoverInstruction {
     let own_urls = facts.member.as_ref().map_or("", |member| &member.peer_urls);
-    let is_unlisted = facts.serving_peer().is_some_and(|(_, status)| {
-        !status.members.iter().any(|member| has_any_peer_url(member, own_urls))
+    let listed = facts.serving_peer().map_or(&[][..], |(_, status)| &status.members);
+    let is_unlisted = !listed.iter().any(|member| has_any_peer_url(member, own_urls));
+    let lost = facts.peers.iter().filter(|peer| {
+        let is_member = listed.iter().any(|member| member.name == peer.member.name);
+        is_unlisted && is_member && !peer.is_former_member && !peer.state.is_running()
     });
-    let lost = facts.current_peers().filter(|peer| is_unlisted && !peer.state.is_running());
     let lost: Vec<_> = lost.map(|peer| peer.member.name.as_str()).collect();
 
     let mut command = request.add_move_flags(join.command());
