@@ -4,6 +4,8 @@ use std::fs::File;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use etcdr_restore_engine::durable;
+
 use super::health::TOMBSTONE;
 use super::server::{NAME_FILE, Server};
 use crate::Error;
@@ -23,7 +25,7 @@ pub(super) fn prepare_files(server: &Server, journal_dir: &Path) -> Result<(), E
     }
     for file in &files {
         let backdated = File::open(&file.path).and_then(|file| file.set_modified(UNIX_EPOCH));
-        backdated.map_err(host_file_error(&file.path))?;
+        backdated.and_then(|()| durable::sync(&file.path)).map_err(host_file_error(&file.path))?;
     }
 
     write_synced(&server.path(NAME_FILE), server.unit.settings.name(), 0o600)?;
