@@ -48,7 +48,9 @@ fn only_a_steady_file_or_a_snapshot_shows_corruption() {
             &["snapshot", "get", &file, "/marked"],
             &["restore", "--file", &file, "--data-dir", &target],
         ];
-        let is_called_corrupt = || host.run(&[]).stdout_text().contains("no usable database");
+        // A diagnosis reads every page of a serving member only if it may be restored.
+        let is_called_corrupt =
+            || host.run(&["--restore"]).stdout_text().contains("no usable database");
         for command in commands {
             host.backup.run(command).assert_code(20);
         }
