@@ -186,7 +186,8 @@ def saved_certificates_expired():
     marker, _ = cp1.write()
     cp1.run(
         f"""set -e; echo "{config}" > short.yaml; kubeadm certs renew all --config short.yaml
-        openssl x509 -in {kubelet} -CA {PKI}/ca.crt -CAkey {PKI}/ca.key -days -1 > expired.pem
+        openssl req -new -key {kubelet} -subj /O=system:nodes/CN=system:node:cp1 |
+            openssl x509 -req -CA {PKI}/ca.crt -CAkey {PKI}/ca.key -days -1 > expired.pem
         openssl pkey -in {kubelet} >> expired.pem; cat expired.pem > {kubelet}"""
     )
     cp1.run(SAVE, SUCCESS)

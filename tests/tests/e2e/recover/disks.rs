@@ -84,7 +84,9 @@ fn database_on_a_bind_mount_needs_room_for_its_copy() {
             "mkdir disk; mount -t tmpfs none disk; mv etcd kubernetes disk; ln -s disk/* .",
         );
         // A copy has the full size of the file, whereas a restore needs only its pages.
-        shell(&host, "truncate -s 200m etcd/member/snap/db; mount -o remount,size=300m disk");
+        shell(&host, "truncate -s 50m etcd/member/snap/db");
+        let size = "$(($(df -m --output=used disk | tail -n 1) + 100))m";
+        shell(&host, &format!("mount --options-mode=ignore -o remount,size={size} disk"));
 
         let preview = || host.run(&["--restore", "--dry-run", "--warnings-ok"]);
         preview().assert_ok();
