@@ -23,6 +23,7 @@ const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 /// The gauge of the auth revision, which etcd exports since 3.4.8.
 const AUTH_REVISION_METRIC: &str = "etcd_debugging_auth_revision";
 const ACTIVE_PEERS_METRIC: &str = "etcd_network_active_peers";
+const PEER_BYTES_METRIC: &str = "etcd_network_peer_received_bytes_total";
 const START_TIME_METRIC: &str = "process_start_time_seconds";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
@@ -204,17 +205,20 @@ fn parse_start_time(text: &[u8]) -> Option<i64> {
     float_to_count(find_metric_value(text, START_TIME_METRIC)?.ceil())?.try_into().ok()
 }
 
-fn parse_connected_peers(text: &[u8]) -> Vec<MemberId> {
-    let parse_peer = |line: &str| {
-        let (id, _) = line.split_once("Remote=\"")?.1.split_once('"')?;
-        let id = MemberId(u64::from_str_radix(id, 16).ok()?);
-        (parse_metric_value(line)? > 0.0).then_some(id)
-    };
+fn parse_connected_peers(text: &[u8]) -> Vec<(MemberId, Option<u64>)> {
     let text = String::from_utf8_lossy(text);
-    text.lines()
-        .filter(|line| metric_name(line) == ACTIVE_PEERS_METRIC)
-        .filter_map(parse_peer)
-        .collect()
+    let by_peer = |name: &str, label: &str| -> Vec<(MemberId, u64)> {
+        let parse = |line: &str| {
+            let (id, _) = line.split_once(&format!("{label}=\""))?.1.split_once('"')?;
+            let id = MemberId(u64::from_str_radix(id, 16).ok()?);
+            Some((id, float_to_count(parse_metric_value(line)?)?))
+        };
+        text.lines().filter(|line| metric_name(line) == name).filter_map(parse).collect()
+    };
+    let received = by_peer(PEER_BYTES_METRIC, "From");
+    let bytes_from = |id| received.iter().find(|(from, _)| *from == id).map(|(_, bytes)| *bytes);
+    let active = by_peer(ACTIVE_PEERS_METRIC, "Remote").into_iter().filter(|(_, count)| *count > 0);
+    active.map(|(id, _)| (id, bytes_from(id))).collect()
 }
 
 fn find_metric_value(text: &[u8], name: &str) -> Option<f64> {
@@ -290,11 +294,14 @@ impl Metrics {
         fetch_and_parse(options, url, |text| Ok(parse_start_time(text))).await
     }
 
-    /// Fetches the members to which a member has a Raft connection, from its client endpoint.
+    /// Fetches the members to which a member has a Raft connection, each with the bytes that it
+    /// has received from them.
     ///
     /// # Errors
     /// See [`Metrics::read`].
-    pub async fn read_connected_peers(options: &ConnectOptions) -> Result<Vec<MemberId>, Error> {
+    pub async fn read_connected_peers(
+        options: &ConnectOptions,
+    ) -> Result<Vec<(MemberId, Option<u64>)>, Error> {
         fetch_and_parse(options, None, |text| Ok(parse_connected_peers(text))).await
     }
 }
@@ -351,8 +358,9 @@ go_info{version=\"a } b\"} 1
     fn only_active_peers_are_connected() {
         let text = r#"etcd_network_active_peers{Local="1",Remote="a"} 1
 etcd_network_active_peers{Local="1",Remote="b"} 0
+etcd_network_peer_received_bytes_total{From="a"} 1.5e+06
 etcd_network_disconnected_peers_total{Local="1",Remote="b"} 1"#;
-        assert_eq!(parse_connected_peers(text.as_bytes()), [MemberId(0xa)]);
+        assert_eq!(parse_connected_peers(text.as_bytes()), [(MemberId(0xa), Some(1_500_000))]);
     }
 
     #[test]

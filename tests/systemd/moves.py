@@ -81,6 +81,11 @@ def one_other_machine():
     for flags in (f"--restore {give_up}", f"--join http://{address('e1')}:2379 --give-up e3"):
         run("e4", f"etcdr recover --move-from e3 {flags} --yes", [NOT_COVERED])
         run("e4", f"test ! -e {DATA_DIR} && ! grep -r 10.98 /etc/default")
+    # Now only the leader shows that e3 is alive.
+    run("e3", "etcdctl move-leader $(etcdctl member list | grep ' e1,' | cut -d, -f1) || true")
+    run("e4", f"ip route add unreachable {address('e3')}")
+    refusal = run("e4", f"etcdr recover --move-from e3 {flags} --yes", [1]).stderr
+    check("is running" in refusal, "a member that the leader hears from is given up")
     check_cluster(*ALL)
     cluster("power-off", "e4")
 

@@ -24,6 +24,8 @@ use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for a response from one member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which a live member answers several heartbeats.
+const HEARTBEAT_WATCH_TIME: Duration = Duration::from_secs(3);
 /// The maximum number of endpoints or members to query.
 const MAX_QUERIED_MEMBERS: usize = 32;
 
@@ -354,15 +356,27 @@ impl OtherMembers {
         &self.serving_ids
     }
 
-    /// Returns the leader and the members that it is connected to, if its metrics can be read.
+    /// Returns the leader and the members that it hears from, if its metrics can be read.
     pub(crate) async fn connected_to_leader(&self) -> Option<Vec<MemberId>> {
+        let mut peers = self.read_peers_of_leader().await?;
+        // etcd keeps its connection to a machine without power until TCP gives up, for minutes.
+        if peers.iter().any(|(id, _)| !self.serving_ids.contains(id)) {
+            tokio::time::sleep(HEARTBEAT_WATCH_TIME).await;
+            if let Some(mut later) = self.read_peers_of_leader().await {
+                later.retain(|peer @ (_, bytes)| bytes.is_none() || !peers.contains(peer));
+                peers = later;
+            }
+        }
+        Some(peers.into_iter().map(|(id, _)| id).chain(self.leader).collect())
+    }
+
+    async fn read_peers_of_leader(&self) -> Option<Vec<(MemberId, Option<u64>)>> {
         let leader = self.members.iter().find(|member| Some(member.id) == self.leader)?;
         for url in &leader.client_urls {
             let connect = self.connect_options.with_endpoint(url);
             let read = response_timeout(QUERY_TIMEOUT, Metrics::read_connected_peers(&connect));
-            if let Ok(Ok(mut connected)) = read.await {
-                connected.push(leader.id);
-                return Some(connected);
+            if let Ok(Ok(peers)) = read.await {
+                return Some(peers);
             }
         }
         None

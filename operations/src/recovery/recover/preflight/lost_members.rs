@@ -56,7 +56,8 @@ async fn examine_cluster(
     let (own, peers): (Vec<_>, Vec<_>) =
         others.members().iter().partition(|it| has_any_peer_url(it, &host.peer_urls));
     let is_serving = |member: &Member| others.serving_ids().contains(&member.id);
-    let connected = if peers.iter().all(|it| is_serving(it)) {
+    let is_plain_rejoin = !own.is_empty() && removable.is_empty();
+    let connected = if is_plain_rejoin || peers.iter().all(|it| is_serving(it)) {
         None
     } else {
         others.connected_to_leader().await
