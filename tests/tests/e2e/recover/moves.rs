@@ -25,7 +25,11 @@ fn change_address(verb: &str, address: &str) {
 impl MovingHost {
     pub(super) fn new(addresses: [&'static str; 2]) -> Self {
         change_address("add", addresses[0]);
-        Self { host: Host::at(addresses[0]), addresses }
+        let host = Host::at(addresses[0]);
+        // A database without any write counts as that of a new machine.
+        host.put("first");
+        host.wait_for_flush();
+        Self { host, addresses }
     }
 
     /// Reboots the host with its other address.
