@@ -1,8 +1,5 @@
 //! Compares the CPU time of a save and a restore with that of another build of etcdr.
 
-use std::ffi::OsStr;
-use std::process::Command;
-
 use anyhow::Context as _;
 use etcdr_node::{Client, ConnectOptions};
 use serde_json::json;
@@ -15,7 +12,7 @@ const ARCHIVED_CHANGES: u64 = 2000;
 
 /// Measures both builds in turn, on one etcd and one repository with a change archive.
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<serde_json::Value> {
-    let baseline = std::env::var_os("ETCDR_BENCH_BASELINE").context("set ETCDR_BENCH_BASELINE")?;
+    let baseline = settings.baseline.as_ref().context("set ETCDR_BENCH_BASELINE")?;
     let megabytes = *settings.megabytes.last().context("no database size")?;
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
@@ -26,16 +23,16 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<serde_json::Value
     let repo = BenchRepository::init(settings, dir)?;
     streaming::archive_changes(settings, &repo, (&endpoint, &client), ARCHIVED_CHANGES).await?;
 
-    let builds = [settings.etcdr.clone().into_os_string(), baseline];
+    let builds = [&settings.etcdr, baseline];
     let mut saves = ["save", "save, baseline"].map(Samples::new);
     let mut restores = ["restore", "restore, baseline"].map(Samples::new);
     let target = dir.join("restored");
     for _ in 0..settings.rounds {
         for ((build, save), restore) in builds.iter().zip(&mut saves).zip(&mut restores) {
-            let mut command = with_program(&repo.etcdr(settings), build);
+            let mut command = repo.command(build);
             save.push(measure(command.args(["snapshot", "save", "--endpoints", &endpoint]))?);
 
-            let mut command = with_program(&repo.etcdr(settings), build);
+            let mut command = repo.command(build);
             command.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(&target);
             restore.push(measure(&mut command)?);
             std::fs::remove_dir_all(&target)?;
@@ -55,12 +52,4 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<serde_json::Value
             ("restore cpu / baseline", ratio(&restores), "<= 1.05"),
         ]),
     }))
-}
-
-/// Returns a command with the arguments and the environment of `command`.
-fn with_program(command: &Command, program: &OsStr) -> Command {
-    let mut copy = Command::new(program);
-    copy.args(command.get_args());
-    copy.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    copy
 }

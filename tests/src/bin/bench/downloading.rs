@@ -3,19 +3,21 @@
 //! The peer is rclone with its defaults, followed by `etcdutl snapshot restore`. It downloads a
 //! plain snapshot file, and cannot restore the hour of changes that follows the snapshot.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use chrono::Utc;
+use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::local::LocalFile;
 use etcdr_tests::downloads::StoredRepository;
 use etcdr_tests::memory_bucket::{self, MemoryBucket, Object};
 use etcdr_tests::{process, used};
 use serde_json::{Value, json};
 
 use crate::measure::{Samples, check_goals, measure};
-use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, streaming};
+use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, configured_compression, streaming};
 
 pub(crate) const BUCKET_DELAY: Duration = Duration::from_millis(50);
 pub(crate) const CONNECTION_BYTES_PER_SECOND: u32 = 50_000_000;
@@ -24,6 +26,7 @@ pub(crate) const PLAIN_OBJECT: &str = ":s3:bucket/plain.db";
 /// The Kubernetes API server compacts every five minutes.
 const COMPACTION_INTERVAL_SECONDS: usize = 300;
 const COMPACTIONS_PER_HOUR: usize = 12;
+const RESTORE_NOW: &str = "restore now --kubernetes";
 
 /// Runs the benchmark for each size, and compares the time per byte of the last and the first.
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
@@ -53,50 +56,77 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
     let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
     println!("\n== {megabytes} MB and an hour of changes, from a bucket 50 ms away ==");
-    let repo = BenchRepository::init(settings, dir)?;
-    let plain_file = dir.join("plain.db");
-    let revision = archive_an_hour(settings, &repo, megabytes, &plain_file).await?;
+    let data_dir = std::env::var_os("ETCDR_BENCH_DATA").map_or(dir.to_owned(), PathBuf::from);
+    let (repo, size) = open_or_generate(settings, &data_dir, megabytes).await?;
 
-    let stored = StoredRepository::read(&dir.join("repository"));
-    let plain = Object { bytes: std::fs::read(&plain_file)?.into(), modified: Utc::now() };
-    let size = plain.bytes.len() as u64;
-    std::fs::remove_file(&plain_file)?;
+    let stored = StoredRepository::read(&repo.dir.join("repository"));
     let bucket = stored.serve();
-    bucket.contents().objects.insert("plain.db".to_owned(), plain);
     bucket.contents().delay = BUCKET_DELAY;
     bucket.contents().bytes_per_second = Some(CONNECTION_BYTES_PER_SECOND);
+
+    let plain_file = dir.join("plain.db");
+    let has_peer = std::env::var_os("ETCDR_BENCH_NO_PEER").is_none();
+    if has_peer {
+        measure(repo.etcdr(settings).args(["snapshot", "export", "latest"]).arg(&plain_file))?;
+        let plain = Object { bytes: std::fs::read(&plain_file)?.into(), modified: Utc::now() };
+        std::fs::remove_file(&plain_file)?;
+        bucket.contents().objects.insert("plain.db".to_owned(), plain);
+    }
 
     let mut rclone = Samples::new("rclone copyto");
     let mut etcdutl = Samples::new("etcdutl snapshot restore");
     let mut latest = Restores::new("restore latest");
-    let mut now = Restores::new("restore now --kubernetes");
+    let mut now = Restores::new(RESTORE_NOW);
+    let mut baseline =
+        Restores { samples: Samples::new("now, baseline"), ..Restores::new(RESTORE_NOW) };
     let target = dir.join("restored");
     for _ in 0..settings.rounds {
-        rclone.push(measure(rclone_copy(&bucket).arg(PLAIN_OBJECT).arg(&plain_file))?);
-        let mut restore = Command::new(settings.tool("etcdutl"));
-        restore.args(["snapshot", "restore"]).arg(&plain_file).arg("--data-dir").arg(&target);
-        etcdutl.push(measure(&mut restore)?);
-        std::fs::remove_file(&plain_file)?;
-        std::fs::remove_dir_all(&target)?;
+        if has_peer {
+            rclone.push(measure(rclone_copy(&bucket).arg(PLAIN_OBJECT).arg(&plain_file))?);
+            let mut restore = Command::new(settings.tool("etcdutl"));
+            restore.args(["snapshot", "restore"]).arg(&plain_file).arg("--data-dir").arg(&target);
+            etcdutl.push(measure(&mut restore)?);
+            std::fs::remove_file(&plain_file)?;
+            std::fs::remove_dir_all(&target)?;
+        }
 
         latest.run(repo.etcdr(settings), &bucket, &target)?;
         now.run(repo.etcdr(settings), &bucket, &target)?;
+        if let Some(binary) = &settings.baseline {
+            baseline.run(repo.command(binary), &bucket, &target)?;
+        }
     }
 
-    let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(revision)];
-    Ok(report(size, stored_bytes, [&rclone, &etcdutl], [&latest, &now]))
+    let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(i64::MAX)];
+    Ok(report(size, stored_bytes, [&rclone, &etcdutl, &baseline.samples], [&latest, &now]))
 }
 
-/// Saves a used database to `plain_file` and to the repository, and archives an hour of changes.
-/// Returns the last revision.
+/// Returns a repository under `data_dir`, and the size of its snapshot's database. Generates it,
+/// unless an earlier run has.
+async fn open_or_generate(
+    settings: &Settings,
+    data_dir: &Path,
+    megabytes: u64,
+) -> anyhow::Result<(BenchRepository, u64)> {
+    let dir = data_dir.join(format!("{megabytes}-{:?}", configured_compression()?));
+    let size_file = dir.join("size");
+    if !size_file.exists() {
+        std::fs::create_dir_all(&dir)?;
+        let repo = BenchRepository::init(settings, &dir)?;
+        std::fs::write(&size_file, archive_an_hour(settings, &repo, megabytes).await?.to_string())?;
+    }
+    Ok((BenchRepository { dir }, std::fs::read_to_string(size_file)?.parse()?))
+}
+
+/// Saves a used database to the repository, and archives an hour of changes. Returns the size of
+/// the saved database.
 async fn archive_an_hour(
     settings: &Settings,
     repo: &BenchRepository,
     megabytes: u64,
-    plain_file: &Path,
-) -> anyhow::Result<i64> {
+) -> anyhow::Result<u64> {
     let mut etcd = UsedEtcd::start(settings, &repo.dir, megabytes, &[NO_FSYNC]).await?;
-    etcd.save_plain(settings, plain_file)?;
+    let size = Db::open(LocalFile::open(&repo.dir.join("source/member/snap/db"))?)?.size();
     let client = used::connect(&etcd.endpoint).await;
     let mut agent = streaming::start_archiving(settings, repo, (&etcd.endpoint, &client)).await?;
 
@@ -107,11 +137,10 @@ async fn archive_an_hour(
         ensure!(gaps == 0, "the change archive has a gap");
     }
 
-    let revision = client.current_revision().await?;
     drop(agent);
     etcd.cluster.stop().await?;
     std::fs::remove_dir_all(repo.dir.join("source"))?;
-    Ok(revision.0)
+    Ok(size)
 }
 
 /// Returns a command that copies a file. Its source and destination are missing.
@@ -153,10 +182,10 @@ impl Restores {
 fn report(
     size: u64,
     [snapshot_bytes, stored_bytes]: [u64; 2],
-    [rclone, etcdutl]: [&Samples; 2],
+    [rclone, etcdutl, baseline]: [&Samples; 3],
     [latest, now]: [&Restores; 2],
 ) -> Value {
-    let samples = [rclone, etcdutl, &latest.samples, &now.samples];
+    let samples = [rclone, etcdutl, &latest.samples, &now.samples, baseline];
     samples.iter().for_each(|samples| samples.print(size));
     let [plain_mb, snapshot_mb, stored_mb, latest_mb, now_mb] =
         [size, snapshot_bytes, stored_bytes, latest.downloaded_bytes, now.downloaded_bytes]
@@ -168,11 +197,12 @@ fn report(
 
     let peer = rclone.median() + etcdutl.median();
     let (latest_goal, now_goal) =
-        if plain_mb / snapshot_mb > 2.0 { ("<= 0.35", "<= 0.7") } else { ("<= 0.4", "<= 1.3") };
+        if plain_mb / snapshot_mb > 2.0 { ("<= 0.35", "<= 0.6") } else { ("<= 0.4", "<= 1") };
     let peak = |restores: &Restores| restores.samples.peak_mib().unwrap_or(f64::NAN);
     let ratios = check_goals(&[
         ("latest / rclone and etcdutl", latest.samples.median() / peer, latest_goal),
         ("now / rclone and etcdutl", now.samples.median() / peer, now_goal),
+        ("now / baseline", now.samples.median() / baseline.median(), "<= 1.05"),
         ("latest, downloaded / stored", latest_mb / snapshot_mb, "-"),
         ("now, downloaded / stored", now_mb / stored_mb, "<= 1.2"),
         ("latest MiB", peak(latest), "<= 256"),

@@ -191,6 +191,8 @@ struct Settings {
     etcd: PathBuf,
     /// The path of the etcdr binary to measure.
     etcdr: PathBuf,
+    /// Another build of etcdr, which is measured in the same run.
+    baseline: Option<PathBuf>,
     /// The directory that the JSON results are written to.
     results_dir: PathBuf,
     /// The database sizes to measure, in MiB.
@@ -216,6 +218,7 @@ impl Settings {
                 &root.join("target/release/etcdr").to_string_lossy(),
             )
             .into(),
+            baseline: std::env::var_os("ETCDR_BENCH_BASELINE").map(PathBuf::from),
             results_dir: env_or(
                 "ETCDR_BENCH_RESULTS",
                 &root.join("bench-results").to_string_lossy(),
@@ -483,7 +486,11 @@ impl BenchRepository {
 
     /// Returns an `etcdr` command that uses this repository and its decryption key.
     fn etcdr(&self, settings: &Settings) -> Command {
-        let mut command = Command::new(&settings.etcdr);
+        self.command(&settings.etcdr)
+    }
+
+    fn command(&self, etcdr: &Path) -> Command {
+        let mut command = Command::new(etcdr);
         command
             .env("ETCDR_REPOSITORY", format!("file://{}", self.dir.join("repository").display()))
             .env("ETCDR_IDENTITY", self.dir.join("keys/identity.txt"))

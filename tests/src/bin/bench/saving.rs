@@ -41,7 +41,7 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
                 upload.median() / after_etcdctl(&rclone),
                 "<= 0.8",
             ),
-            ("restore / etcdutl", restore.median() / etcdutl.median(), "-"),
+            ("restore / etcdutl", restore.median() / etcdutl.median(), "<= 1"),
             ("drill / restore", drill.median() / restore.median(), "<= 5"),
         ];
 
