@@ -124,7 +124,7 @@ const fn describe_cluster_situation(situation: Situation) -> &'static str {
         Situation::PeerIsNewer => "another host has newer data",
         Situation::PeersUnqueryable => "etcd is running but cannot be queried",
         Situation::ArchiveAdvancing => "the cluster is serving, but not reachable from this host",
-        Situation::NoSavedFiles => "no snapshot has this host's files",
+        Situation::NoSavedFiles => "the backups have only the files of other hosts",
         Situation::FilesLost | Situation::FilesMissing => "host files are missing",
         Situation::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
         Situation::KubeletStopped => "the kubelet is not running",
