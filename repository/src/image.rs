@@ -31,7 +31,6 @@ use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
 mod chunk_cache;
-mod hashing;
 mod index;
 pub(crate) mod opened;
 pub(crate) mod pieces;

@@ -1,100 +1,46 @@
-//! Computes the SHA-256 of chunks and segments in eight lanes.
-//!
-//! One hash is sequential, but the lanes can be filled in two ways. A save hashes eight chunks side
-//! by side. And bytes that this process has hashed before, as in a read-back or a second pass, are
-//! hashed in eight sections, each from the state that the first hash had there.
+//! Computes the SHA-256 of the chunks of a save in eight lanes. One hash is sequential, but eight
+//! chunks can be hashed side by side.
 
-use std::array::from_fn;
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::collections::VecDeque;
 
 use etcdr_schemas::{RunningSha256, Sha256Digest, Sha256State};
 
 use crate::buffers::BufferPool;
+use crate::known_digests::Fingerprint;
 
 const LANES: usize = Sha256State::SECTIONS;
 /// With fewer lanes in use, hashing them in turn is as fast.
 const MIN_USEFUL_LANES: usize = 3;
-const SHA256_BLOCK_BYTES: usize = 64;
-/// The size below which a second hash is too cheap to remember states for.
-const MIN_REMEMBERED_BYTES: usize = 256 << 10;
-/// The number of digests whose states are remembered. They cover 16 GiB of chunks, and take 2 MB.
-const MAX_REMEMBERED_DIGESTS: usize = 4096;
 
-/// The state at the start of each section.
-type SectionStates = [Sha256State; LANES];
-
-/// Returns the states that led to each recent digest. They affect only speed, never a result.
-fn remembered() -> MutexGuard<'static, BTreeMap<Sha256Digest, SectionStates>> {
-    static STATES: Mutex<BTreeMap<Sha256Digest, SectionStates>> = Mutex::new(BTreeMap::new());
-    STATES.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the SHA-256 of `bytes`. This is faster if it is `expected`, and was computed before.
-pub(crate) fn digest_expecting(bytes: &[u8], expected: Sha256Digest) -> Sha256Digest {
-    if bytes.len() < MIN_REMEMBERED_BYTES {
-        return Sha256Digest::of(bytes);
-    }
-    let states = remembered().get(&expected).copied();
-    states.and_then(|states| digest_from_states(bytes, states)).unwrap_or_else(|| {
-        let (sections, rest) = split_into_sections(bytes);
-        let mut hasher = SectionHasher::default();
-        sections.into_iter().for_each(|section| hasher.add(section));
-        hasher.finish(rest)
-    })
-}
-
-/// Returns the SHA-256 of `bytes`, or `None` if its sections do not lead from state to state.
-fn digest_from_states(bytes: &[u8], states: SectionStates) -> Option<Sha256Digest> {
-    let (sections, rest) = split_into_sections(bytes);
-    let ends = Sha256State::advance_sections(states, sections);
-    let mut hasher = RunningSha256::new();
-    for ((start, end), section) in states.into_iter().zip(ends).zip(sections) {
-        if hasher.state() != Some(start) {
-            return None;
-        }
-        hasher.skip(section.len() as u64, end);
-    }
-    hasher.update(rest);
-    Some(hasher.finish())
-}
-
-/// Returns equal sections of whole blocks, and the few bytes that follow them.
-fn split_into_sections(mut bytes: &[u8]) -> ([&[u8]; LANES], &[u8]) {
-    let len = bytes.len() / LANES / SHA256_BLOCK_BYTES * SHA256_BLOCK_BYTES;
-    let sections = from_fn(|_| bytes.split_off(..len).unwrap_or_default());
-    (sections, bytes)
-}
-
-/// A hasher that remembers the states between the sections of its input.
+/// A hasher whose digest the read-back can recognize.
 #[derive(Default)]
 struct SectionHasher {
     hasher: RunningSha256,
-    states: Vec<Sha256State>,
+    fingerprint: Fingerprint,
+    sections: usize,
 }
 
 impl SectionHasher {
     fn add(&mut self, section: &[u8]) {
-        self.states.extend(self.hasher.state());
+        self.count(section);
         self.hasher.update(section);
     }
 
     /// Adds a section that has been hashed from the current state to `end`.
     fn add_hashed(&mut self, section: &[u8], end: Sha256State) {
-        self.states.extend(self.hasher.state());
+        self.count(section);
         self.hasher.skip(section.len() as u64, end);
     }
 
+    fn count(&mut self, section: &[u8]) {
+        self.sections += 1;
+        self.fingerprint.add(section);
+    }
+
     fn finish(mut self, rest: &[u8]) -> Sha256Digest {
-        self.hasher.update(rest);
+        self.add(rest);
         let digest = self.hasher.finish();
-        if let Ok(states) = self.states.try_into() {
-            let mut remembered = remembered();
-            if remembered.len() >= MAX_REMEMBERED_DIGESTS {
-                remembered.clear();
-            }
-            remembered.insert(digest, states);
-        }
+        self.fingerprint.remember(digest);
         digest
     }
 }
@@ -153,7 +99,7 @@ impl ChunkDigests {
             self.partial_section.clear();
         }
 
-        if chunk.hasher.states.len() + chunk.sections.len() == LANES {
+        if chunk.hasher.sections + chunk.sections.len() == LANES {
             self.lanes.push_back(std::mem::take(chunk));
             self.advance_lanes();
         }
@@ -198,7 +144,7 @@ impl ChunkDigests {
         }
         let Lane { mut hasher, sections } = self.partial_chunk;
         sections.iter().for_each(|section| hasher.add(section));
-        if !hasher.states.is_empty() || !self.partial_section.is_empty() {
+        if hasher.sections > 0 || !self.partial_section.is_empty() {
             self.digests.push(hasher.finish(&self.partial_section));
         }
         self.digests
@@ -232,29 +178,9 @@ mod tests {
                 assert_eq!(hasher.finish(), expected, "{len} {uses_lanes} {step}");
 
                 for (chunk, digest) in bytes.chunks_exact(CHUNK).zip(&expected) {
-                    let states = remembered().remove(digest).unwrap();
-                    assert_eq!(digest_from_states(chunk, states), Some(*digest));
+                    assert!(crate::known_digests::is_known(chunk, *digest));
                 }
             }
-        }
-    }
-
-    #[test]
-    fn remembered_states_hide_no_change_of_the_bytes() {
-        let bytes = distinct_bytes(MIN_REMEMBERED_BYTES + 77);
-        let digest = Sha256Digest::of(&bytes);
-        assert_eq!(digest_expecting(&bytes, digest), digest);
-        let states = remembered()[&digest];
-        assert_eq!(digest_from_states(&bytes, states), Some(digest));
-
-        let flipped = (0..=LANES).map(|section| {
-            let mut changed = bytes.clone();
-            changed[section * MIN_REMEMBERED_BYTES / LANES] ^= 1;
-            changed
-        });
-        let resized = [0, 78, 512].map(|extra| distinct_bytes(MIN_REMEMBERED_BYTES + extra));
-        for (case, changed) in flipped.chain(resized).enumerate() {
-            assert_eq!(digest_expecting(&changed, digest), Sha256Digest::of(&changed), "{case}");
         }
     }
 }

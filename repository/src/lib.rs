@@ -89,6 +89,8 @@
 //! ```
 
 mod deprecated;
+mod hashing;
+mod known_digests;
 mod lanes;
 pub mod layout;
 mod store;

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
-use crate::lanes::digest_expecting;
+use crate::known_digests::digest_expecting;
 use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
 use crate::scan::KeyPosition;

@@ -13,7 +13,8 @@ use etcdr_schemas::manifest::{Image, PieceList};
 
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
-use crate::lanes::{ChunkDigests, digest_expecting};
+use crate::known_digests::digest_expecting;
+use crate::lanes::ChunkDigests;
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 const DATA_CHUNK_BYTES: u32 = 4 << 20;

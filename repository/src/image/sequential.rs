@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 use crate::bridge;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
+use crate::hashing::Hasher;
 use crate::image::PlainChunks;
 use crate::image::age_file::copy_leading_bytes;
 use crate::image::opened::{CompressedDataReader, FrameDecompressor, OpenedSnapshotData};
@@ -237,7 +238,7 @@ struct HashingObjectReader {
     chunks: Option<BoxStream<'static, Result<Bytes>>>,
     runtime: Handle,
     current_chunk: Bytes,
-    hasher: RunningSha256,
+    hasher: Hasher,
     /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
@@ -246,7 +247,7 @@ impl HashingObjectReader {
     fn new(opened: &OpenedSnapshotData, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
         let chunks = Some(opened.stream_stored_bytes());
         let runtime = opened.runtime.clone();
-        Self { chunks, runtime, current_chunk: Bytes::new(), hasher: RunningSha256::new(), digest }
+        Self { chunks, runtime, current_chunk: Bytes::new(), hasher: Hasher::default(), digest }
     }
 
     /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each
@@ -265,7 +266,7 @@ impl BufRead for HashingObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         while self.current_chunk.is_empty() {
             let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
-                self.digest.get_or_init(|| self.hasher.clone().finish());
+                self.digest.get_or_init(|| std::mem::take(&mut self.hasher).finish());
                 break;
             };
             self.current_chunk = chunk;

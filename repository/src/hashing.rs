@@ -1,6 +1,6 @@
-//! The SHA-256 of a whole object of stored snapshot data.
+//! The SHA-256 of stored bytes: a whole object, a chunk or a segment.
 //!
-//! This digest needs no intermediate states, so it can use the assembly code of AWS-LC. On a CPU
+//! Such a digest needs no intermediate states, so it can use the assembly code of AWS-LC. On a CPU
 //! without SHA instructions, that is faster than [`etcdr_schemas::RunningSha256`].
 
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -18,7 +18,7 @@ const BATCH_BYTES: usize = 512 << 10;
 const MAX_QUEUED_BATCHES: usize = 2;
 
 /// An incremental SHA-256 hasher.
-pub(super) struct Hasher(Context);
+pub(crate) struct Hasher(Context);
 
 impl Default for Hasher {
     fn default() -> Self {
@@ -27,11 +27,11 @@ impl Default for Hasher {
 }
 
 impl Hasher {
-    pub(super) fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    pub(super) fn finish(self) -> Sha256Digest {
+    pub(crate) fn finish(self) -> Sha256Digest {
         let mut bytes = [0; Sha256Digest::LEN];
         bytes.iter_mut().zip(self.0.finish().as_ref()).for_each(|(to, from)| *to = *from);
         Sha256Digest::from_bytes(bytes)
@@ -39,7 +39,7 @@ impl Hasher {
 }
 
 /// A [`Hasher`] on its own thread, for use on the runtime's blocking threads.
-pub(super) struct BackgroundHasher {
+pub(crate) struct BackgroundHasher {
     batch: Vec<u8>,
     buffers: BufferPool,
     queue: SyncSender<Vec<u8>>,
@@ -47,7 +47,7 @@ pub(super) struct BackgroundHasher {
 }
 
 impl BackgroundHasher {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let (queue, batches) = sync_channel::<Vec<u8>>(MAX_QUEUED_BATCHES);
         let buffers = BufferPool::new(MAX_QUEUED_BATCHES + 2);
         let used_buffers = buffers.clone();
@@ -63,7 +63,7 @@ impl BackgroundHasher {
     }
 
     /// Adds `bytes` to the hash. Blocks while the queue is full.
-    pub(super) fn update(&mut self, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn update(&mut self, bytes: &[u8]) -> Result<()> {
         for part in bytes.chunks(BATCH_BYTES) {
             if self.batch.len() + part.len() > BATCH_BYTES {
                 self.queue.send(std::mem::take(&mut self.batch)).map_err(|_| Error::Stopped)?;
@@ -74,7 +74,7 @@ impl BackgroundHasher {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Result<Sha256Digest> {
+    pub(crate) fn finish(self) -> Result<Sha256Digest> {
         drop(self.queue);
         let mut hasher = bridge::block_on(&Handle::current(), self.task.join())?;
         hasher.update(&self.batch);
