@@ -751,8 +751,9 @@ pub(crate) fn parse_segment_directory(
 /// Parses a segment's first revision from its key.
 #[must_use]
 pub fn parse_stream_segment(key: &Path) -> Option<Revision> {
-    let name = key.filename()?;
-    let digits = name.strip_suffix(".seg.zst.age").or_else(|| name.strip_suffix(".seg.zst"))?;
+    let key: &str = key.as_ref();
+    let stem = key.strip_suffix(".seg.zst.age").or_else(|| key.strip_suffix(".seg.zst"))?;
+    let digits = stem.rsplit('/').next()?;
     let is_valid = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_valid.then(|| digits.parse().ok().map(Revision)).flatten()
 }

@@ -23,6 +23,8 @@ pub struct ArchiveTails {
     newest: BTreeMap<SegmentKind, BinaryHeap<Reverse<Entry>>>,
     /// The highest first revision of a segment that was not retained.
     dropped: BTreeMap<(HistoryId, SegmentKind), Revision>,
+    /// The directory of the previous segment, which most segments share, and what its name says.
+    last_directory: Option<(String, (HistoryId, SegmentKind))>,
 }
 
 /// A segment, ordered by the time at which it was stored.
@@ -71,7 +73,7 @@ impl ArchiveTails {
 
     pub(super) fn add_object(&mut self, cluster: &ClusterName, object: ObjectMeta) {
         let ObjectMeta { location: key, last_modified: modified, size, .. } = object;
-        let Some((history, kind)) = layout::parse_segment_directory(cluster, &key) else {
+        let Some((history, kind)) = self.parse_directory(cluster, &key) else {
             if let Some(history) = layout::parse_history(&key)
                 && key.prefix_matches(&layout::histories(cluster))
             {
@@ -91,6 +93,19 @@ impl ArchiveTails {
             let dropped = self.dropped.entry((oldest.history, kind)).or_default();
             *dropped = oldest.first.max(*dropped);
         }
+    }
+
+    fn parse_directory(
+        &mut self,
+        cluster: &ClusterName,
+        key: &Path,
+    ) -> Option<(HistoryId, SegmentKind)> {
+        let (directory, _) = key.as_ref().rsplit_once('/')?;
+        if self.last_directory.as_ref().is_none_or(|(last, _)| last != directory) {
+            let parsed = layout::parse_segment_directory(cluster, key)?;
+            self.last_directory = Some((directory.to_owned(), parsed));
+        }
+        self.last_directory.as_ref().map(|(_, parsed)| *parsed)
     }
 
     fn add_timeline(&mut self, history: HistoryId) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcdr_schemas::Diagnose as _;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt, TryStreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{
     ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion,
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::error::WRITE_OPERATION;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::store::retry::{RetryPolicy, with_retries, with_timeout};
+use crate::store::retry::{RetryPolicy, catch_panic, with_retries, with_timeout};
 
 /// A storage backend's support for conditional writes, which create an object only if it is absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,10 +64,12 @@ pub(crate) async fn next_entry(
     prefix: &Path,
     retry_policy: &RetryPolicy,
 ) -> Result<Option<ObjectMeta>> {
-    let next = async { listing.next().await.transpose() };
-    let Some(entry) = with_timeout(retry_policy, "list", prefix, next).await? else {
-        return Ok(None);
+    // Most entries are on a page that has arrived, and a timer costs more than such an entry.
+    let next = match catch_panic(listing.try_next()).now_or_never() {
+        Some(next) => next?.map_err(|error| Error::from_store_error("list", prefix, error))?,
+        None => with_timeout(retry_policy, "list", prefix, listing.try_next()).await?,
     };
+    let Some(entry) = next else { return Ok(None) };
     guard.check_entry(&entry.location).map_err(|reason| {
         let error = object_store::Error::Generic { store: "etcdr", source: reason.into() };
         Error::from_store_error("list", prefix, error).with_store_fault(StoreFault::Endless)

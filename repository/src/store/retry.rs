@@ -234,7 +234,7 @@ async fn catch_panic_and_flatten<T>(future: impl Future<Output = Result<T>>) -> 
 }
 
 /// Converts a panic in `future` into an error, so that a library's panic does not end the task.
-async fn catch_panic<T>(future: impl Future<Output = T>) -> Result<T> {
+pub(super) async fn catch_panic<T>(future: impl Future<Output = T>) -> Result<T> {
     AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| panic_to_error(panic.as_ref()))
 }
 
