@@ -305,7 +305,7 @@ impl<R: ReadAt> Db<R> {
     }
 
     /// Calls `visit` for each leaf below the page `root`, in key order.
-    fn walk_subtree(&self, root: u64, visit: &mut LeafCallback<'_>) -> Result<()> {
+    pub(super) fn walk_subtree(&self, root: u64, visit: &mut LeafCallback<'_>) -> Result<()> {
         let mut window = ReadWindow::default();
         let mut path = vec![ChildPageCursor { ids: vec![root], next: 0 }];
         // A page occurs at most once in a tree, so reading more pages than the file has indicates a

@@ -11,19 +11,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{BufWriter, Seek, SeekFrom};
-use std::ops::ControlFlow;
 use std::path::Path;
 
 use super::db::{ReadWindow, parse_inline_bucket_page};
 use super::meta::Meta;
-use super::page::{BUCKET_FLAG, Node};
+use super::page::BUCKET_FLAG;
 use super::writer::{
-    PageWriter, PushRecordError, TreeBuilder, TreeRoot, encode_bucket_value,
-    max_inline_bucket_bytes, write_meta_pages,
+    PageWriter, TreeBuilder, TreeRoot, encode_bucket_value, max_inline_bucket_bytes,
+    write_meta_pages,
 };
 use super::{Bucket, Db, Problem, Root};
 use crate::disk::local::LocalFile;
 use crate::{Error, Result};
+use merge::BucketMerger;
+
+mod merge;
 
 /// The page ID and first key of each child of a branch.
 type BranchChildren = Vec<(u64, Vec<u8>)>;
@@ -173,40 +175,22 @@ impl PatchWriter<'_> {
     ) -> Result<()> {
         let no_inserts = BTreeMap::new();
         let no_removals = BTreeSet::new();
-        let mut insert = self.patch.insert.get(name).unwrap_or(&no_inserts).iter().peekable();
-        let remove = self.patch.remove.get(name).unwrap_or(&no_removals);
-        let Self { db, out, .. } = self;
-        let bucket_error = |error: PushRecordError| error.into_bucket_error(name);
-
-        let is_inline = old.is_some_and(|old| matches!(old.root, Root::Inline { .. }));
-        let mut merge_leaf = |page, node: &Node<'_>| {
-            let rows = node.rows().collect::<Result<Vec<_>, _>>();
-            let rows = rows.map_err(|problem| db.page_error(page, problem))?;
-            if let (Some(first), Some(last)) = (rows.first(), rows.last())
-                && !is_inline
-                && insert.peek().is_none_or(|(key, _)| key.as_slice() > last.key)
-                && !rows.iter().any(|row| remove.contains(row.key))
-            {
-                tree.push_leaf(out, page, [first.key, last.key]).map_err(bucket_error)?;
-                return Ok(ControlFlow::Continue(()));
+        let height = match old {
+            Some(old @ Bucket { root: Root::Page(root), .. }) if self.db.last(old)?.is_some() => {
+                self.read_path_to_last_leaf(*root)?.1.len()
             }
-
-            for row in rows {
-                let mut is_kept = !remove.contains(row.key);
-                while let Some((key, value)) = insert.next_if(|(key, _)| key.as_slice() <= row.key)
-                {
-                    tree.push(out, 0, key, value).map_err(bucket_error)?;
-                    is_kept &= key != row.key;
-                }
-                if is_kept {
-                    tree.push(out, 0, row.key, row.value).map_err(bucket_error)?;
-                }
-            }
-            Ok(ControlFlow::Continue(()))
+            _ => 0,
         };
-
-        old.map_or(Ok(()), |old| db.walk_bucket(old, &mut merge_leaf))?;
-        insert.try_for_each(|(key, value)| tree.push(out, 0, key, value).map_err(bucket_error))
+        let merger = BucketMerger {
+            db: self.db,
+            name,
+            insert: self.patch.insert.get(name).unwrap_or(&no_inserts).iter().peekable(),
+            remove: self.patch.remove.get(name).unwrap_or(&no_removals),
+            tree,
+            out: &mut self.out,
+            pages_left: self.db.meta().high_water_mark,
+        };
+        merger.run(old, height)
     }
 
     /// Prepares `tree` for appending to `bucket`, without reading any leaf other than the last.
