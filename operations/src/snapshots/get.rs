@@ -19,7 +19,7 @@ use etcdr_restore_engine::replay::RowSource as _;
 use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KindChanges, StoredKey, UnreadRevisions};
-use etcdr_schemas::{ReadAt, SnapshotId};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 pub use crate::Error;
@@ -141,6 +141,15 @@ pub async fn read(
     selector: Selector,
     values: Values,
 ) -> Result<KeyMatches, Error> {
+    read_with_progress(source, selector, values, Arc::new(NoProgress)).await
+}
+
+pub(crate) async fn read_with_progress(
+    source: KeySource,
+    selector: Selector,
+    values: Values,
+    progress: Arc<dyn Progress>,
+) -> Result<KeyMatches, Error> {
     let stamp = source.stamp.clone();
     let result = spawn_blocking(move || {
         let search = KeySearch {
@@ -149,7 +158,7 @@ pub async fn read(
             omits_value: &|_| false,
             skips_version: &|_| false,
         };
-        let rows = source.open_mvcc_records()?;
+        let rows = source.open_mvcc_records()?.with_progress(progress);
 
         let image = source.snapshot_data.filter(|_| source.archived_changes.is_none());
         let search_index = |image: SealedImage| {

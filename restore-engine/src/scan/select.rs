@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use etcdr_schemas::report::UnreadRevisions;
-use etcdr_schemas::{Diagnose as _, ExitCode, ReadAt, Revision};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, ReadAt, Revision};
 
 use crate::error::DIVERGED_TIMELINE_MESSAGE;
 use crate::format::bolt::page::Node;
@@ -46,6 +46,7 @@ pub struct Rows<R> {
     workers: usize,
     archived_changes: Option<Changes>,
     includes_bumps: bool,
+    progress: Arc<dyn Progress>,
 }
 
 /// The archived changes that lead from a snapshot to a point in time.
@@ -67,7 +68,14 @@ impl<R: ReadAt> Rows<R> {
     pub fn open(source: R, changes: Option<Changes>, workers: usize) -> Result<Self> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
-        Ok(Self { db, bucket, workers, archived_changes: changes, includes_bumps: false })
+        let progress = Arc::new(NoProgress);
+        Ok(Self { db, bucket, workers, archived_changes: changes, includes_bumps: false, progress })
+    }
+
+    /// Reports each [`Self::select`] to `progress`.
+    #[must_use]
+    pub fn with_progress(self, progress: Arc<dyn Progress>) -> Self {
+        Self { progress, ..self }
     }
 
     /// Also selects the records with an empty key, which a restore writes to raise the revision.
@@ -96,11 +104,17 @@ impl<R: ReadAt> Rows<R> {
             (self.includes_bumps || !kv.key.is_empty()).then(|| choose(row_key, kv))?
         };
 
+        let progress = self.progress.as_ref();
+        progress.begin("search", Some(self.db.size()));
         walk_leaves(
             &self.db,
             &self.bucket,
             budget,
-            &RecordSelectionVisitor { select_record: &select_record, max_revision: up_to },
+            &RecordSelectionVisitor {
+                select_record: &select_record,
+                max_revision: up_to,
+                progress,
+            },
             &mut |leaves| {
                 for (_, leaf) in leaves {
                     let is_full = unread.len() == MAX_UNREADABLE_RANGES;
@@ -119,9 +133,12 @@ impl<R: ReadAt> Rows<R> {
                 Ok(ControlFlow::Continue(()))
             },
         )?;
+        progress.end();
 
         if let Some(changes) = &self.archived_changes {
+            progress.begin("changes", None);
             self.select_changes(changes, last_read, choose, take)?;
+            progress.end();
         }
 
         unread.retain(|range| range.first <= up_to);
@@ -139,6 +156,7 @@ impl<R: ReadAt> Rows<R> {
     ) -> Result<()> {
         let mut repeated = None;
         source(*up_to, &mut |row_key, message| {
+            self.progress.advance((RowKey::LEN + message.len()) as u64);
             let problem = "a change is not a valid KeyValue message";
             let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
             if row_key.main == last_read {
@@ -215,6 +233,7 @@ struct SelectedLeafRecords<T> {
 struct RecordSelectionVisitor<'a, T> {
     select_record: &'a Choose<'a, T>,
     max_revision: Revision,
+    progress: &'a dyn Progress,
 }
 
 impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
@@ -222,6 +241,7 @@ impl<T: Send> LeafVisitor for RecordSelectionVisitor<'_, T> {
     type Out = Option<SelectedLeafRecords<T>>;
 
     fn visit_leaf(&self, (): &mut (), _: u64, node: &Node<'_>) -> (Self::Out, usize) {
+        self.progress.advance(node.size());
         let mut records = Vec::new();
         let mut revision_range = None;
         let mut heap_bytes = 0;

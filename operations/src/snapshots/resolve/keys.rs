@@ -72,7 +72,9 @@ impl Resolver<'_> {
     ) -> Resolution<FoundKeys> {
         let search = async |keys: Result<Keys, Error>| {
             let Keys { source, is_corrupt, listed, .. } = keys?;
-            let matches = get::read(source, selector.clone(), values).await?;
+            let progress = Arc::clone(&self.progress);
+            let matches =
+                get::read_with_progress(source, selector.clone(), values, progress).await?;
             Ok(FoundKeys { matches, is_corrupt, listed })
         };
 
