@@ -22,6 +22,9 @@ pub trait ReadAt: Send + Sync {
     /// Returns `UnexpectedEof` if the range extends past the end, or any error from the underlying
     /// storage.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+
+    /// Announces that a pass has ended, so that the source can free its caches.
+    fn end_pass(&self) {}
 }
 
 impl ReadAt for [u8] {
@@ -56,6 +59,10 @@ impl<T: ReadAt + ?Sized> ReadAt for &T {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         (**self).read_exact_at(buf, offset)
     }
+
+    fn end_pass(&self) {
+        (**self).end_pass();
+    }
 }
 
 impl<T: ReadAt + ?Sized> ReadAt for Box<T> {
@@ -65,6 +72,10 @@ impl<T: ReadAt + ?Sized> ReadAt for Box<T> {
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         (**self).read_exact_at(buf, offset)
+    }
+
+    fn end_pass(&self) {
+        (**self).end_pass();
     }
 }
 

@@ -240,4 +240,8 @@ impl ReadAt for RandomImage {
         }
         self.read_into(buf, offset).map_err(Error::into_io)
     }
+
+    fn end_pass(&self) {
+        self.free_caches();
+    }
 }

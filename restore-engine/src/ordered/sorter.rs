@@ -1,16 +1,18 @@
 //! Puts records in revision order, given the size and the position of each leaf in advance.
 //!
 //! Consecutive leaves form a *region* that fits in memory. Each region has its own range of a
-//! temporary file, to which its records are appended in any order. The regions are then read back
-//! and sorted one at a time. The first region lies at the end of the file, so the file is truncated
-//! as the caller writes its output, and the two together need no more space than the output.
+//! temporary file, to which its records are appended in any order. A second thread then reads the
+//! regions back, one ahead of the caller. The first region lies at the end of the file, so the file
+//! is truncated as the caller writes its output, and the two need no more space than the output.
 
 use std::io;
+use std::sync::mpsc::channel;
 use std::sync::{Mutex, PoisonError};
 
 use etcdr_schemas::Progress;
 
 use super::Leaf;
+use crate::disk::pipe::read_ahead;
 use crate::disk::temporary::TemporaryFile;
 use crate::format::bolt::page::u32_at;
 use crate::scan::rows::{LeafRecordSummary, Row};
@@ -150,7 +152,7 @@ impl RecordSorter {
 
     /// Calls `visit` for each record in revision order. Reports that as `stage`, if given.
     pub(super) fn drain(
-        mut self,
+        self,
         visit: &mut dyn FnMut(Row<'_>) -> Result<()>,
         stage: Option<&'static str>,
         progress: &dyn Progress,
@@ -160,29 +162,61 @@ impl RecordSorter {
             progress.begin(stage, Some(self.regions.iter().map(|region| region.capacity).sum()));
         }
 
-        let mut stored = Vec::new();
-        for Region { offset, capacity, contents, .. } in std::mem::take(&mut self.regions) {
-            let (written, buffer) = contents.into_inner().unwrap_or_else(PoisonError::into_inner);
-            stored.resize(usize::try_from(written).unwrap_or_default(), 0);
-            let load = |file: &TemporaryFile| {
-                file.read_at(&mut stored, offset).and_then(|()| file.truncate(offset))
-            };
-            let loaded = progress.go_on().and(self.file.as_ref().map_or(Ok(()), load));
-            loaded.map_err(|source| Error::Source { source })?;
+        let Self { regions, file } = self;
+        let has_file = file.is_some();
+        let (recycle, recycled) = channel();
+        let mut loaded = regions
+            .into_iter()
+            .map(move |region| region.load(file.as_ref(), recycled.try_recv().unwrap_or_default()));
 
-            let mut records = Vec::new();
-            for mut bytes in [stored.as_slice(), buffer.as_slice()] {
-                while !bytes.is_empty() {
-                    records.push(take_record(&mut bytes).ok_or_else(changed_file_error)?);
-                }
+        let mut visit_all = |regions: &mut dyn Iterator<Item = io::Result<LoadedRegion>>| {
+            for region in regions {
+                let region =
+                    progress.go_on().and(region).map_err(|source| Error::Source { source })?;
+                region.visit_in_order(visit)?;
+                progress.advance(stage.map_or(0, |_| region.capacity));
+                // After the last region, the buffer is not needed.
+                let _ = recycle.send(region.stored);
             }
-            records.sort_unstable_by_key(|(index, ..)| *index);
-            for (index, raw, message) in records {
-                visit(Row::parse(index, raw, message)?)?;
-            }
-            progress.advance(stage.map_or(0, |_| capacity));
+            Ok(())
+        };
+        if has_file { read_ahead(loaded, 0, visit_all) } else { visit_all(&mut loaded) }
+    }
+}
+
+impl Region {
+    /// Reads the region into the buffer `stored`, and removes it from the file.
+    fn load(self, file: Option<&TemporaryFile>, mut stored: Vec<u8>) -> io::Result<LoadedRegion> {
+        let (written, unwritten) =
+            self.contents.into_inner().unwrap_or_else(PoisonError::into_inner);
+        stored.resize(usize::try_from(written).unwrap_or_default(), 0);
+        if let Some(file) = file {
+            file.read_at(&mut stored, self.offset)?;
+            file.truncate(self.offset)?;
         }
-        Ok(())
+        Ok(LoadedRegion { stored, unwritten, capacity: self.capacity })
+    }
+}
+
+/// The records of a region, in any order.
+struct LoadedRegion {
+    stored: Vec<u8>,
+    unwritten: Vec<u8>,
+    capacity: u64,
+}
+
+impl LoadedRegion {
+    fn visit_in_order(&self, visit: &mut dyn FnMut(Row<'_>) -> Result<()>) -> Result<()> {
+        let mut records = Vec::new();
+        for mut bytes in [self.stored.as_slice(), self.unwritten.as_slice()] {
+            while !bytes.is_empty() {
+                records.push(take_record(&mut bytes).ok_or_else(changed_file_error)?);
+            }
+        }
+        records.sort_unstable_by_key(|(index, ..)| *index);
+        records
+            .into_iter()
+            .try_for_each(|(index, raw, message)| visit(Row::parse(index, raw, message)?))
     }
 }
 

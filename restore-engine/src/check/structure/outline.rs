@@ -72,7 +72,7 @@ impl Outline {
 
     /// Like [`Self::structure`], for an outline that has been opened.
     pub(crate) fn intact_structure(db: &Db<Self>) -> Option<Structure> {
-        let budget = ScanBudget { answers: Self::RESULT_BUDGET_BYTES, ..1.into() };
+        let budget = ScanBudget { answers: Self::RESULT_BUDGET_BYTES, ..2.into() };
         let ignore_leaves = &mut |_| Ok(ControlFlow::Continue(()));
 
         let findings =
