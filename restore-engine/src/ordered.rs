@@ -138,6 +138,11 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         Ok(indexer.finish(db))
     }
 
+    /// Wraps `db` without reading it, for a caller that needs only the small buckets.
+    pub(crate) fn without_index(db: &'a Db<R>) -> Self {
+        Indexer::new(Revision(i64::MAX), None).finish(db)
+    }
+
     pub(crate) const fn db(&self) -> &'a Db<R> {
         self.db
     }
@@ -167,7 +172,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         let summaries = self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
         match (self.outline.as_ref().zip(summaries.as_ref()), &bucket.root) {
             (Some((outline, summaries)), Root::Page(_)) => {
-                let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..1.into() };
+                let budget =
+                    ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..READER_THREADS.into() };
                 let visitor = SummaryLookup { db: self.db, summaries, summarizer };
                 walk_leaves(outline, &bucket, budget, &visitor, consume)
             }
@@ -259,7 +265,11 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
                     drain(sort(batch, None)?, None)?;
                 }
             }
-            Some(sorted) => drain(sorted?, Some("rebuild"))?,
+            Some(sorted) => {
+                // The regions take over the memory of the source's caches.
+                self.db.source().end_pass();
+                drain(sorted?, Some("rebuild"))?;
+            }
         }
         progress.end();
         Ok(ScanTotals { records, checksum, last: last.into_inner() })

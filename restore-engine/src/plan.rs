@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
@@ -18,6 +19,7 @@ use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 use crate::format::membership::{InitialCluster, NewCluster, PeerUrl};
 use crate::kubernetes;
+use crate::restore::WrittenRecords;
 use crate::stream::{ExpectedChecksum, FileFormat, HashVerifier, RestoreSource};
 
 pub(crate) mod commands;
@@ -133,9 +135,17 @@ pub struct Plan {
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
     pub(crate) now: DateTime<Utc>,
+    pub(crate) written: Option<Arc<WrittenRecords>>,
 }
 
 impl Plan {
+    /// Adds the summary from the replay that wrote the source, which saves passes over the source.
+    /// The restore still reads its result back, and fails if the records differ from the summary.
+    #[must_use]
+    pub fn with_written(self, written: Option<Arc<WrittenRecords>>) -> Self {
+        Self { written, ..self }
+    }
+
     /// Returns the timestamp used in the names of staging directories and moved-aside directories.
     #[must_use]
     pub fn stamp(&self) -> String {
@@ -154,9 +164,8 @@ impl Plan {
     /// records in free pages. That is the case if this process has just written the source in
     /// defragmented form, and only the API servers' own keys are removed.
     pub(crate) fn may_patch_rebuild(&self) -> bool {
-        let selection = Selection { kubernetes: true, ..self.source_selection() };
-        self.written_history().is_some()
-            && selection.resolve(self.now).ok().flatten() == self.report.rebuild
+        self.written_history()
+            .is_some_and(|history| Selection::kubernetes_rebuild(history) == self.report.rebuild)
     }
 
     fn source_selection(&self) -> Selection {
@@ -247,6 +256,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     }
 
     Ok(Plan {
+        written: None,
         report,
         source,
         cluster,

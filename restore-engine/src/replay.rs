@@ -9,6 +9,7 @@ use std::io::{Seek, Write};
 use std::ops::ControlFlow;
 
 use etcdr_schemas::pb::disk::Lease;
+use etcdr_schemas::report::History;
 use etcdr_schemas::{Progress, ReadAt, Revision};
 use prost::Message as _;
 
@@ -18,6 +19,7 @@ use crate::format::bolt::{Bucket, Db};
 use crate::format::buckets::{self, meta};
 use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc, TakeRow};
 use crate::ordered::{IndexedDb, ScanTotals};
+use crate::restore::WrittenRecords;
 use crate::scan::hash::{HashKvFilter, LiveRecordSet};
 use crate::scan::keys::LiveRecordLimits;
 
@@ -90,12 +92,35 @@ pub struct ReplayTarget {
 }
 
 impl ReplayTarget {
-    /// Returns the limits up to which the hash and the compaction need each key's newest record.
-    fn live_record_limits(self) -> [Option<LiveRecordLimits>; 2] {
+    /// Returns the part of the revision history that the rebuilt database contains.
+    #[must_use]
+    pub fn history(self) -> History {
+        if self.compacted == Some(self.at) { History::Current } else { History::All }
+    }
+}
+
+/// The limits up to which each part of a replay needs the newest record of every key.
+#[derive(Debug, Clone, Copy)]
+struct NeededLiveRecords {
+    hash: Option<LiveRecordLimits>,
+    compaction: Option<LiveRecordLimits>,
+    summary: Option<LiveRecordLimits>,
+}
+
+impl NeededLiveRecords {
+    fn new(moment: ReplayTarget, wants_summary: bool) -> Self {
         let for_hash = |(at, compact)| HashKvFilter::required_live_record_limits(at, compact);
-        let for_compaction =
+        let up_to =
             |at: Revision| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 };
-        [self.hashed.and_then(for_hash), self.compacted.map(for_compaction)]
+        let hash = moment.hashed.and_then(for_hash);
+        let compaction = moment.compacted.map(up_to);
+        // The summary is not worth its own pass over the changes. Kubernetes always compacts.
+        let has_summary = wants_summary && (hash.is_some() || compaction.is_some());
+        Self { hash, compaction, summary: has_summary.then(|| up_to(moment.at)) }
+    }
+
+    fn limits(self) -> Vec<LiveRecordLimits> {
+        [self.hash, self.compaction, self.summary].into_iter().flatten().collect()
     }
 }
 
@@ -124,6 +149,21 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     out: W,
     progress: &dyn Progress,
 ) -> Result<ReplayOutput<W>> {
+    Ok(replay_and_summarize(base, source, moment, out, progress)?.0)
+}
+
+/// Like [`replay`]. Also returns a summary that makes a restore of `out` faster, unless that would
+/// take another pass or too much memory.
+///
+/// # Errors
+/// See [`replay`].
+pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
+    base: &Db<R>,
+    source: &mut dyn RowSource,
+    moment: ReplayTarget,
+    out: W,
+    progress: &dyn Progress,
+) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
     let mut out = Writer::create(out, base.page_size())?;
     let base_buckets = base.buckets()?;
     let mut hash = None;
@@ -133,7 +173,9 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     let names: BTreeSet<_> =
         base_buckets.iter().map(|bucket| bucket.name.as_slice()).chain(replaced).collect();
 
-    let (base, keys) = &first_pass::read(base, source, moment, progress)?;
+    let needed = NeededLiveRecords::new(moment, true);
+    let mut summary = None;
+    let (base, keys) = &first_pass::read(base, source, moment.at, &needed.limits(), progress)?;
     for name in names {
         out.bucket(name)?;
         if let Some(rows) = source.bucket(name) {
@@ -143,14 +185,30 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let mut write = |row: RowKey, message: &[u8]| {
+                let selection = RecordSelection::new(base, keys, source, moment, needed, progress)?;
+                summary = needed.summary.and_then(|_| WrittenRecords::new(moment.history()));
+                let mut write = |index, row: RowKey, message: &[u8]| {
                     // Records up to an earlier snapshot refer only to leases that it contains.
                     if moment.at < moment.snapshot || row.main > moment.snapshot {
                         usage.observe_record(row, message);
                     }
-                    row.with_encoded_bytes(|key| out.row(key, message))
+                    row.with_encoded_bytes(|key| {
+                        if let Some(records) = &mut summary
+                            && !records.add(key, message, selection.is_live(index))
+                        {
+                            summary = None;
+                        }
+                        out.row(key, message)
+                    })
                 };
-                hash = replay_key_bucket(base, keys, source, moment, Some(&mut write), progress)?;
+                hash = replay_key_bucket(
+                    base,
+                    &selection,
+                    source,
+                    moment,
+                    Some(&mut write),
+                    progress,
+                )?;
             }
             buckets::LEASE => {
                 let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
@@ -176,7 +234,7 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
         }
     }
 
-    Ok(ReplayOutput { out: out.finish()?, hash, guessed_ttls })
+    Ok((ReplayOutput { out: out.finish()?, hash, guessed_ttls }, summary))
 }
 
 /// Reads and checks the same records as [`replay`], and returns the HashKV that
@@ -191,8 +249,10 @@ pub fn replay_hash<R: ReadAt>(
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
     let moment = ReplayTarget { compacted: None, ..moment };
-    let (base, keys) = first_pass::read(base, source, moment, progress)?;
-    replay_key_bucket(&base, &keys, source, moment, None, progress)
+    let needed = NeededLiveRecords::new(moment, false);
+    let (base, keys) = first_pass::read(base, source, moment.at, &needed.limits(), progress)?;
+    let selection = RecordSelection::new(&base, &keys, source, moment, needed, progress)?;
+    replay_key_bucket(&base, &selection, source, moment, None, progress)
 }
 
 /// Decides which records survive the compaction, and which ones HashKV includes.
@@ -200,6 +260,8 @@ struct RecordSelection {
     /// The compact revision, and the records up to that revision that survive the compaction.
     compaction: Option<(Revision, LiveRecordSet)>,
     hash_kv: Option<HashKvFilter>,
+    /// The newest records at the target revision, if there is a summary.
+    live: Option<LiveRecordSet>,
 }
 
 impl RecordSelection {
@@ -210,24 +272,28 @@ impl RecordSelection {
         keys: &ChangedKeys,
         source: &mut dyn RowSource,
         moment: ReplayTarget,
+        needed: NeededLiveRecords,
         progress: &dyn Progress,
     ) -> Result<Self> {
         let ReplayTarget { compacted, hashed, .. } = moment;
-        let [hash_marks, compaction_marks] = moment.live_record_limits();
-        let marks: Vec<_> = hash_marks.into_iter().chain(compaction_marks).collect();
         let mut newest = LiveRecordSet::scan_for_each_limit(
             base.db().scratch_dir(),
             &|consume| base.visit_summaries(consume),
-            &marks,
+            &needed.limits(),
             &mut |up_to, visit| keys.visit(source, up_to, visit, progress),
         )?
         .into_iter();
 
-        let newest_for_hash = hash_marks.and_then(|_| newest.next());
+        let newest_for_hash = needed.hash.and_then(|_| newest.next());
         let hash_kv = hashed.map(|(at, compact)| HashKvFilter::new(at, compact, newest_for_hash));
+        let compaction = compacted.and_then(|up_to| Some((up_to, newest.next()?)));
         // If no key is live, a compaction removes nothing from the hash.
-        let compaction = compacted.zip(newest.next()).filter(|(_, newest)| newest.has_live_keys());
-        Ok(Self { compaction, hash_kv })
+        let compaction = compaction.filter(|(_, newest)| newest.has_live_keys());
+        Ok(Self { compaction, hash_kv, live: newest.next() })
+    }
+
+    fn is_live(&self, index: u32) -> bool {
+        self.live.as_ref().is_some_and(|live| live.is_newest(index))
     }
 
     fn survives(&self, index: u32, row: RowKey) -> bool {
@@ -242,25 +308,28 @@ impl RecordSelection {
     }
 }
 
+/// A callback that receives a record, and its position among the records before any are omitted.
+type WriteRecord<'a> = dyn FnMut(u32, RowKey, &[u8]) -> Result<()> + 'a;
+
 /// Passes the surviving records up to the target revision to `write`: first those of `base`, then
 /// the later ones from `source`. Returns the HashKV, if `moment` requests it.
 fn replay_key_bucket<R: ReadAt>(
     base: &IndexedDb<'_, R>,
-    keys: &ChangedKeys,
+    selection: &RecordSelection,
     source: &mut dyn RowSource,
     moment: ReplayTarget,
-    mut write: Option<&mut TakeRow<'_>>,
+    mut write: Option<&mut WriteRecord<'_>>,
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
-    let selection = RecordSelection::new(base, keys, source, moment, progress)?;
     let is_written = write.is_some();
     let is_wanted = |index, row| is_written && selection.survives(index, row);
-    let mut write = |row, message: &[u8]| write.as_mut().map_or(Ok(()), |it| it(row, message));
+    let mut write =
+        |index, row, message: &[u8]| write.as_mut().map_or(Ok(()), |it| it(index, row, message));
 
     let ScanTotals { records: mut next_index, mut checksum, last } = base.scan(
         &is_wanted,
         &|index, row| selection.is_hashed(index, row),
-        &mut |row| write(row.at, row.message),
+        &mut |row| write(row.index, row.at, row.message),
         progress,
     )?;
 
@@ -278,7 +347,7 @@ fn replay_key_bucket<R: ReadAt>(
         if selection.is_hashed(index, row) {
             checksum.update_with_record(row, message);
         }
-        if is_wanted(index, row) { write(row, message) } else { Ok(()) }
+        if is_wanted(index, row) { write(index, row, message) } else { Ok(()) }
     };
     read_changes(source, moment.at, &mut append, "replay", progress)?;
 

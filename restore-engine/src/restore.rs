@@ -36,6 +36,7 @@ pub use build::SourceBytes;
 #[expect(deprecated, reason = "it remains part of the public API")]
 pub use old_member::requests_after;
 pub use old_member::{OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries};
+pub use rebuild::WrittenRecords;
 pub use receipt::{receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};
 pub use targets::{TargetNotices, check_replaceable};

@@ -80,6 +80,7 @@ pub struct OpenedSource {
     temporary_file: Option<OutFile>,
     /// The version of a local source when it was opened.
     stamp: Option<FileStamp>,
+    written_records: Option<Arc<engine::WrittenRecords>>,
 }
 
 /// A restore that has been planned and is ready to run.
@@ -308,6 +309,7 @@ async fn open_written_point_in_time(
             .flatten()
             .collect(),
         taken_at: moment.at,
+        written_records: written.records.clone(),
         ..OpenedSource::new(spawn_blocking(inspect).await??, bytes)
     })
 }
@@ -332,6 +334,7 @@ impl OpenedSource {
             salvage: None,
             temporary_file: None,
             stamp: None,
+            written_records: None,
         }
     }
 
@@ -396,6 +399,7 @@ impl OpenedSource {
             salvage,
             temporary_file,
             stamp,
+            written_records,
         } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
@@ -417,7 +421,8 @@ impl OpenedSource {
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
 
-        let mut plan = plan::plan(RestoreRequest { source, options })?;
+        let mut plan =
+            plan::plan(RestoreRequest { source, options })?.with_written(written_records);
         // These notices come first, because they show whether this is the intended snapshot.
         plan.report.prepend_notices(notices);
         plan.report.salvage = salvage;

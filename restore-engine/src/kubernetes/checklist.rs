@@ -19,7 +19,7 @@ const MAX_ENCRYPTION_KEYS: usize = 1000;
 const MAX_OTHER_PREFIXES: usize = 20;
 
 /// A collector for the object and encryption key counts that the checklist reports.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ChecklistCounter {
     object_counts: BTreeMap<&'static str, u64>,
     encryption_key_counts: BTreeMap<(String, String), u64>,

@@ -40,6 +40,11 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Returns the rebuild that `--kubernetes` alone requires, which does not depend on the time.
+    pub(crate) fn kubernetes_rebuild(history: History) -> Option<PlannedRebuild> {
+        Self { kubernetes: true, history, ..Self::default() }.resolve(DateTime::UNIX_EPOCH).ok()?
+    }
+
     /// Returns the rebuild that this selection requires, or `None` if no rebuild is needed.
     ///
     /// # Errors

@@ -1,15 +1,19 @@
 //! Reads what a replay needs to select its records: an index of the snapshot, and the key of each
 //! change. Both are read at the same time if memory allows.
 
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use etcdr_schemas::{Progress, ReadAt, Revision};
 
-use super::{ReplayTarget, RowSource, read_changes};
+use super::{RowSource, read_changes};
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::mvcc::{RowKey, key_of};
 use crate::ordered::IndexedDb;
 use crate::scan::fingerprint::KeyFingerprint;
 use crate::scan::hash::TakeChangedKey;
+use crate::scan::keys::LiveRecordLimits;
 
 /// The number of changes whose keys are kept in memory, where they take 24 MiB.
 const MAX_KEPT_KEYS: usize = 1 << 19;
@@ -20,22 +24,61 @@ pub(super) struct ChangedKeys(Option<Vec<(RowKey, Option<KeyFingerprint>)>>);
 pub(super) fn read<'a, R: ReadAt>(
     base: &'a Db<R>,
     source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    at: Revision,
+    limits: &[LiveRecordLimits],
     progress: &dyn Progress,
 ) -> Result<(IndexedDb<'a, R>, ChangedKeys)> {
-    let index = || IndexedDb::read(base, moment.at, progress);
-    let limits = moment.live_record_limits().into_iter().flatten();
-    let up_to = limits.map(|limits| Revision(limits.as_of_revision)).max();
+    let up_to = limits.iter().map(|limits| Revision(limits.as_of_revision)).max();
     let Some(up_to) = up_to.filter(|_| source.can_be_read_with_base()) else {
-        return Ok((index()?, ChangedKeys(None)));
+        return Ok((IndexedDb::read(base, at, progress)?, ChangedKeys(None)));
     };
 
-    std::thread::scope(|scope| {
-        let indexing = scope.spawn(index);
-        // The source has noted which segment failed, so its error comes first.
-        let keys = ChangedKeys::read(source, up_to, MAX_KEPT_KEYS, progress)?;
-        Ok((indexing.join().map_err(|_| Error::Stopped)??, keys))
-    })
+    progress.begin("load", source.record_bytes().map(|bytes| bytes.saturating_add(base.size())));
+    let has_failed = &AtomicBool::new(false);
+    let side = || Side { progress, has_failed, was_stopped: false.into() };
+    let (index, keys) = std::thread::scope(|scope| {
+        let indexing = scope.spawn(|| side().run(|side| IndexedDb::read(base, at, side)));
+        let keys = side().run(|side| ChangedKeys::read(source, up_to, MAX_KEPT_KEYS, side));
+        (indexing.join().unwrap_or(Err(Error::Stopped)), keys)
+    });
+    progress.end();
+
+    // The source has noted which segment failed, so its error comes first.
+    let keys = keys?;
+    index?.zip(keys).ok_or(Error::Stopped)
+}
+
+/// One of two reads that report their progress as one stage, and stop if either fails.
+struct Side<'a> {
+    progress: &'a dyn Progress,
+    has_failed: &'a AtomicBool,
+    was_stopped: AtomicBool,
+}
+
+impl Side<'_> {
+    /// Returns the result of `read`, or `None` if the other side has stopped it.
+    fn run<T>(self, read: impl FnOnce(&dyn Progress) -> Result<T>) -> Result<Option<T>> {
+        let result = read(&self).inspect_err(|_| self.has_failed.store(true, Relaxed));
+        if self.was_stopped.into_inner() { Ok(None) } else { result.map(Some) }
+    }
+}
+
+impl Progress for Side<'_> {
+    fn begin(&self, _: &'static str, _: Option<u64>) {}
+
+    fn advance(&self, bytes: u64) {
+        self.progress.advance(bytes);
+    }
+
+    fn end(&self) {}
+
+    fn go_on(&self) -> io::Result<()> {
+        if self.has_failed.load(Relaxed) {
+            self.was_stopped.store(true, Relaxed);
+            return Err(io::Error::other("another read has failed"));
+        }
+        self.progress.go_on()
+    }
 }
 
 impl ChangedKeys {
@@ -46,13 +89,14 @@ impl ChangedKeys {
         progress: &dyn Progress,
     ) -> Result<Self> {
         let mut kept = Some(Vec::new());
-        source.rows(up_to, &mut |row, message| {
+        let mut keep = |row, message: &[u8]| {
             kept.take_if(|keys| keys.len() == max_keys);
             if let Some(keys) = &mut kept {
                 keys.push((row, fingerprint_of(message)));
             }
-            progress.go_on().map_err(|source| Error::Source { source })
-        })?;
+            Ok(())
+        };
+        read_changes(source, up_to, &mut keep, "changes", progress)?;
         Ok(Self(kept))
     }
 
@@ -82,13 +126,17 @@ fn fingerprint_of(message: &[u8]) -> Option<KeyFingerprint> {
 mod tests {
     use std::collections::BTreeMap;
     use std::io::Cursor;
+    use std::sync::Mutex;
+    use std::sync::atomic::AtomicU64;
+    use std::time::Duration;
 
     use etcdr_schemas::Hidden;
 
     use super::*;
+    use crate::format::bolt::Meta;
     use crate::format::bolt::writer::Writer;
     use crate::format::mvcc::TakeRow;
-    use crate::replay::replay;
+    use crate::replay::{ReplayTarget, replay};
 
     /// Ten changes from revision 10 onward.
     #[derive(Default)]
@@ -161,5 +209,107 @@ mod tests {
                 assert!(in_turn == overlapped, "{moment:?}");
             }
         }
+    }
+
+    const SLOW_READS: u64 = 20_000;
+
+    /// A snapshot or a change archive that fails at once, or else takes `SLOW_READS` to read.
+    #[derive(Default)]
+    struct SlowOrFailing {
+        fails: bool,
+        reads: AtomicU64,
+        meta_pages: Vec<u8>,
+        leases: BTreeMap<i64, i64>,
+    }
+
+    impl SlowOrFailing {
+        fn read(&self, name: &str) -> io::Result<()> {
+            self.reads.fetch_add(1, Relaxed);
+            std::thread::sleep(Duration::from_millis(1));
+            if self.fails { Err(io::Error::other(name)) } else { Ok(()) }
+        }
+    }
+
+    impl ReadAt for SlowOrFailing {
+        fn size(&self) -> u64 {
+            SLOW_READS << 20
+        }
+
+        fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+            self.meta_pages.read_exact_at(buf, offset).or_else(|_| self.read("bad snapshot"))
+        }
+    }
+
+    impl RowSource for SlowOrFailing {
+        fn rows(&mut self, _: Revision, visit: &mut TakeRow<'_>) -> Result<()> {
+            let (row, message) = record(10);
+            (0..SLOW_READS).try_for_each(|_| {
+                self.read("bad segment").map_err(|source| Error::Source { source })?;
+                visit(row, &message)
+            })
+        }
+
+        fn can_be_read_with_base(&self) -> bool {
+            true
+        }
+
+        fn leases(&self) -> &BTreeMap<i64, i64> {
+            &self.leases
+        }
+    }
+
+    const LIMITS: [LiveRecordLimits; 1] =
+        [LiveRecordLimits { as_of_revision: 19, max_record_revision: 19 }];
+
+    fn empty_database() -> Db<Vec<u8>> {
+        let writer = Writer::create(Cursor::new(Vec::new()), 1024).unwrap();
+        Db::open(writer.finish().unwrap().into_inner()).unwrap()
+    }
+
+    #[test]
+    fn failure_of_either_side_stops_the_other_and_is_the_one_reported() {
+        let meta = Meta { high_water_mark: SLOW_READS << 10, ..*empty_database().meta() };
+        let mut meta_pages = [meta.encode(0), meta.encode(1)].concat();
+        meta_pages.resize(1 << 20, 0);
+
+        for (base_fails, source_fails, expected) in [
+            (true, false, "bad snapshot"),
+            (false, true, "bad segment"),
+            (true, true, "bad segment"),
+        ] {
+            let meta_pages = meta_pages.clone();
+            let file = SlowOrFailing { fails: base_fails, meta_pages, ..Default::default() };
+            let mut source = SlowOrFailing { fails: source_fails, ..Default::default() };
+
+            let base = Db::open(&file).unwrap();
+            let error = read(&base, &mut source, Revision(19), &LIMITS, &Hidden).err().unwrap();
+
+            assert!(format!("{error:?}").contains(expected), "{error:?}");
+            assert!(file.reads.load(Relaxed) + source.reads.into_inner() < SLOW_READS / 2);
+        }
+    }
+
+    /// The name and the reported bytes of each stage.
+    #[derive(Default)]
+    struct Stages(Mutex<Vec<(&'static str, u64)>>);
+
+    impl Progress for Stages {
+        fn begin(&self, stage: &'static str, _: Option<u64>) {
+            self.0.lock().unwrap().push((stage, 0));
+        }
+
+        fn advance(&self, bytes: u64) {
+            self.0.lock().unwrap().last_mut().unwrap().1 += bytes;
+        }
+
+        fn end(&self) {}
+    }
+
+    #[test]
+    fn both_sides_advance_one_stage() {
+        let (base, stages) = (empty_database(), Stages::default());
+        let mut source = Changes { is_small: true, ..Changes::default() };
+        read(&base, &mut source, Revision(19), &LIMITS, &stages).unwrap();
+        assert_eq!(stages.0.into_inner().unwrap(), [("load", base.size() + 10 * 22)]);
     }
 }

@@ -175,9 +175,16 @@ fn patch_written_source(
     progress: &dyn Progress,
 ) -> Result<Option<RebuiltDatabase>> {
     let db = Db::open(LocalFile::open(path)?)?.with_scratch_dir(db_path.parent());
-    let source = IndexedDb::read(&db, ALL_REVISIONS, progress)?;
-    let (mut outcome, changes, corrupt_freelist) =
-        check_and_rewrite(plan, rebuild, &source, io::empty(), progress)?;
+    let (mut outcome, changes, corrupt_freelist) = match plan.written.as_deref() {
+        Some(written) if written.plan() == rebuild => {
+            let changes = plan_changes(&db, plan)?;
+            (rebuild::rehearse_rewrite(&db, &changes.patch, written)?, changes, None)
+        }
+        _ => {
+            let source = IndexedDb::read(&db, ALL_REVISIONS, progress)?;
+            check_and_rewrite(plan, rebuild, &source, io::empty(), progress)?
+        }
+    };
     let Some(patch) = outcome.as_patch.take() else { return Ok(None) };
 
     let (source_sha256, file) = move_source_into_staging(disk, plan, path, db_path, progress)?;
@@ -240,12 +247,7 @@ fn check_and_rewrite(
     progress: &dyn Progress,
 ) -> Result<(RebuildOutcome, DatabaseChanges, Option<Finding>)> {
     let db = source.db();
-    require_planned_value(
-        "the revision",
-        &plan.source.facts.revision,
-        &facts::facts(db)?.revision,
-    )?;
-    let changes = normalize::plan_database_changes(db, plan)?;
+    let changes = plan_changes(db, plan)?;
     // Records from a corrupt page tree cannot be trusted even if they decode.
     let corrupt_freelist =
         if source.is_known_intact() { None } else { verify::verify_page_structure(db, progress)? };
@@ -254,6 +256,16 @@ fn check_and_rewrite(
     let (_, outcome) =
         rebuild::rewrite_database(source, &changes.patch, (rebuild, &prescan), out, progress)?;
     Ok((outcome, changes, corrupt_freelist))
+}
+
+/// Returns the changes to the metadata of `db`, which must be at the planned revision.
+fn plan_changes(db: &Db<LocalFile>, plan: &Plan) -> Result<DatabaseChanges> {
+    require_planned_value(
+        "the revision",
+        &plan.source.facts.revision,
+        &facts::facts(db)?.revision,
+    )?;
+    normalize::plan_database_changes(db, plan)
 }
 
 /// Returns a description of everything that a rebuild excluded or added.

@@ -6,14 +6,12 @@
 //! one bit per record, plus tables whose size is bounded regardless of the database size.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Seek, Write};
+use std::io::{self, Seek, Write};
 use std::ops::ControlFlow;
 
-use etcdr_schemas::report::{
-    DropReason, DroppedKeys, History, KubernetesFacts, PlannedRebuild, Rebuilt,
-};
+use etcdr_schemas::report::{History, KubernetesFacts, PlannedRebuild, Rebuilt};
 use etcdr_schemas::stream::RowSum;
-use etcdr_schemas::{Progress, ReadAt, Revision};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, Revision};
 
 use crate::error::{Error, Result};
 use crate::format::bolt::patch::Patch;
@@ -24,17 +22,21 @@ use crate::format::mvcc::{RowKey, RunningCrc, strip_lease_field};
 use crate::kubernetes::ChecklistCounter;
 use crate::ordered::IndexedDb;
 use crate::scan::rows::{Row, for_each_key_record, invalid_key_record_error};
+use filter::RebuildRecordFilter;
 use prescan::{
     KeyLeaseTracker, LeaseIndex, MAX_LEASED_KEYS_PER_PASS, count_keys_by_lease, missing_lease,
     track_record_lease,
 };
 
+mod filter;
 pub(crate) mod prescan;
+mod written;
 
 pub(crate) use prescan::{
     MissingLeases, RebuildPrescan, find_missing_leases, missing_leases_report,
     replacement_lease_records,
 };
+pub use written::WrittenRecords;
 
 fn too_many_keys_error() -> Error {
     Error::Limit { what: "keys in a database", limit: 1 << 50 }
@@ -91,58 +93,30 @@ pub(crate) fn rewrite_database<R: ReadAt, W: Write + Seek>(
     out: W,
     progress: &dyn Progress,
 ) -> Result<(W, RebuildOutcome)> {
-    let db = source.db();
-    let mut source_buckets: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
-    for bucket in db.buckets()? {
-        source_buckets.insert(bucket.name.clone(), bucket);
-    }
+    DatabaseRebuilder::new(source, patch, (plan, prescan), out)?.run(progress)
+}
 
-    let mut rebuilder = DatabaseRebuilder {
-        source,
-        difference: Difference((!plan.drop_leases).then(|| patch.clone())),
-        patch,
-        plan,
-        prescan,
-        lease_index: LeaseIndex::load(db)?,
-        out: ChecksumWriter::new(out, db.page_size())?,
-        summary: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
-        missing_leases: MissingLeases::new(),
-        used_api_server_leases: BTreeSet::new(),
-        checklist_counter: plan.kubernetes.then(ChecklistCounter::default),
-    };
-
-    let required = [buckets::LEASE.to_vec()];
-    let appended = patch.append.iter().map(|(name, ..)| name);
-    let bucket_names: BTreeSet<Vec<u8>> = source_buckets
-        .keys()
-        .chain(patch.replace.keys())
-        .chain(appended)
-        .chain(&required)
-        .cloned()
-        .collect();
-
-    for name in bucket_names {
-        rebuilder.write_bucket(&name, source_buckets.get(&name), progress)?;
-    }
-
-    let (out, checksum) = rebuilder.out.finish()?;
-    let outcome = RebuildOutcome {
-        summary: rebuilder.summary,
-        missing_leases: rebuilder.missing_leases,
-        other_prefix_warning: rebuilder
-            .checklist_counter
-            .as_ref()
-            .and_then(ChecklistCounter::other_prefix_warning),
-        kubernetes_facts: rebuilder.checklist_counter.map(ChecklistCounter::finish),
-        checksum,
-        as_patch: rebuilder.difference.0,
-    };
-    Ok((out, outcome))
+/// Returns the outcome that [`rewrite_database`] would have for `db`, whose `key` bucket holds the
+/// `written` records. Reads only the other buckets.
+pub(crate) fn rehearse_rewrite<R: ReadAt>(
+    db: &Db<R>,
+    patch: &Patch,
+    written: &WrittenRecords,
+) -> Result<RebuildOutcome> {
+    let source = IndexedDb::without_index(db);
+    let prescan = RebuildPrescan::with_api_server_leases(written.api_server_leases.clone());
+    let rebuilder =
+        DatabaseRebuilder::new(&source, patch, (written.plan(), &prescan), io::empty())?;
+    let (_, outcome) =
+        DatabaseRebuilder { written: Some(written), ..rebuilder }.run(&NoProgress)?;
+    Ok(outcome)
 }
 
 /// The state of a rebuild in progress.
 struct DatabaseRebuilder<'a, R, W> {
     source: &'a IndexedDb<'a, R>,
+    /// The records of the source's `key` bucket, if they need not be read.
+    written: Option<&'a WrittenRecords>,
     difference: Difference,
     patch: &'a Patch,
     plan: &'a PlannedRebuild,
@@ -151,12 +125,70 @@ struct DatabaseRebuilder<'a, R, W> {
     out: ChecksumWriter<W>,
     summary: Rebuilt,
     missing_leases: MissingLeases,
-    /// API server leases that must be kept because restored keys are still attached to them.
-    used_api_server_leases: BTreeSet<i64>,
+    /// The tracked leases that must be kept because restored keys are still attached to them.
+    used_leases: BTreeSet<i64>,
     checklist_counter: Option<ChecklistCounter>,
 }
 
-impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
+impl<'a, R: ReadAt, W: Write + Seek> DatabaseRebuilder<'a, R, W> {
+    fn new(
+        source: &'a IndexedDb<'a, R>,
+        patch: &'a Patch,
+        (plan, prescan): (&'a PlannedRebuild, &'a RebuildPrescan),
+        out: W,
+    ) -> Result<Self> {
+        let db = source.db();
+        Ok(Self {
+            source,
+            written: None,
+            difference: Difference((!plan.drop_leases).then(|| patch.clone())),
+            patch,
+            plan,
+            prescan,
+            lease_index: LeaseIndex::load(db)?,
+            out: ChecksumWriter::new(out, db.page_size())?,
+            summary: Rebuilt { source_bytes: db.size(), ..Rebuilt::default() },
+            missing_leases: MissingLeases::new(),
+            used_leases: BTreeSet::new(),
+            checklist_counter: None,
+        })
+    }
+
+    fn run(mut self, progress: &dyn Progress) -> Result<(W, RebuildOutcome)> {
+        let mut source_buckets: BTreeMap<Vec<u8>, Bucket> = BTreeMap::new();
+        for bucket in self.source.db().buckets()? {
+            source_buckets.insert(bucket.name.clone(), bucket);
+        }
+
+        let required = [buckets::LEASE.to_vec()];
+        let appended = self.patch.append.iter().map(|(name, ..)| name);
+        let bucket_names: BTreeSet<Vec<u8>> = source_buckets
+            .keys()
+            .chain(self.patch.replace.keys())
+            .chain(appended)
+            .chain(&required)
+            .cloned()
+            .collect();
+
+        for name in bucket_names {
+            self.write_bucket(&name, source_buckets.get(&name), progress)?;
+        }
+
+        let (out, checksum) = self.out.finish()?;
+        let outcome = RebuildOutcome {
+            summary: self.summary,
+            missing_leases: self.missing_leases,
+            other_prefix_warning: self
+                .checklist_counter
+                .as_ref()
+                .and_then(ChecklistCounter::other_prefix_warning),
+            kubernetes_facts: self.checklist_counter.map(ChecklistCounter::finish),
+            checksum,
+            as_patch: self.difference.0,
+        };
+        Ok((out, outcome))
+    }
+
     /// Writes one bucket of the new database. `old` is the source's bucket of that name, if any.
     fn write_bucket(
         &mut self,
@@ -171,7 +203,10 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
                 rows.sort();
                 rows.into_iter().try_for_each(|(key, value)| self.out.write_record(key, value))?;
             }
-            (None, Some(old)) if name == buckets::KEY => self.write_key_records(old, progress)?,
+            (None, Some(old)) if name == buckets::KEY => match self.written {
+                Some(written) => self.adopt_key_records(written)?,
+                None => self.write_key_records(old, progress)?,
+            },
             (None, old) if name == buckets::LEASE => self.write_lease_records(old)?,
             (None, Some(old)) => self.copy_bucket(old)?,
             (None, None) => {}
@@ -195,20 +230,15 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
 
     /// Writes the selected records of the `key` bucket, and tracks the leases that they refer to.
     fn write_key_records(&mut self, bucket: &Bucket, progress: &dyn Progress) -> Result<()> {
-        let mut filter = RebuildRecordFilter::new(self.plan, self.prescan);
+        let mut filter = RebuildRecordFilter::new(self.plan.clone());
         let mut tracker = KeyLeaseTracker::new(MAX_LEASED_KEYS_PER_PASS);
-        let mut last_revision = Revision(0);
-        let mut last_kept_revision = Revision(0);
         let source = self.source;
 
         let mut write = |row: Row<'_>| {
-            self.summary.rows_read += 1;
-            last_revision = row.at.main;
-            if !filter.should_keep(&row) {
+            if !filter.should_keep(&row, self.prescan.state_of(&row)) {
                 self.difference.remove(buckets::KEY, row.raw);
                 return Ok(());
             }
-            last_kept_revision = row.at.main;
             self.write_key_record(&row)?;
             track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
         };
@@ -219,9 +249,9 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
         // If the tracker ran out of room, scan again for the keys that it deferred. The disk has no
         // room to sort them again.
         while tracker.next_pass() {
-            let mut filter = RebuildRecordFilter::new(self.plan, self.prescan);
+            let mut filter = RebuildRecordFilter::new(self.plan.clone());
             for_each_key_record(source.db(), bucket, &mut |row| {
-                if filter.should_keep(&row) {
+                if filter.should_keep(&row, self.prescan.state_of(&row)) {
                     track_record_lease(&mut tracker, &row, self.lease_to_track(&row)?)
                 } else {
                     Ok(())
@@ -230,19 +260,29 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
             self.finish_lease_pass(&mut tracker)?;
         }
 
+        self.finish_key_bucket(filter)
+    }
+
+    /// Accounts for the `written` records as [`Self::write_key_records`] would, but writes none.
+    fn adopt_key_records(&mut self, written: &WrittenRecords) -> Result<()> {
+        for record in &written.excluded {
+            self.difference.remove(buckets::KEY, &record.encode());
+        }
+        self.out.checksum.key_bucket = written.checksum.key_bucket;
+        self.classify_leases(&written.live_keys_by_lease)?;
+        self.finish_key_bucket(written.filter.clone())
+    }
+
+    fn finish_key_bucket(&mut self, filter: RebuildRecordFilter) -> Result<()> {
         self.summary.dropped = filter.dropped_keys();
-        self.preserve_last_revision(last_revision, last_kept_revision)
+        self.summary.rows_read = filter.read.records;
+        self.summary.rows_kept = filter.kept.records;
+        self.checklist_counter = filter.checklist_counter;
+        self.preserve_last_revision(filter.read.last_revision, filter.kept.last_revision)
     }
 
     /// Writes one record of the `key` bucket, detaching it from its lease if the plan drops leases.
     fn write_key_record(&mut self, row: &Row<'_>) -> Result<()> {
-        self.summary.rows_kept += 1;
-        if let Some(checklist) = &mut self.checklist_counter
-            && self.prescan.is_live_record(row) == Some(true)
-        {
-            checklist.add_key(row.kv.key, row.kv.value);
-        }
-
         if !self.plan.drop_leases || row.kv.lease == 0 {
             return self.out.write_record(row.raw, row.message);
         }
@@ -267,13 +307,17 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
         missing_lease(&self.lease_index, row)
     }
 
-    /// Ends a tracking pass, and classifies each tracked lease as either in use or missing.
     fn finish_lease_pass(&mut self, tracker: &mut KeyLeaseTracker) -> Result<()> {
         let mut key_counts = MissingLeases::new();
         count_keys_by_lease(tracker, &mut key_counts)?;
-        for (lease, keys) in key_counts {
+        self.classify_leases(&key_counts)
+    }
+
+    /// Classifies each lease, given with its number of live keys, as either in use or missing.
+    fn classify_leases(&mut self, key_counts: &BTreeMap<i64, u64>) -> Result<()> {
+        for (&lease, keys) in key_counts {
             if self.lease_index.contains(lease)? {
-                self.used_api_server_leases.insert(lease);
+                self.used_leases.insert(lease);
             } else {
                 *self.missing_leases.entry(lease).or_default() += keys;
             }
@@ -311,10 +355,8 @@ impl<R: ReadAt, W: Write + Seek> DatabaseRebuilder<'_, R, W> {
         if let Some(bucket) = bucket {
             self.source.scan_small_bucket(bucket, &mut |key, value| {
                 let id = prescan::decode_lease_id(key);
-                let is_unused = |id| {
-                    self.prescan.is_api_server_lease(id)
-                        && !self.used_api_server_leases.contains(&id)
-                };
+                let is_unused =
+                    |id| self.prescan.is_api_server_lease(id) && !self.used_leases.contains(&id);
                 if self.plan.drop_leases
                     || id.is_some_and(|id| self.prescan.is_lease_expired(id) || is_unused(id))
                 {
@@ -419,137 +461,5 @@ impl RecordChecksum {
         *rows += 1;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes);
         [lengths.as_flattened(), key, value].into_iter().for_each(|bytes| sum.update(bytes));
-    }
-}
-
-// Record selection.
-
-/// A filter that selects the records to keep and counts the excluded ones.
-struct RebuildRecordFilter<'a> {
-    plan: &'a PlannedRebuild,
-    prescan: &'a RebuildPrescan,
-    /// The counts for each excluded prefix, in the order of the plan.
-    dropped_by_prefix: Vec<DroppedRecordCount>,
-    /// The number of records that match each `--only-prefix` value.
-    only_prefix_match_counts: Vec<u64>,
-    dropped_outside_prefixes: DroppedRecordCount,
-    dropped_expired: DroppedRecordCount,
-    dropped_superseded: DroppedRecordCount,
-}
-
-/// The number of live keys and records that were excluded for one reason.
-#[derive(Debug, Clone, Copy, Default)]
-struct DroppedRecordCount {
-    live_keys: u64,
-    records: u64,
-}
-
-impl DroppedRecordCount {
-    fn add(&mut self, is_live: bool) {
-        self.records += 1;
-        self.live_keys += u64::from(is_live);
-    }
-}
-
-impl<'a> RebuildRecordFilter<'a> {
-    fn new(plan: &'a PlannedRebuild, prescan: &'a RebuildPrescan) -> Self {
-        Self {
-            plan,
-            prescan,
-            dropped_by_prefix: vec![DroppedRecordCount::default(); plan.exclude_prefixes.len()],
-            only_prefix_match_counts: vec![0; plan.only_prefixes.len()],
-            dropped_outside_prefixes: DroppedRecordCount::default(),
-            dropped_expired: DroppedRecordCount::default(),
-            dropped_superseded: DroppedRecordCount::default(),
-        }
-    }
-
-    /// Returns `true` if the record belongs in the new database. Otherwise, counts it as excluded.
-    fn should_keep(&mut self, row: &Row<'_>) -> bool {
-        let key = row.kv.key;
-        let is_newest = self.prescan.is_live_record(row);
-        // Clients cannot write the empty key. It is the placeholder from an earlier revision bump.
-        let is_live = is_newest == Some(true) && !key.is_empty();
-        let matches_key = |prefix: &String| key.starts_with(prefix.as_bytes());
-
-        if !self.only_prefix_match_counts.is_empty() {
-            match self.plan.only_prefixes.iter().position(matches_key) {
-                Some(index) => {
-                    if let Some(count) = self.only_prefix_match_counts.get_mut(index) {
-                        *count += 1;
-                    }
-                }
-                None => {
-                    self.dropped_outside_prefixes.add(is_live);
-                    return false;
-                }
-            }
-        }
-
-        if let Some(index) = self.plan.exclude_prefixes.iter().position(matches_key)
-            && let Some(count) = self.dropped_by_prefix.get_mut(index)
-        {
-            count.add(is_live);
-            return false;
-        }
-        if self.prescan.is_key_expired(key) {
-            self.dropped_expired.add(is_live);
-            return false;
-        }
-        if self.plan.history == History::Current && is_newest == Some(false) {
-            self.dropped_superseded.add(false);
-            return false;
-        }
-        true
-    }
-
-    /// Fails if an `--only-prefix` value matched no key, which is most likely a typo that would
-    /// restore nothing.
-    fn require_prefixes_matched(&self) -> Result<()> {
-        let unmatched = self
-            .plan
-            .only_prefixes
-            .iter()
-            .zip(&self.only_prefix_match_counts)
-            .find(|(_, rows)| **rows == 0);
-        match unmatched {
-            Some((prefix, _)) => Err(Error::invalid_request(format!(
-                "--only-prefix {prefix:?} does not match any key in the snapshot"
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the exclusion counts for each reason that applies to the plan.
-    fn dropped_keys(&self) -> Vec<DroppedKeys> {
-        let entry = |reason, prefix: Option<&String>, count: DroppedRecordCount| DroppedKeys {
-            reason,
-            prefix: prefix.cloned(),
-            keys: count.live_keys,
-            rows: count.records,
-        };
-
-        let mut dropped = Vec::new();
-        for (prefix, count) in self.plan.exclude_prefixes.iter().zip(&self.dropped_by_prefix) {
-            dropped.push(entry(DropReason::Prefix, Some(prefix), *count));
-        }
-        for (is_requested, reason, count) in [
-            (
-                !self.plan.only_prefixes.is_empty(),
-                DropReason::OtherPrefix,
-                self.dropped_outside_prefixes,
-            ),
-            (self.plan.drop_expired.is_some(), DropReason::Expired, self.dropped_expired),
-            (
-                self.plan.history == History::Current,
-                DropReason::Superseded,
-                self.dropped_superseded,
-            ),
-        ] {
-            if is_requested {
-                dropped.push(entry(reason, None, count));
-            }
-        }
-        dropped
     }
 }

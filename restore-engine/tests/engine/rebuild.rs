@@ -19,12 +19,12 @@ use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
-use etcdr_restore_engine::restore::{SourceBytes, preflight, restore};
+use etcdr_restore_engine::restore::{SourceBytes, WrittenRecords, preflight, restore};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::{Error, check, scan};
 use etcdr_schemas::pb::etcd::KeyValue;
 use etcdr_schemas::report::{DropReason, History, RestoreReceipt};
-use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Revision};
+use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Progress, Revision};
 use proptest::prelude::*;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -33,6 +33,8 @@ use crate::support::{
     GOLDEN_FILES, Row, bucket_rows, etcd_database, meta_rows, pod_records, put_record, read_golden,
     with_digest,
 };
+
+mod replayed;
 
 fn unix_time(seconds: i64) -> DateTime<Utc> {
     Utc.timestamp_opt(seconds, 0).unwrap()
@@ -727,23 +729,34 @@ fn kubernetes_profile_drops_api_server_leases() {
 /// Restores `raw` for Kubernetes as a database that this process wrote. Also returns whether the
 /// file itself became the restored database.
 fn restore_written(raw: &[u8], bump: Bump) -> (RestoreOutput, bool) {
+    restore_summarized(raw, History::All, None, bump, &NoProgress).unwrap()
+}
+
+fn restore_summarized(
+    raw: &[u8],
+    history: History,
+    summary: Option<WrittenRecords>,
+    bump: Bump,
+    progress: &dyn Progress,
+) -> Result<(RestoreOutput, bool), Error> {
     let dir = TempDir::new().unwrap();
     let source_file = dir.path().join("written");
     fs::write(&source_file, raw).unwrap();
     let inode = source_file.metadata().unwrap().ino();
 
-    let selection = Selection { kubernetes: true, ..Selection::default() };
+    let selection = Selection { kubernetes: true, history, ..Selection::default() };
     let mut request = restore_request(raw, dir.path(), selection);
-    let checked = HashVerifier::ByWriter(History::All);
+    let checked = HashVerifier::ByWriter(history);
     let sha256 = request.source.sha256;
     request.source.expected = Some(ExpectedChecksum { size: raw.len() as u64, sha256, checked });
     (request.options.bump, request.options.mark_compacted) = (bump, bump != Bump::None);
 
     let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
-    let receipt = restore(&plan(request).unwrap(), bytes, &|| unix_time(NOW), &NoProgress).unwrap();
+    let plan = plan(request)?.with_written(summary.map(Into::into));
+    let receipt = restore(&plan, bytes, &|| unix_time(NOW), progress)?;
     let database = dir.path().join("m/member/snap/db");
     let output = RestoreOutput { receipt, bytes: fs::read(&database).unwrap() };
-    (output, database.metadata().unwrap().ino() == inode)
+    Ok((output, database.metadata().unwrap().ino() == inode))
 }
 
 proptest! {

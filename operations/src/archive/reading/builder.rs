@@ -13,8 +13,9 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
-    GuessReason, GuessedTtl, ReplayTarget, RowSource, replay, replay_hash,
+    GuessReason, GuessedTtl, ReplayTarget, RowSource, replay_and_summarize, replay_hash,
 };
+use etcdr_restore_engine::restore::WrittenRecords;
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_restore_engine::{Error as EngineError, write_in_background};
 use etcdr_schemas::manifest::Manifest;
@@ -109,9 +110,15 @@ impl Finder<'_> {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
             let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
             let (target, proven) = changes.choose_target(&db, history)?;
-            let (mut file, (hash, guessed_ttls)) = write_in_background(file, |out| {
-                let replayed = replay(&db, &mut changes.segments, target, out, progress.as_ref())?;
-                Ok((replayed.hash, replayed.guessed_ttls))
+            let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
+                let (replayed, records) = replay_and_summarize(
+                    &db,
+                    &mut changes.segments,
+                    target,
+                    out,
+                    progress.as_ref(),
+                )?;
+                Ok((replayed.hash, replayed.guessed_ttls, records))
             })?;
             require_reported_hash(hash, proven.as_ref())?;
 
@@ -123,10 +130,8 @@ impl Finder<'_> {
                 file,
                 size,
                 fingerprint: Sha256Digest::of(content.as_bytes()),
-                history: match target.compacted {
-                    Some(compacted) if compacted == target.at => History::Current,
-                    _ => History::All,
-                },
+                history: target.history(),
+                records: records.map(Arc::new),
                 proven,
                 guessed_ttls,
             })
@@ -289,6 +294,7 @@ pub struct WrittenMoment {
     pub(crate) fingerprint: Sha256Digest,
     /// Whether the database contains the revision history or only the current revision.
     pub(crate) history: History,
+    pub(crate) records: Option<Arc<WrittenRecords>>,
     /// The members' most recent HashKV up to the recovery point, which the rebuilt records match.
     /// `None` if no usable hash was recorded.
     pub proven: Option<StreamHash>,
@@ -502,6 +508,7 @@ impl SegmentRecordSource {
 
         while let Some(((listed, head), opened)) = prefetcher.next() {
             let mut join = joins.begin(head, following.next());
+            let is_unreadable = opened.is_err();
             let read = || {
                 let mut visit_new = |row: RowKey, message: &[u8]| {
                     if join.record(row, message) { visit(row, message) } else { Ok(()) }
@@ -519,8 +526,13 @@ impl SegmentRecordSource {
                 }
                 join.finish()
             };
-            read()
-                .inspect_err(|_| drop(self.unreadable_segment_key.set(listed.key().to_owned())))?;
+            if let Err(error) = read() {
+                // `visit` also fails if the replay is stopped, as by an unreadable base snapshot.
+                if is_unreadable || error.exit_code() == ExitCode::Damaged {
+                    self.mark_segment_unreadable(listed);
+                }
+                return Err(error);
+            }
         }
         Ok(())
     }

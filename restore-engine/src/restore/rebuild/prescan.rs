@@ -10,6 +10,7 @@ use etcdr_schemas::report::{DanglingLeases, History, PlannedExpiry, PlannedRebui
 use etcdr_schemas::{Progress, ReadAt};
 use prost::Message as _;
 
+use super::filter::RecordState;
 use super::too_many_keys_error;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, patch};
@@ -45,6 +46,10 @@ pub(crate) struct RebuildPrescan {
 }
 
 impl RebuildPrescan {
+    pub(super) fn with_api_server_leases(api_server_leases: BTreeSet<i64>) -> Self {
+        Self { api_server_leases, ..Self::default() }
+    }
+
     /// Scans the database if `plan` requires it.
     ///
     /// # Errors
@@ -113,11 +118,18 @@ impl RebuildPrescan {
 
     /// Returns whether a record is the newest for its key and not a tombstone, or `None` if the
     /// plan did not require this information.
-    pub(super) fn is_live_record(&self, row: &Row<'_>) -> Option<bool> {
+    fn is_live_record(&self, row: &Row<'_>) -> Option<bool> {
         self.live_records.as_ref().map(|newest| newest.is_newest(row.index))
     }
 
-    pub(super) fn is_key_expired(&self, key: &[u8]) -> bool {
+    pub(super) fn state_of(&self, row: &Row<'_>) -> RecordState {
+        RecordState {
+            is_newest: self.is_live_record(row),
+            is_expired: self.is_key_expired(row.kv.key),
+        }
+    }
+
+    fn is_key_expired(&self, key: &[u8]) -> bool {
         !self.expired_keys.is_empty() && self.expired_keys.contains(&KeyFingerprint::from_key(key))
     }
 
