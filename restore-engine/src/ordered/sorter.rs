@@ -6,7 +6,7 @@
 //! is truncated as the caller writes its output, and the two need no more space than the output.
 
 use std::io;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, PoisonError};
 
 use etcdr_schemas::Progress;
@@ -164,7 +164,7 @@ impl RecordSorter {
 
         let Self { regions, file } = self;
         let has_file = file.is_some();
-        let (recycle, recycled) = channel();
+        let (recycle, recycled) = sync_channel(2);
         let mut loaded = regions
             .into_iter()
             .map(move |region| region.load(file.as_ref(), recycled.try_recv().unwrap_or_default()));
@@ -176,7 +176,7 @@ impl RecordSorter {
                 region.visit_in_order(visit)?;
                 progress.advance(stage.map_or(0, |_| region.capacity));
                 // After the last region, the buffer is not needed.
-                let _ = recycle.send(region.stored);
+                let _ = recycle.try_send(region.stored);
             }
             Ok(())
         };
