@@ -165,7 +165,8 @@ fn scattered_file_is_read_twice_and_sorted_in_a_shrinking_file() {
     let sort_file_bytes = || {
         let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().map(|it| it.unwrap().path());
         let mut own = descriptors.filter(|it| it.read_link().is_ok_and(|it| it.starts_with(&dir)));
-        own.next().unwrap().metadata().unwrap().len()
+        // The file is closed once its last region has been read.
+        own.next().and_then(|it| it.metadata().ok()).map_or(0, |file| file.len())
     };
     let mut sizes = Vec::new();
     let mut visit = |row: Row<'_>| {
