@@ -30,7 +30,7 @@ impl<W: Write> BucketMerger<'_, W> {
     pub(super) fn run(mut self, old: Option<&Bucket>, height: usize) -> Result<()> {
         match old {
             Some(Bucket { root: Root::Page(root), .. }) => {
-                self.merge_subtree(*root, height, None)?
+                self.merge_subtree(*root, height, None)?;
             }
             Some(inline) => {
                 let db = self.db;
