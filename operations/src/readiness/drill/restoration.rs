@@ -225,7 +225,11 @@ impl ScenarioRunner<'_> {
         let finder =
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
         let snapshot = if self.point_in_time.is_some() { id.into() } else { name.clone() };
-        let opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
+        let mut opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
+        // A snapshot that was saved in the meantime changes the meaning of `latest`.
+        if opened.as_ref().is_ok_and(|(opened, _)| opened.source().label != id.to_string()) {
+            opened = restore::open(&finder, Restorable::Snapshot(&id.into())).await;
+        }
         let (opened, _) = opened.map_err(|error| abort(&error))?;
         self.checks.record(
             names::OPENED,
