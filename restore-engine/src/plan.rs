@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
@@ -19,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 use crate::format::membership::{InitialCluster, NewCluster, PeerUrl};
 use crate::kubernetes;
-use crate::restore::WrittenRecords;
 use crate::stream::{ExpectedChecksum, FileFormat, HashVerifier, RestoreSource};
 
 pub(crate) mod commands;
@@ -135,17 +133,9 @@ pub struct Plan {
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
     pub(crate) now: DateTime<Utc>,
-    pub(crate) written: Option<Arc<WrittenRecords>>,
 }
 
 impl Plan {
-    /// Adds the summary from the replay that wrote the source, which saves passes over the source.
-    /// The restore still reads its result back, and fails if the records differ from the summary.
-    #[must_use]
-    pub fn with_written(self, written: Option<Arc<WrittenRecords>>) -> Self {
-        Self { written, ..self }
-    }
-
     /// Returns the timestamp used in the names of staging directories and moved-aside directories.
     #[must_use]
     pub fn stamp(&self) -> String {
@@ -256,7 +246,6 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     }
 
     Ok(Plan {
-        written: None,
         report,
         source,
         cluster,

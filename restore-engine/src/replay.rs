@@ -201,14 +201,8 @@ pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
                         out.row(key, message)
                     })
                 };
-                hash = replay_key_bucket(
-                    base,
-                    &selection,
-                    source,
-                    moment,
-                    Some(&mut write),
-                    progress,
-                )?;
+                let write: &mut WriteRecord<'_> = &mut write;
+                hash = replay_key_bucket(base, &selection, source, moment, Some(write), progress)?;
             }
             buckets::LEASE => {
                 let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
@@ -219,17 +213,7 @@ pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
                 // If the snapshot already has a lease, keep its record.
                 merge_bucket(base, bucket, &added, false, &mut out)?;
             }
-            buckets::META => {
-                let marker_record = |key: &[u8], revision| {
-                    (key.to_vec(), RowKey::put(revision, 0).encode().to_vec())
-                };
-                let markers = [meta::FINISHED_COMPACT, meta::SCHEDULED_COMPACT];
-                let markers = moment
-                    .compacted
-                    .map(|revision| markers.map(|key| marker_record(key, revision)));
-                let markers = markers.as_ref().map_or(&[][..], |markers| markers);
-                merge_bucket(base, bucket, markers, true, &mut out)?;
-            }
+            buckets::META => write_meta_bucket(base, bucket, moment, &mut out)?,
             _ => merge_bucket(base, bucket, &[], false, &mut out)?,
         }
     }
@@ -372,6 +356,21 @@ fn read_changes(
     })?;
     progress.end();
     Ok(())
+}
+
+/// Copies the `meta` bucket, and records the compaction of `moment` in it.
+fn write_meta_bucket<R: ReadAt, W: Write + Seek>(
+    base: &IndexedDb<'_, R>,
+    bucket: &Bucket,
+    moment: ReplayTarget,
+    out: &mut Writer<W>,
+) -> Result<()> {
+    let marker_record =
+        |key: &[u8], revision| (key.to_vec(), RowKey::put(revision, 0).encode().to_vec());
+    let markers = [meta::FINISHED_COMPACT, meta::SCHEDULED_COMPACT];
+    let markers = moment.compacted.map(|revision| markers.map(|key| marker_record(key, revision)));
+    let markers = markers.as_ref().map_or(&[][..], |markers| markers);
+    merge_bucket(base, bucket, markers, true, out)
 }
 
 /// Copies a bucket, merging in the sorted records in `added`. If both have the same key, the added

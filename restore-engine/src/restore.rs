@@ -108,7 +108,32 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
     clock: &dyn Fn() -> DateTime<Utc>,
     progress: &dyn Progress,
 ) -> Result<RestoreReceipt> {
-    let bytes = bytes.into();
+    execute(disk, plan, bytes.into(), None, clock, progress)
+}
+
+/// Like [`restore`], with the summary from the replay that wrote the source, which saves passes
+/// over the source.
+///
+/// # Errors
+/// Also fails if the records that are read back differ from the summary.
+pub fn restore_with_summary<I: Iterator<Item = io::Result<Bytes>>>(
+    plan: &Plan,
+    bytes: SourceBytes<I>,
+    written: Option<&WrittenRecords>,
+    clock: &dyn Fn() -> DateTime<Utc>,
+    progress: &dyn Progress,
+) -> Result<RestoreReceipt> {
+    execute(&Disk::default(), plan, bytes, written, clock, progress)
+}
+
+fn execute<I: Iterator<Item = io::Result<Bytes>>>(
+    disk: &Disk,
+    plan: &Plan,
+    bytes: SourceBytes<I>,
+    written: Option<&WrittenRecords>,
+    clock: &dyn Fn() -> DateTime<Utc>,
+    progress: &dyn Progress,
+) -> Result<RestoreReceipt> {
     let source_file = match &bytes {
         SourceBytes::File(path) => Some(path.as_path()),
         SourceBytes::Chunks(_) => None,
@@ -125,7 +150,8 @@ pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
         None => build::copy_and_patch_database(disk, plan, first, bytes, progress)?,
         Some(rebuild) => {
             let scratch_path = staging.source_copy_path().ok_or_else(no_member_error)?;
-            build::rebuild_database(disk, plan, rebuild, [&scratch_path, first], bytes, progress)?
+            let paths = [&scratch_path, first];
+            build::rebuild_database(disk, plan, rebuild, paths, bytes, written, progress)?
         }
     };
 

@@ -86,6 +86,7 @@ pub struct OpenedSource {
 /// A restore that has been planned and is ready to run.
 pub struct PlannedRestore {
     plan: Plan,
+    written_records: Option<Arc<engine::WrittenRecords>>,
     bytes: SourceBytes<SnapshotChunks>,
     temporary_file: Option<OutFile>,
     /// The version of a local source when it was opened.
@@ -421,12 +422,11 @@ impl OpenedSource {
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
 
-        let mut plan =
-            plan::plan(RestoreRequest { source, options })?.with_written(written_records);
+        let mut plan = plan::plan(RestoreRequest { source, options })?;
         // These notices come first, because they show whether this is the intended snapshot.
         plan.report.prepend_notices(notices);
         plan.report.salvage = salvage;
-        Ok(PlannedRestore { plan, bytes, temporary_file, stamp })
+        Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp })
     }
 }
 
@@ -472,7 +472,7 @@ impl PlannedRestore {
         progress: Arc<dyn Progress>,
         stop: &StopFlag,
     ) -> Result<RestoreReceipt, Error> {
-        let Self { plan, bytes, temporary_file, stamp } = self;
+        let Self { plan, written_records, bytes, temporary_file, stamp } = self;
         let bytes = match bytes {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),
@@ -482,7 +482,13 @@ impl PlannedRestore {
         let work = move || {
             // Keep the temporary file until the restore has finished.
             let _source_file = temporary_file;
-            engine::restore(&plan, bytes, &*clock, &progress)
+            engine::restore_with_summary(
+                &plan,
+                bytes,
+                written_records.as_deref(),
+                &*clock,
+                &progress,
+            )
         };
         let result = spawn_blocking(work).await?.map_err(Error::from);
         match stamp {

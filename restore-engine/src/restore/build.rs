@@ -17,7 +17,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{Progress, Revision, Sha256Digest};
 
 use super::normalize::{self, DatabaseChanges};
-use super::rebuild::{self, RebuildOutcome, RebuildPrescan};
+use super::rebuild::{self, RebuildOutcome, RebuildPrescan, WrittenRecords};
 use super::verify::{self, DatabaseVerification};
 use crate::disk::durable::{Disk, NewFile};
 use crate::disk::local::LocalFile;
@@ -116,11 +116,12 @@ pub(super) fn rebuild_database(
     rebuild: &PlannedRebuild,
     [scratch_path, db_path]: [&PathBuf; 2],
     bytes: SourceBytes<impl Iterator<Item = io::Result<Bytes>>>,
+    written: Option<&WrittenRecords>,
     progress: &dyn Progress,
 ) -> Result<BuiltDatabase> {
     let patched = match &bytes {
         SourceBytes::File(path) if plan.may_patch_rebuild() => {
-            patch_written_source(disk, plan, rebuild, [path, db_path], progress)?
+            patch_written_source(disk, plan, rebuild, [path, db_path], written, progress)?
         }
         _ => None,
     };
@@ -172,10 +173,11 @@ fn patch_written_source(
     plan: &Plan,
     rebuild: &PlannedRebuild,
     [path, db_path]: [&PathBuf; 2],
+    written: Option<&WrittenRecords>,
     progress: &dyn Progress,
 ) -> Result<Option<RebuiltDatabase>> {
     let db = Db::open(LocalFile::open(path)?)?.with_scratch_dir(db_path.parent());
-    let (mut outcome, changes, corrupt_freelist) = match plan.written.as_deref() {
+    let (mut outcome, changes, corrupt_freelist) = match written {
         Some(written) if written.plan() == rebuild => {
             let changes = plan_changes(&db, plan)?;
             (rebuild::rehearse_rewrite(&db, &changes.patch, written)?, changes, None)

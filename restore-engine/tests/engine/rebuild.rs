@@ -19,7 +19,9 @@ use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
-use etcdr_restore_engine::restore::{SourceBytes, WrittenRecords, preflight, restore};
+use etcdr_restore_engine::restore::{
+    SourceBytes, WrittenRecords, preflight, restore, restore_with_summary,
+};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::{Error, check, scan};
 use etcdr_schemas::pb::etcd::KeyValue;
@@ -752,8 +754,9 @@ fn restore_summarized(
     (request.options.bump, request.options.mark_compacted) = (bump, bump != Bump::None);
 
     let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
-    let plan = plan(request)?.with_written(summary.map(Into::into));
-    let receipt = restore(&plan, bytes, &|| unix_time(NOW), progress)?;
+    let plan = plan(request)?;
+    let receipt =
+        restore_with_summary(&plan, bytes, summary.as_ref(), &|| unix_time(NOW), progress)?;
     let database = dir.path().join("m/member/snap/db");
     let output = RestoreOutput { receipt, bytes: fs::read(&database).unwrap() };
     Ok((output, database.metadata().unwrap().ino() == inode))

@@ -15,7 +15,7 @@ use crate::scan::rows::Row;
 /// The maximum number of leases, which take 2 MB. An API server grants about one a minute.
 const MAX_LEASES: usize = 1 << 16;
 
-/// A summary of the `key` bucket that a replay wrote. See [`crate::plan::Plan::with_written`].
+/// A summary of the `key` bucket that a replay wrote.
 #[derive(Debug)]
 pub struct WrittenRecords {
     pub(super) filter: RebuildRecordFilter,
