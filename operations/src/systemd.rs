@@ -23,4 +23,5 @@ pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
 pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint};
 pub(crate) use service::Service;
+pub(crate) use syntax::split_words;
 pub(crate) use unit::{Unit, missing_mount};

@@ -17,6 +17,7 @@ use super::changes::PlannedFile;
 use super::paths::{HEADER, STATE_DIR};
 use super::rehearsal::read_agent_unit;
 use super::units::{AGENT_UNIT, unit_file};
+use crate::systemd::split_words;
 use crate::systemd::{missing_mount, run_program};
 
 /// With the prefix `etcdr-`, the unit would get the drop-in that binds the repository.
@@ -134,9 +135,8 @@ fn bound_paths(unit: &str) -> Vec<PathBuf> {
     let assignments = unit.lines().filter_map(|line| line.split_once('='));
     let mut words = Vec::new();
     for (_, value) in assignments.filter(|(key, _)| BIND_DIRECTIVES.contains(&key.trim())) {
-        let pieces = value.split(['"', '\'']);
-        words.extend(pieces.clone().step_by(2).flat_map(str::split_whitespace));
-        words.extend(pieces.skip(1).step_by(2));
+        // systemd also ignores a line whose quotes do not match.
+        words.extend(split_words(value).unwrap_or_default());
     }
 
     let sources = words.iter().filter_map(|it| it.trim_start_matches(['-', '+']).split(':').next());
