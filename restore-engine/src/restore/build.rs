@@ -429,18 +429,13 @@ fn patch_cluster_metadata(
     progress: &dyn Progress,
 ) -> Result<(Vec<String>, Option<Finding>)> {
     let db = Db::open(LocalFile::open(path)?)?;
-    require_planned_value(
-        "the revision",
-        &plan.source.facts.revision,
-        &facts::facts(&db)?.revision,
-    )?;
     // The patch discards the freelist, so this is the last chance to check it.
     let corrupt_freelist = match db.meta().freelist {
         Some(_) => verify::verify_page_structure(&db, progress)?,
         None => None,
     };
 
-    let changes = normalize::plan_database_changes(&db, plan)?;
+    let changes = plan_changes(&db, plan)?;
     drop(db);
     patch::apply(path, &changes.patch)?;
     Ok((changes.descriptions, corrupt_freelist))
