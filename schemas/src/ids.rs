@@ -2,8 +2,10 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
-use chrono::{DateTime, NaiveDateTime, Utc};
+use chrono::format::{Item, Parsed, StrftimeItems};
+use chrono::{DateTime, Utc};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -36,8 +38,20 @@ pub struct SnapshotId {
     nonce: u32,
 }
 
-/// The `strftime` format of the timestamp in an ID.
-const ID_TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+/// The `strftime` format of the timestamp in an ID. It is parsed only once, because a listing of
+/// many clusters has a million IDs.
+static ID_TIME_FORMAT: LazyLock<Vec<Item<'static>>> =
+    LazyLock::new(|| StrftimeItems::new("%Y%m%dT%H%M%SZ").collect());
+
+fn format_id_time(time: DateTime<Utc>) -> impl fmt::Display {
+    time.naive_utc().format_with_items(ID_TIME_FORMAT.iter())
+}
+
+fn parse_id_time(text: &str) -> Option<DateTime<Utc>> {
+    let mut fields = Parsed::new();
+    chrono::format::parse(&mut fields, text, ID_TIME_FORMAT.iter()).ok()?;
+    Some(fields.to_naive_datetime_with_offset(0).ok()?.and_utc())
+}
 
 /// The number of values that the random part of a nonce can have: its 22 lowest bits.
 const RANDOM_VALUES: u32 = 1 << 22;
@@ -90,13 +104,7 @@ impl SnapshotId {
 
 impl fmt::Display for SnapshotId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}-r{:020}-{:08x}",
-            self.time.format(ID_TIME_FORMAT),
-            self.revision.0,
-            self.nonce
-        )
+        write!(f, "{}-r{:020}-{:08x}", format_id_time(self.time), self.revision.0, self.nonce)
     }
 }
 
@@ -118,9 +126,7 @@ impl FromStr for SnapshotId {
             return Err(invalid_id());
         };
 
-        let time = NaiveDateTime::parse_from_str(time, ID_TIME_FORMAT)
-            .map_err(|_| invalid_id())?
-            .and_utc();
+        let time = parse_id_time(time).ok_or_else(invalid_id)?;
         let digits = revision.strip_prefix('r').ok_or_else(invalid_id)?;
         let revision = digits.parse::<Revision>().map_err(|_| invalid_id())?;
         let nonce = u32::from_str_radix(nonce, 16).map_err(|_| invalid_id())?;
@@ -245,7 +251,7 @@ macro_rules! define_run_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{}-{:08x}", self.time.format(ID_TIME_FORMAT), self.nonce)
+                write!(f, "{}-{:08x}", format_id_time(self.time), self.nonce)
             }
         }
 
@@ -255,11 +261,10 @@ macro_rules! define_run_id {
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 let invalid_id = || ParseIdError::new(text, $expected);
                 let (time, nonce) = text.split_once('-').ok_or_else(invalid_id)?;
-                let time = NaiveDateTime::parse_from_str(time, ID_TIME_FORMAT)
-                    .map_err(|_| invalid_id())?;
+                let time = parse_id_time(time).ok_or_else(invalid_id)?;
                 let nonce = u32::from_str_radix(nonce, 16).map_err(|_| invalid_id())?;
 
-                let id = Self { time: time.and_utc(), nonce };
+                let id = Self { time, nonce };
                 if id.to_string() == text { Ok(id) } else { Err(invalid_id()) }
             }
         }

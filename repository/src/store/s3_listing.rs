@@ -1,0 +1,187 @@
+//! Lists an S3 bucket with less CPU time than object_store, whose deserializer allocates for every
+//! XML tag. With many clusters, that is most of the work of `status`.
+//!
+//! The HTTP client moves the objects of a page into an extension of the response, and object_store
+//! parses the rest. A page with anything unusual is passed on unchanged, so only object_store
+//! decides what is invalid.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use async_trait::async_trait;
+use chrono::DateTime;
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use object_store::aws::AmazonS3;
+use object_store::client::{HttpError, HttpResponse};
+use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore as _};
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+use quick_xml::Reader;
+use quick_xml::escape::unescape;
+use quick_xml::events::Event;
+
+/// The extension of a request whose sender looks for [`ExtractedObjects`].
+#[derive(Clone)]
+pub(super) struct AcceptsExtractedObjects;
+
+/// The extension of a response with the objects that were removed from its body.
+#[derive(Clone)]
+struct ExtractedObjects(Vec<ObjectMeta>);
+
+/// Moves the objects of a listing from the body of `response` to its extensions, if possible.
+pub(super) async fn extract_objects(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (mut parts, body) = response.into_parts();
+    let mut page = body.bytes().await?;
+    if let Some((objects, rest)) = str::from_utf8(&page).ok().and_then(split_page) {
+        parts.extensions.insert(ExtractedObjects(objects));
+        parts.headers.remove(http::header::CONTENT_LENGTH);
+        page = rest.into();
+    }
+    Ok(HttpResponse::from_parts(parts, page.into()))
+}
+
+/// Returns the objects of a page, and the page without them.
+fn split_page(page: &str) -> Option<(Vec<ObjectMeta>, String)> {
+    let mut reader = Reader::from_str(page);
+    let mut objects = Vec::new();
+    let mut rest = String::new();
+    let mut is_in_root = false;
+    loop {
+        let before = page.len() - reader.get_ref().len();
+        match reader.read_event().ok()? {
+            Event::Start(_) if !is_in_root => is_in_root = true,
+            Event::Start(tag) if tag.local_name().as_ref() == b"Contents" => {
+                objects.push(read_object(&mut reader)?);
+                continue;
+            }
+            Event::Start(tag) => drop(reader.read_to_end(tag.name()).ok()?),
+            Event::Decl(_) | Event::Empty(_) | Event::Text(_) => {}
+            Event::End(_) => return Some((objects, rest + page.get(before..)?)),
+            _ => return None,
+        }
+        rest.push_str(page.get(before..page.len() - reader.get_ref().len())?);
+    }
+}
+
+/// Reads the rest of a `Contents` element.
+fn read_object(reader: &mut Reader<&[u8]>) -> Option<ObjectMeta> {
+    let [mut key, mut size, mut time, mut e_tag]: [Option<Cow<'_, str>>; 4] = Default::default();
+    loop {
+        let tag = match reader.read_event().ok()? {
+            Event::Start(tag) => tag,
+            Event::End(_) => break,
+            _ => return None,
+        };
+        let inner = reader.read_text(tag.name()).ok()?;
+        let field = match tag.local_name().as_ref() {
+            b"Key" => &mut key,
+            b"Size" => &mut size,
+            b"LastModified" => &mut time,
+            b"ETag" => &mut e_tag,
+            _ => continue,
+        };
+        let is_plain = inner.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'<');
+        if !is_plain || inner.is_empty() || field.replace(inner.decode().ok()?).is_some() {
+            return None;
+        }
+    }
+
+    Some(ObjectMeta {
+        location: Path::parse(unescape(&key?).ok()?).ok()?,
+        last_modified: DateTime::parse_from_rfc3339(&time?).ok()?.to_utc(),
+        size: size?.parse().ok()?,
+        e_tag: Some(unescape(&e_tag?).ok()?.into_owned()),
+        version: None,
+    })
+}
+
+/// An S3 client whose complete listings accept extracted objects.
+#[derive(Debug, Clone)]
+pub(super) struct FastListingStore(pub(super) AmazonS3);
+
+impl FastListingStore {
+    /// Returns the objects of one page, and the request for the next page if there is one.
+    async fn read_page(
+        &self,
+        prefix: Option<&str>,
+        mut request: PaginatedListOptions,
+    ) -> Result<(Vec<ObjectMeta>, Option<PaginatedListOptions>)> {
+        request.extensions.insert(AcceptsExtractedObjects);
+        let PaginatedListResult { mut result, page_token } =
+            self.0.list_paginated(prefix, request).await?;
+        if let Some(ExtractedObjects(objects)) = result.extensions.remove() {
+            result.objects.extend(objects);
+        }
+
+        let has_next = page_token.as_ref().is_some_and(|token| !token.is_empty());
+        let next = has_next.then(|| PaginatedListOptions { page_token, ..Default::default() });
+        Ok((result.objects, next))
+    }
+}
+
+impl fmt::Display for FastListingStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for FastListingStore {
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let store = self.clone();
+        let prefix = prefix.filter(|it| !it.as_ref().is_empty()).map(|it| format!("{it}/"));
+        let pages = stream::try_unfold(Some(PaginatedListOptions::default()), move |request| {
+            let (store, prefix) = (store.clone(), prefix.clone());
+            async move {
+                let Some(request) = request else { return Ok(None) };
+                store.read_page(prefix.as_deref(), request).await.map(Some)
+            }
+        });
+        pages.map_ok(|objects| stream::iter(objects).map(Ok)).try_flatten().boxed()
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.0.list_with_offset(prefix, offset)
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.0.list_with_delimiter(prefix).await
+    }
+
+    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
+        self.0.get_opts(key, options).await
+    }
+
+    async fn put_opts(&self, key: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        self.0.put_opts(key, body, opts).await
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        key: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.0.put_multipart_opts(key, options).await
+    }
+
+    fn delete_stream(
+        &self,
+        keys: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        self.0.delete_stream(keys)
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.0.copy_opts(from, to, options).await
+    }
+}
+
+#[cfg(test)]
+mod tests;
