@@ -13,13 +13,18 @@ use crate::error::Result;
 ///
 /// The bytes are as stored, so they are plaintext if the repository is not encrypted. An entry is
 /// verified before it is added and again after it is returned, and an invalid entry is downloaded
-/// again. Both methods are called on blocking threads, possibly on several at once.
+/// again. The methods are called on blocking threads, possibly on several at once.
 pub trait DownloadCache: Send + Sync {
     /// Returns the bytes that were stored under `key`, if the cache still has them.
     fn get(&self, key: &str) -> Option<Bytes>;
 
     /// Stores `bytes` under `key`, which may already have an entry. The cache may discard them.
     fn put(&self, key: &str, bytes: &[u8]);
+
+    /// Like [`Self::put`], for bytes that the repository has already encrypted.
+    fn put_encrypted(&self, key: &str, bytes: &[u8]) {
+        self.put(key, bytes);
+    }
 
     /// Announces that the next entries belong to a database of up to `bytes`, for which the cache
     /// may have to leave room.
@@ -35,11 +40,16 @@ pub(crate) struct ObjectCache {
     cache: Arc<dyn DownloadCache>,
     /// The text that identifies the repository, the object and its size.
     object_name: Arc<str>,
+    is_encrypted: bool,
 }
 
 impl ObjectCache {
-    pub(crate) fn new(cache: Arc<dyn DownloadCache>, object_name: &str) -> Self {
-        Self { cache, object_name: object_name.into() }
+    pub(crate) fn new(
+        cache: Arc<dyn DownloadCache>,
+        object_name: &str,
+        is_encrypted: bool,
+    ) -> Self {
+        Self { cache, object_name: object_name.into(), is_encrypted }
     }
 
     /// Returns the cached bytes of `range`, which the caller must verify.
@@ -53,8 +63,13 @@ impl ObjectCache {
     pub(crate) async fn put(&self, range: &Range<u64>, bytes: Bytes) -> Result<()> {
         let cache = Arc::clone(&self.cache);
         let key = self.entry_key(range);
+        let is_encrypted = self.is_encrypted;
         let insertion = bridge::spawn_blocking(&Handle::current(), move || {
-            cache.put(&key, &bytes);
+            if is_encrypted {
+                cache.put_encrypted(&key, &bytes);
+            } else {
+                cache.put(&key, &bytes);
+            }
             Ok(())
         });
         insertion.join().await

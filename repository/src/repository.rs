@@ -284,7 +284,7 @@ impl Repository {
         let cache = self.download_cache.clone().filter(|_| !is_damaged)?;
         // Buckets on different servers can have the same URL.
         let name = format!("{} {} {key} {size}", self.location, self.info.repository_id);
-        Some(ObjectCache::new(cache, &name))
+        Some(ObjectCache::new(cache, &name, key.ends_with(".age")))
     }
 
     /// Treats conditional writes as unsupported, regardless of what `init` detected. The repository

@@ -63,12 +63,29 @@ struct FileCache {
     /// The size of the largest database that the command may write.
     database_bytes: AtomicU64,
     is_closed: AtomicBool,
-    contents: Mutex<Arc<Contents>>,
+    files: Mutex<Arc<Files>>,
+}
+
+struct Files {
+    for_plaintext: Contents,
+    /// The entries that are not encrypted a second time.
+    for_ciphertext: Contents,
+}
+
+impl Default for Files {
+    fn default() -> Self {
+        let key = Some(TemporaryKey::new(temporary_key()));
+        Self {
+            for_plaintext: Contents { key, ..Contents::default() },
+            for_ciphertext: Contents::default(),
+        }
+    }
 }
 
 /// A file with its entries. Both are replaced together, so that no offset is reused with one key.
 #[derive(Default)]
 struct Contents {
+    key: Option<TemporaryKey>,
     file: OnceLock<Option<TemporaryFile>>,
     /// The end of the space that has been assigned to entries.
     end: AtomicU64,
@@ -78,7 +95,7 @@ struct Contents {
 impl Contents {
     fn file(&self, dirs: &[PathBuf]) -> Option<&TemporaryFile> {
         let create = |dir: &PathBuf| {
-            let file = TemporaryFile::create(dir, Some(TemporaryKey::new(temporary_key())));
+            let file = TemporaryFile::create(dir, self.key);
             file.ok().filter(TemporaryFile::is_on_disk)
         };
         self.file.get_or_init(|| dirs.iter().find_map(create)).as_ref()
@@ -90,28 +107,11 @@ impl Contents {
 }
 
 impl FileCache {
-    fn contents(&self) -> MutexGuard<'_, Arc<Contents>> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    fn files(&self) -> MutexGuard<'_, Arc<Files>> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `true` if the disk would keep enough free space after `len` more bytes.
-    fn has_room(&self, file: &TemporaryFile, len: u64) -> bool {
-        let reserved = self.database_bytes.load(Relaxed).saturating_mul(self.databases);
-        file.can_spare(reserved.saturating_add(len))
-    }
-}
-
-impl DownloadCache for FileCache {
-    fn get(&self, key: &str) -> Option<Bytes> {
-        let contents = Arc::clone(&self.contents());
-        let range = contents.entries().get(key)?.clone();
-        let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
-        contents.file(&self.dirs)?.read_at(&mut bytes, range.start).ok()?;
-        Some(bytes.into())
-    }
-
-    fn put(&self, key: &str, bytes: &[u8]) {
-        let contents = Arc::clone(&self.contents());
+    fn append(&self, contents: &Contents, key: &str, bytes: &[u8]) {
         let len = bytes.len() as u64;
         if self.is_closed.load(Relaxed) || contents.entries().len() >= MAX_ENTRIES {
             return;
@@ -127,12 +127,40 @@ impl DownloadCache for FileCache {
         }
     }
 
+    /// Returns `true` if the disk would keep enough free space after `len` more bytes.
+    fn has_room(&self, file: &TemporaryFile, len: u64) -> bool {
+        let reserved = self.database_bytes.load(Relaxed).saturating_mul(self.databases);
+        file.can_spare(reserved.saturating_add(len))
+    }
+}
+
+impl DownloadCache for FileCache {
+    fn get(&self, key: &str) -> Option<Bytes> {
+        let files = Arc::clone(&self.files());
+        let (contents, range) = [&files.for_ciphertext, &files.for_plaintext]
+            .into_iter()
+            .find_map(|contents| Some((contents, contents.entries().get(key)?.clone())))?;
+        let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
+        contents.file(&self.dirs)?.read_at(&mut bytes, range.start).ok()?;
+        Some(bytes.into())
+    }
+
+    fn put(&self, key: &str, bytes: &[u8]) {
+        let files = Arc::clone(&self.files());
+        self.append(&files.for_plaintext, key, bytes);
+    }
+
+    fn put_encrypted(&self, key: &str, bytes: &[u8]) {
+        let files = Arc::clone(&self.files());
+        self.append(&files.for_ciphertext, key, bytes);
+    }
+
     fn expect_database(&self, bytes: u64) {
         self.database_bytes.fetch_max(bytes, Relaxed);
     }
 
     fn clear(&self) {
-        *self.contents() = Arc::default();
+        *self.files() = Arc::default();
     }
 }
 
@@ -159,11 +187,21 @@ mod tests {
             cache.put("evicted", b"text");
             cache.clear();
             cache.put("a", b"first");
-            cache.put("b", b"second");
+            cache.put_encrypted("b", b"second");
 
             let expected = ["first", "second"].map(|text| is_kept.then(|| Bytes::from(text)));
             assert_eq!(["a", "b"].map(|key| cache.get(key)), expected, "{dirs:?} {bytes}");
             assert_eq!(cache.get("evicted"), None);
         }
+    }
+
+    #[test]
+    fn plaintext_goes_to_the_file_with_a_key() {
+        let disk = std::env::current_exe().unwrap().parent().unwrap().to_owned();
+        let cache = FileCache { dirs: vec![disk], ..FileCache::default() };
+        cache.put("plain", b"text");
+
+        let contents = &cache.files().for_plaintext;
+        assert!(contents.key.is_some() && contents.entries().contains_key("plain"));
     }
 }

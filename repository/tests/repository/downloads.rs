@@ -1,6 +1,7 @@
 //! Tests of the concurrency of downloads, and of the bytes that they transfer.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -87,8 +88,9 @@ impl Fixture {
     }
 }
 
+/// The entries, and whether any of them was said to be encrypted.
 #[derive(Default)]
-struct MemoryCache(Mutex<BTreeMap<String, Bytes>>);
+struct MemoryCache(Mutex<BTreeMap<String, Bytes>>, AtomicBool);
 
 impl MemoryCache {
     fn corrupt_entries(&self) {
@@ -107,6 +109,11 @@ impl DownloadCache for MemoryCache {
 
     fn put(&self, key: &str, bytes: &[u8]) {
         self.0.lock().unwrap().insert(key.to_owned(), Bytes::copy_from_slice(bytes));
+    }
+
+    fn put_encrypted(&self, key: &str, bytes: &[u8]) {
+        self.1.store(true, Relaxed);
+        self.put(key, bytes);
     }
 }
 
@@ -205,6 +212,7 @@ async fn cache_limits_all_passes_to_one_download() {
         fixture.read_frames(&image, [5, 0, 3, 6, 1, 4, 2]).await;
     }
     assert_eq!(fixture.store.take_traffic().bytes(), fixture.image.stored_size);
+    assert!(cache.1.load(Relaxed), "ciphertext is encrypted again");
 
     let other = fixture.open_at("s3://bucket/other").await.with_download_cache(cache.clone());
     other.verify_object(&fixture.image, &NoProgress).await.unwrap();
@@ -258,6 +266,7 @@ async fn cache_limits_each_segment_to_one_download() {
         read().await;
         read().await;
         assert_eq!(fixture.store.take_traffic().bytes(), listed.size + header_bytes);
+        assert!(!cache.1.load(Relaxed), "plaintext is cached as it is");
 
         // Segments are deleted after this check of their replacement, so it reads the backend.
         repository.check_segment(&listed).await.unwrap();
