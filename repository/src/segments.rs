@@ -34,6 +34,7 @@ use crate::transfer::TransferError;
 use crate::{bridge, layout};
 use sealed::SegmentPreamble;
 
+mod in_place;
 mod sealed;
 
 pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
@@ -360,7 +361,10 @@ impl Repository {
         let key = segment.key.clone();
         let body_info = head.body.clone();
         let decrypting = bridge::spawn_blocking(&Handle::current(), move || {
-            OpenSegment::new(bytes.slice(body_offset..), &body_info, &identities, key)
+            // The body is decrypted in place only if nothing else refers to it.
+            let body = bytes.slice(body_offset..);
+            drop(bytes);
+            OpenSegment::new(body, &body_info, &identities, key)
         });
         Ok((head, decrypting.join().await?))
     }

@@ -3,7 +3,7 @@
 //! A sealed segment is compressed, encrypted and signed. It can be buffered in a local file until
 //! the storage backend accepts it.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::ops::Range;
 
 use base64::Engine as _;
@@ -20,8 +20,9 @@ use tokio::runtime::Handle;
 use zstd::zstd_safe::CParameter;
 
 use super::ListedSegment;
+use super::in_place::decrypt_in_place;
 use crate::error::{Error, Result, StoreFault};
-use crate::image::age_file::{AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
+use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
 use crate::image::opened::{build_age_header, decrypt_file_key};
 use crate::image::seek_table::{SeekTable, SeekTableEntry};
 use crate::keys::{Identities, Recipients};
@@ -393,15 +394,7 @@ impl OpenSegment {
         let frame_count = body_info.frames;
         let corrupt = |reason: &str| Error::damaged(&key, reason.to_owned());
         let compressed_body = if key.as_ref().ends_with(".age") {
-            let from_io = |error| Error::from_io(key.as_ref(), error);
-            let mut reader = identities.decrypt(
-                AgeFileReader::open(&body[..]).map_err(from_io)?,
-                key.as_ref(),
-                &body_info.recipients,
-            )?;
-            let mut bytes = Vec::with_capacity(body.len());
-            reader.read_to_end(&mut bytes).map_err(from_io)?;
-            bytes.into()
+            decrypt_in_place(body.into(), identities, key.as_ref(), &body_info.recipients)?.into()
         } else {
             body
         };

@@ -113,8 +113,8 @@ async fn read_object_once(
 
     let version =
         UpdateVersion { e_tag: object.meta.e_tag.clone(), version: object.meta.version.clone() };
+    let mut bytes = Vec::with_capacity(usize::try_from(object.meta.size).unwrap_or_default());
     let mut stream = object.into_stream();
-    let mut bytes = Vec::new();
     while let Some(chunk) =
         with_timeout(retry_policy, "read", key, async { stream.next().await.transpose() }).await?
     {

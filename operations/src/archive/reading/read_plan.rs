@@ -7,8 +7,8 @@ pub(super) const MAX_PREFETCHED_SEGMENTS: usize = 16;
 const MIN_PREFETCHED_BYTES: u64 = 8 << 20;
 /// The size of a base snapshot whose index leaves memory to spare.
 const MAX_SMALL_BASE_BYTES: u64 = 1 << 30;
-/// The size of a segment of which two fit into the ordinary read-ahead.
-const MAX_SMALL_SEGMENT_BYTES: u64 = 10 << 20;
+/// The size of a segment of which two can be read ahead while the base snapshot is indexed.
+const MAX_SMALL_SEGMENT_BYTES: u64 = 25 << 20;
 /// The number of records whose keys a replay can keep until the base snapshot is indexed.
 const MAX_OVERLAPPED_RECORDS: u64 = 500_000;
 
@@ -44,9 +44,12 @@ impl ReadPlan {
 
     /// Returns the total size of the segments to read ahead, given the link's download window.
     pub(super) fn prefetched_bytes(self, window_bytes: u64) -> u64 {
-        // A segment is in memory twice while it is decrypted.
-        let halves = if self == Self::LargeSegments { 3 } else { 1 };
-        (window_bytes / 2).saturating_mul(halves).max(MIN_PREFETCHED_BYTES)
+        let quarters = match self {
+            Self::InTurn => 2,
+            Self::WithBase => 5,
+            Self::LargeSegments => 8,
+        };
+        (window_bytes / 4).saturating_mul(quarters).max(MIN_PREFETCHED_BYTES)
     }
 }
 
@@ -59,8 +62,8 @@ mod tests {
     fn spare_memory_has_only_one_use() {
         // The MiB of the base and of one segment, its records, and the MiB to read ahead.
         let cases = [
-            (Some(400), 5, 12_000, WithBase, 20),
-            (Some(400), 16, 12_000, LargeSegments, 60),
+            (Some(400), 25, 12_000, WithBase, 50),
+            (Some(400), 26, 12_000, LargeSegments, 80),
             (Some(400), 5, u64::MAX, InTurn, 20),
             (Some(8000), 5, 12_000, InTurn, 20),
             (Some(8000), 16, 12_000, InTurn, 20),
