@@ -28,7 +28,7 @@ use crate::format::bolt::{
     Bucket, Db, Root, ScanBudget, Visit, parse_inline_bucket_page, read_at_offset,
 };
 use crate::format::buckets;
-use crate::format::facts::missing_key_bucket_error;
+use crate::format::facts::{ImageFacts, facts, missing_key_bucket_error};
 use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc};
 use crate::scan::hash::{LeafSummarizer, SummarizedLeaves, check_leaf_errors};
 use crate::scan::rows::{LeafRecordSummary, Row, check_revision_order};
@@ -150,6 +150,14 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     /// Returns `true` if indexing has shown that the page structure is intact.
     pub(crate) const fn is_known_intact(&self) -> bool {
         self.outline.is_some()
+    }
+
+    pub(crate) fn facts(&self) -> Result<ImageFacts> {
+        self.outline.as_ref().map_or_else(|| facts(self.db), facts)
+    }
+
+    pub(crate) fn buckets(&self) -> Result<Vec<Bucket>> {
+        self.outline.as_ref().map_or_else(|| self.db.buckets(), Db::buckets)
     }
 
     /// Calls `visit` for each record of a bucket other than `key`, in key order.

@@ -26,7 +26,7 @@ use crate::scan::keys::LiveRecordLimits;
 mod first_pass;
 mod leases;
 
-use first_pass::ChangedKeys;
+pub use first_pass::FirstPass;
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
@@ -104,7 +104,9 @@ impl ReplayTarget {
 struct NeededLiveRecords {
     hash: Option<LiveRecordLimits>,
     compaction: Option<LiveRecordLimits>,
+    /// `None` also if the summary shares the records of the compaction.
     summary: Option<LiveRecordLimits>,
+    has_summary: bool,
 }
 
 impl NeededLiveRecords {
@@ -116,7 +118,12 @@ impl NeededLiveRecords {
         let compaction = moment.compacted.map(up_to);
         // The summary is not worth its own pass over the changes. Kubernetes always compacts.
         let has_summary = wants_summary && (hash.is_some() || compaction.is_some());
-        Self { hash, compaction, summary: has_summary.then(|| up_to(moment.at)) }
+        let summary = (has_summary && moment.history() == History::All).then(|| up_to(moment.at));
+        Self { hash, compaction, summary, has_summary }
+    }
+
+    fn last_revision(self) -> Option<Revision> {
+        self.limits().iter().map(|limits| Revision(limits.as_of_revision)).max()
     }
 
     fn limits(self) -> Vec<LiveRecordLimits> {
@@ -149,22 +156,36 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
     out: W,
     progress: &dyn Progress,
 ) -> Result<ReplayOutput<W>> {
-    Ok(replay_and_summarize(base, source, moment, out, progress)?.0)
+    let needed = NeededLiveRecords::new(moment, false);
+    let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
+    Ok(write_database(&first, source, moment, needed, out, progress)?.0)
 }
 
-/// Like [`replay`]. Also returns a summary that makes a restore of `out` faster, unless that would
-/// take another pass or too much memory.
+/// Completes a [`replay`] whose `first` pass was made for `moment.at`. Also returns a summary that
+/// makes a restore of `out` faster, unless that would take another pass or too much memory.
 ///
 /// # Errors
 /// See [`replay`].
 pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
-    base: &Db<R>,
+    first: &FirstPass<'_, R>,
     source: &mut dyn RowSource,
     moment: ReplayTarget,
     out: W,
     progress: &dyn Progress,
 ) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
-    let mut out = Writer::create(out, base.page_size())?;
+    write_database(first, source, moment, NeededLiveRecords::new(moment, true), out, progress)
+}
+
+fn write_database<R: ReadAt, W: Write + Seek>(
+    first: &FirstPass<'_, R>,
+    source: &mut dyn RowSource,
+    moment: ReplayTarget,
+    needed: NeededLiveRecords,
+    out: W,
+    progress: &dyn Progress,
+) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
+    let base = &first.base;
+    let mut out = Writer::create(out, base.db().page_size())?;
     let base_buckets = base.buckets()?;
     let mut hash = None;
     let mut usage = LeaseUsage::default();
@@ -173,9 +194,7 @@ pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
     let names: BTreeSet<_> =
         base_buckets.iter().map(|bucket| bucket.name.as_slice()).chain(replaced).collect();
 
-    let needed = NeededLiveRecords::new(moment, true);
     let mut summary = None;
-    let (base, keys) = &first_pass::read(base, source, moment.at, &needed.limits(), progress)?;
     for name in names {
         out.bucket(name)?;
         if let Some(rows) = source.bucket(name) {
@@ -185,8 +204,10 @@ pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
         let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let selection = RecordSelection::new(base, keys, source, moment, needed, progress)?;
-                summary = needed.summary.and_then(|_| WrittenRecords::new(moment.history()));
+                let selection = RecordSelection::new(first, source, moment, needed, progress)?;
+                if needed.has_summary {
+                    summary = WrittenRecords::new(moment.history());
+                }
                 let mut write = |index, row: RowKey, message: &[u8]| {
                     // Records up to an earlier snapshot refer only to leases that it contains.
                     if moment.at < moment.snapshot || row.main > moment.snapshot {
@@ -234,9 +255,9 @@ pub fn replay_hash<R: ReadAt>(
 ) -> Result<Option<u32>> {
     let moment = ReplayTarget { compacted: None, ..moment };
     let needed = NeededLiveRecords::new(moment, false);
-    let (base, keys) = first_pass::read(base, source, moment.at, &needed.limits(), progress)?;
-    let selection = RecordSelection::new(&base, &keys, source, moment, needed, progress)?;
-    replay_key_bucket(&base, &selection, source, moment, None, progress)
+    let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
+    let selection = RecordSelection::new(&first, source, moment, needed, progress)?;
+    replay_key_bucket(&first.base, &selection, source, moment, None, progress)
 }
 
 /// Decides which records survive the compaction, and which ones HashKV includes.
@@ -244,7 +265,8 @@ struct RecordSelection {
     /// The compact revision, and the records up to that revision that survive the compaction.
     compaction: Option<(Revision, LiveRecordSet)>,
     hash_kv: Option<HashKvFilter>,
-    /// The newest records at the target revision, if there is a summary.
+    /// The newest records at the target revision, if a summary needs them and they are not
+    /// those of `compaction`.
     live: Option<LiveRecordSet>,
 }
 
@@ -252,8 +274,7 @@ impl RecordSelection {
     /// Creates the selection. If `moment` needs a compaction or a hash, this first scans the
     /// records to find the newest record of each key.
     fn new<R: ReadAt>(
-        base: &IndexedDb<'_, R>,
-        keys: &ChangedKeys,
+        FirstPass { base, keys }: &FirstPass<'_, R>,
         source: &mut dyn RowSource,
         moment: ReplayTarget,
         needed: NeededLiveRecords,
@@ -277,7 +298,8 @@ impl RecordSelection {
     }
 
     fn is_live(&self, index: u32) -> bool {
-        self.live.as_ref().is_some_and(|live| live.is_newest(index))
+        let compacted = self.compaction.as_ref().map(|(_, newest)| newest);
+        self.live.as_ref().or(compacted).is_some_and(|live| live.is_newest(index))
     }
 
     fn survives(&self, index: u32, row: RowKey) -> bool {

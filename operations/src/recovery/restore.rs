@@ -124,7 +124,7 @@ pub async fn open_snapshot(
 }
 
 /// Opens a resolved snapshot, and finds the revision that the new cluster must start above.
-async fn open_stored_snapshot(
+pub(crate) async fn open_stored_snapshot(
     finder: &Finder<'_>,
     snapshot: &StoredSnapshot,
 ) -> Result<OpenedSource, Error> {
@@ -288,7 +288,7 @@ async fn open_written_point_in_time(
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
-    let base = repository.listed_manifest(cluster, &listing, &moment.base).await?.manifest;
+    let base = finder.base_manifest(moment).await?;
     let accounts_notice = stale_accounts_warning(moment, written)?
         .map(|text| NoticeKind::RestoreOlderAuth.with(text));
 

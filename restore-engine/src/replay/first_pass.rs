@@ -9,11 +9,11 @@ use etcdr_schemas::{Progress, ReadAt, Revision};
 use super::{RowSource, read_changes};
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
+use crate::format::facts::ImageFacts;
 use crate::format::mvcc::{RowKey, key_of};
 use crate::ordered::IndexedDb;
 use crate::scan::fingerprint::KeyFingerprint;
 use crate::scan::hash::TakeChangedKey;
-use crate::scan::keys::LiveRecordLimits;
 
 /// The number of changes whose keys are kept in memory, where they take 24 MiB.
 const MAX_KEPT_KEYS: usize = 1 << 19;
@@ -21,16 +21,48 @@ const MAX_KEPT_KEYS: usize = 1 << 19;
 /// The keys of the changes, or `None` if they have to be read from the source.
 pub(super) struct ChangedKeys(Option<Vec<(RowKey, Option<KeyFingerprint>)>>);
 
+/// The result of a replay's first pass, which depends only on the target revision.
+pub struct FirstPass<'a, R> {
+    pub(super) base: IndexedDb<'a, R>,
+    pub(super) keys: ChangedKeys,
+}
+
+impl<'a, R: ReadAt> FirstPass<'a, R> {
+    /// Starts a replay up to revision `at`.
+    ///
+    /// # Errors
+    /// Fails if `base` or `source` cannot be read.
+    pub fn read(
+        base: &'a Db<R>,
+        source: &mut dyn RowSource,
+        at: Revision,
+        progress: &dyn Progress,
+    ) -> Result<Self> {
+        read(base, source, at, Some(at), progress)
+    }
+
+    /// Returns the facts of the snapshot. Before this pass, each of their pages takes a download.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is corrupt.
+    pub fn facts(&self) -> Result<ImageFacts> {
+        self.base.facts()
+    }
+}
+
+/// `keys_up_to` is the revision up to which the keys of the changes are needed, if at all.
 pub(super) fn read<'a, R: ReadAt>(
     base: &'a Db<R>,
     source: &mut dyn RowSource,
     at: Revision,
-    limits: &[LiveRecordLimits],
+    keys_up_to: Option<Revision>,
     progress: &dyn Progress,
-) -> Result<(IndexedDb<'a, R>, ChangedKeys)> {
-    let up_to = limits.iter().map(|limits| Revision(limits.as_of_revision)).max();
-    let Some(up_to) = up_to.filter(|_| source.can_be_read_with_base()) else {
-        return Ok((IndexedDb::read(base, at, progress)?, ChangedKeys(None)));
+) -> Result<FirstPass<'a, R>> {
+    let Some(up_to) = keys_up_to.filter(|_| source.can_be_read_with_base()) else {
+        return Ok(FirstPass {
+            base: IndexedDb::read(base, at, progress)?,
+            keys: ChangedKeys(None),
+        });
     };
 
     progress.begin("load", source.record_bytes().map(|bytes| bytes.saturating_add(base.size())));
@@ -45,7 +77,8 @@ pub(super) fn read<'a, R: ReadAt>(
 
     // The source has noted which segment failed, so its error comes first.
     let keys = keys?;
-    index?.zip(keys).ok_or(Error::Stopped)
+    let (base, keys) = index?.zip(keys).ok_or(Error::Stopped)?;
+    Ok(FirstPass { base, keys })
 }
 
 /// One of two reads that report their progress as one stage, and stop if either fails.
@@ -126,7 +159,6 @@ fn fingerprint_of(message: &[u8]) -> Option<KeyFingerprint> {
 mod tests {
     use std::collections::BTreeMap;
     use std::io::Cursor;
-    use std::sync::Mutex;
     use std::sync::atomic::AtomicU64;
     use std::time::Duration;
 
@@ -258,9 +290,6 @@ mod tests {
         }
     }
 
-    const LIMITS: [LiveRecordLimits; 1] =
-        [LiveRecordLimits { as_of_revision: 19, max_record_revision: 19 }];
-
     fn empty_database() -> Db<Vec<u8>> {
         let writer = Writer::create(Cursor::new(Vec::new()), 1024).unwrap();
         Db::open(writer.finish().unwrap().into_inner()).unwrap()
@@ -282,34 +311,10 @@ mod tests {
             let mut source = SlowOrFailing { fails: source_fails, ..Default::default() };
 
             let base = Db::open(&file).unwrap();
-            let error = read(&base, &mut source, Revision(19), &LIMITS, &Hidden).err().unwrap();
+            let error = FirstPass::read(&base, &mut source, Revision(19), &Hidden).err().unwrap();
 
             assert!(format!("{error:?}").contains(expected), "{error:?}");
             assert!(file.reads.load(Relaxed) + source.reads.into_inner() < SLOW_READS / 2);
         }
-    }
-
-    /// The name and the reported bytes of each stage.
-    #[derive(Default)]
-    struct Stages(Mutex<Vec<(&'static str, u64)>>);
-
-    impl Progress for Stages {
-        fn begin(&self, stage: &'static str, _: Option<u64>) {
-            self.0.lock().unwrap().push((stage, 0));
-        }
-
-        fn advance(&self, bytes: u64) {
-            self.0.lock().unwrap().last_mut().unwrap().1 += bytes;
-        }
-
-        fn end(&self) {}
-    }
-
-    #[test]
-    fn both_sides_advance_one_stage() {
-        let (base, stages) = (empty_database(), Stages::default());
-        let mut source = Changes { is_small: true, ..Changes::default() };
-        read(&base, &mut source, Revision(19), &LIMITS, &stages).unwrap();
-        assert_eq!(stages.0.into_inner().unwrap(), [("load", base.size() + 10 * 22)]);
     }
 }

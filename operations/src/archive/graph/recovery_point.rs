@@ -1,11 +1,13 @@
 //! Types that name a recovery point and describe how to restore it.
 
 use std::fmt;
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{AccountsState, HistoryId, Position, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
@@ -97,6 +99,8 @@ pub struct FoundMoment {
     pub set_back: Option<LastChange>,
     /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
+    /// The manifest of `base`, if the search has kept it for a replay.
+    pub(in crate::archive) base_manifest: Option<Arc<Manifest>>,
     /// The position in `history` that the base snapshot is known to contain.
     pub(in crate::archive) base_position: Option<Position>,
     /// Whether neither a save nor the records show that the base snapshot belongs to `history`.
@@ -154,6 +158,7 @@ impl FoundMoment {
             newest: base.revision(),
             set_back: None,
             segments: Vec::new(),
+            base_manifest: None,
             base_position: None,
             is_base_unproved: false,
             is_outside_timeline: false,

@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 
 use etcdr_repository::{Identities, ListedSegment, OpenSegment, RandomImage, Repository};
 use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::facts::facts;
+use etcdr_restore_engine::facts::{ImageFacts, facts};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
-    GuessReason, GuessedTtl, ReplayTarget, RowSource, replay_and_summarize, replay_hash,
+    FirstPass, GuessReason, GuessedTtl, ReplayTarget, RowSource, replay_and_summarize, replay_hash,
 };
 use etcdr_restore_engine::restore::WrittenRecords;
 use etcdr_restore_engine::segment::Decoder;
@@ -109,10 +109,11 @@ impl Finder<'_> {
         let work = move || {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
             let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
-            let (target, proven) = changes.choose_target(&db, history)?;
+            let first = FirstPass::read(&db, &mut changes.segments, changes.revision, &*progress)?;
+            let (target, proven) = changes.choose_target(&first.facts()?, history)?;
             let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
                 let (replayed, records) = replay_and_summarize(
-                    &db,
+                    &first,
                     &mut changes.segments,
                     target,
                     out,
@@ -163,7 +164,7 @@ impl Finder<'_> {
             self.open_replay_input(point, failed_segment).await?;
         let work = move || {
             let db = Db::open(&*base_snapshot)?;
-            let (target, proven) = changes.choose_target(&db, History::All)?;
+            let (target, proven) = changes.choose_target(&facts(&db)?, History::All)?;
             let hash = replay_hash(&db, &mut changes.segments, target, progress.as_ref())?;
             require_reported_hash(hash, proven.as_ref()).map(|()| proven)
         };
@@ -186,12 +187,20 @@ impl Finder<'_> {
         }
     }
 
+    /// Returns the manifest of the base snapshot, and reads it only if the search has not kept it.
+    pub(crate) async fn base_manifest(&self, point: &FoundMoment) -> Result<Arc<Manifest>, Error> {
+        match &point.base_manifest {
+            Some(manifest) if manifest.id == point.base => Ok(Arc::clone(manifest)),
+            _ => Ok(self.repository.manifest(self.cluster, &point.base).await?.manifest.into()),
+        }
+    }
+
     async fn open_replay_input(
         &self,
         point: &FoundMoment,
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<ArchiveReplayInput, Error> {
-        let manifest = self.repository.manifest(self.cluster, &point.base).await?.manifest;
+        let manifest = self.base_manifest(point).await?;
         let mut segments = self.segment_record_source(point);
         segments.unreadable_segment_key = Arc::clone(failed_segment);
         if let Some(cache) = self.repository.download_cache() {
@@ -213,17 +222,16 @@ impl Finder<'_> {
 }
 
 impl ArchivedChanges {
-    /// Returns the target of a replay on `db`, and the hash to verify the result against.
+    /// Returns the target of a replay on a snapshot, and the hash to verify the result against.
     fn choose_target(
         &self,
-        db: &Db<&RandomImage>,
+        facts: &ImageFacts,
         history: History,
     ) -> Result<(ReplayTarget, Option<StreamHash>), Error> {
         let at = self.revision;
 
         // A hash from before the snapshot's last compaction includes records that the snapshot
         // lacks.
-        let facts = facts(db)?;
         let snapshot_compacted = facts.compact_revision.map_or(-1, |compacted| compacted.0);
         // If the members disagreed, the correct hash is unknown.
         let is_usable = |hash: &&StreamHash| {
@@ -482,6 +490,13 @@ impl SegmentRecordSource {
         ReadPlan::choose(base_bytes, self.segments.iter().map(|(it, head)| (it.size, head.rows)))
     }
 
+    /// Frees the caches of the base snapshot, unless there is enough memory for both.
+    fn make_room(&self) {
+        if !self.can_be_read_with_base() {
+            self.base_snapshot.as_deref().inspect(|snapshot| snapshot.end_pass());
+        }
+    }
+
     /// Records that `segment` cannot be read.
     fn mark_segment_unreadable(&self, segment: &ListedSegment) {
         let _ = self.unreadable_segment_key.set(segment.key().to_owned());
@@ -541,6 +556,7 @@ impl SegmentRecordSource {
     /// one. Earlier segments are searched too, because an agent that had just started may not have
     /// known the compact revision.
     fn compact_revision_at(&self, revision: Revision) -> Result<Option<Revision>, EngineError> {
+        self.make_room();
         for (segment, _) in self.segments.iter().rev().take(MAX_COMPACTION_LOOKUPS) {
             let read = || {
                 let opened = self.reader.finish_read(self.reader.start_read(segment))?;
@@ -580,9 +596,7 @@ impl RowSource for SegmentRecordSource {
     }
 
     fn rows(&mut self, up_to: Revision, visit: &mut TakeRow<'_>) -> Result<(), EngineError> {
-        if !self.can_be_read_with_base() {
-            self.base_snapshot.as_deref().inspect(|snapshot| snapshot.free_caches());
-        }
+        self.make_room();
         self.visit_records(up_to, visit)
     }
 }

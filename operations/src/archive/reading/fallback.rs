@@ -144,7 +144,10 @@ impl Finder<'_> {
             let failed_segment = Arc::default();
             let (point, error) = match result {
                 Ok(Some(point)) if !failures.forbid(Some(point.revision)) => {
-                    let point = Box::pin(self.match_accounts(&mut loader, point, scope)).await;
+                    let mut point = Box::pin(self.match_accounts(&mut loader, point, scope)).await;
+                    if let Ok(Ok(loaded)) = loader.cache.manifest(&point.base) {
+                        point.base_manifest = Some(Arc::new(loaded.manifest.clone()));
+                    }
                     match replay(point.clone(), Arc::clone(&failed_segment)).await {
                         Ok(output) => return failures.conclude(Some((point, output)), seen),
                         Err(error) => (Some(point), error),

@@ -289,8 +289,7 @@ pub(crate) async fn base_snapshot_warnings(
     finder: &Finder<'_>,
     point: &FoundMoment,
 ) -> Result<Vec<Notice>, Error> {
-    let Finder { repository, cluster, .. } = *finder;
-    let base = repository.manifest(cluster, &point.base).await?.manifest;
+    let base = finder.base_manifest(point).await?;
     let describe = |reason| format!("the base snapshot {} is suspect: {reason}", base.id);
     let suspect = base.suspect.iter().map(|it| NoticeKind::SnapshotSuspect.with(describe(it)));
     let started_empty = point.loss().filter(|loss| loss.cluster_id != base.cluster_id);

@@ -3,8 +3,9 @@
 use std::io::Cursor;
 use std::sync::{Arc, Mutex};
 
+use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::mvcc::TakeRow;
-use etcdr_restore_engine::replay::{ReplayTarget, RowSource, replay_and_summarize};
+use etcdr_restore_engine::replay::{FirstPass, ReplayTarget, RowSource, replay_and_summarize};
 
 use super::*;
 
@@ -15,6 +16,9 @@ impl RowSource for Changes {
         self.0.iter().try_for_each(|(key, message)| visit(RowKey::parse(key).unwrap(), message))
     }
 
+    fn can_be_read_with_base(&self) -> bool {
+        true
+    }
     fn leases(&self) -> &BTreeMap<i64, i64> {
         &self.1
     }
@@ -70,8 +74,10 @@ fn replay(changes: &[Change], uncompacted: i64) -> (Vec<u8>, History, Option<Wri
     let compacted = Some(Revision((at.0 - uncompacted).max(2)));
     let target = ReplayTarget { at, compacted, snapshot, hashed: Some((snapshot, 2)) };
     let source = &mut Changes(archived, BTreeMap::new());
+    let first = FirstPass::read(&base, source, at, &NoProgress).unwrap();
+    assert_eq!(first.facts().unwrap(), facts(&base).unwrap());
     let (replayed, summary) =
-        replay_and_summarize(&base, source, target, Cursor::new(Vec::new()), &NoProgress).unwrap();
+        replay_and_summarize(&first, source, target, Cursor::new(Vec::new()), &NoProgress).unwrap();
     (replayed.out.into_inner(), target.history(), summary)
 }
 
@@ -125,4 +131,16 @@ fn search_of_a_point_in_time_reports_both_passes() {
 
     let stages = stages.0.lock().unwrap();
     assert!(matches!(stages[..], [("search", 20_000..), ("changes", 20)]), "{stages:?}");
+}
+
+#[test]
+fn snapshot_and_changes_advance_one_stage() {
+    let base = Db::open(build_snapshot(1024, Vec::new(), Vec::new(), None)).unwrap();
+    let change = record((2, &(0, Some((100, 0)))));
+    let bytes = base.size() + (change.0.len() + change.1.len()) as u64;
+
+    let stages = Stages::default();
+    let source = &mut Changes(vec![change], BTreeMap::new());
+    FirstPass::read(&base, source, Revision(2), &stages).unwrap();
+    assert_eq!(stages.0.into_inner().unwrap(), [("load", bytes)]);
 }

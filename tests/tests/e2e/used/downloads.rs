@@ -94,6 +94,18 @@ fn downloads_are_bounded_for_every_recovery_point_and_disk() {
     check_rows(|line, name, disk| !is_quick(line, name, disk));
 }
 
+#[test]
+fn replay_reuses_the_manifest_of_its_search() {
+    let (backup, bucket) = ARCHIVE.serve();
+    backup.run(&["restore", "now", "--name", "m", "--data-dir", "data"]).assert_ok();
+
+    // After the search, only the highest revision needs a manifest.
+    let log = bucket.take_log();
+    let later = log.iter().skip_while(|it| !it.target.contains("/images/"));
+    let later = later.filter(|it| it.target.contains("/manifests/"));
+    assert_eq!(later.map(|it| &it.operation).collect::<Vec<_>>(), ["LIST", "GET"]);
+}
+
 /// The quick tier runs every command on `now`, restores of every recovery point, and the commands
 /// that have no room for the database.
 fn is_quick(line: &str, name: &str, disk: Disk) -> bool {
