@@ -115,6 +115,8 @@ pub struct Contents {
     pub clones: Clones,
     /// The parts of the multipart uploads, by key and part number.
     parts: BTreeMap<String, BTreeMap<u32, Bytes>>,
+    /// Objects that appear as soon as this many requests have been logged.
+    pub arriving: (usize, BTreeMap<String, Object>),
     /// A prefix, and a text. Requests under the prefix wait until a request has contained the text.
     pub held_until: Option<(&'static str, &'static str)>,
 }
@@ -316,6 +318,9 @@ impl Contents {
     }
 
     fn answer(&mut self, request: &Parts, body: &Bytes) -> Reply {
+        if self.log.len() >= self.arriving.0 {
+            self.objects.append(&mut self.arriving.1);
+        }
         self.last_authorization = format!("{:?}", request.headers.get("authorization"));
         let query = url::form_urlencoded::parse(request.uri.query().unwrap_or("").as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use clap::ArgGroup;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::exit_code;
-use etcdr_operations::resolve::{BuildOptions, Reference, Resolution};
+use etcdr_operations::resolve::{BuildOptions, Reference, Resolution, Source};
 use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
@@ -276,8 +276,8 @@ impl Args {
                 )
             };
             let path = self.file.as_ref().ok_or_else(missing_source)?;
-            let reference = Reference::Path(path.clone());
-            let result = self.restore_from_source(global, &reference, &[], &[], &stop).await;
+            let mut reference = Reference::Path(path.clone());
+            let result = self.restore_from_source(global, &mut reference, &[], &[], &stop).await;
             return result.map_err(|failure| with_name_of_corrupt_file(failure, path));
         };
 
@@ -286,11 +286,11 @@ impl Args {
         let global = &selected.global;
         let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
         loop {
-            let reference = Reference::Name(source.name.clone());
+            let mut reference = Reference::Name(source.name.clone());
             let result = self
                 .restore_from_source(
                     global,
-                    &reference,
+                    &mut reference,
                     &selected.notices,
                     &source.notices(),
                     &stop,
@@ -298,6 +298,9 @@ impl Args {
                 .await;
             let Err(failure) = result else { return result };
 
+            if let Reference::Name(failed) = reference {
+                source.name = failed;
+            }
             let scratch_dir = std::env::temp_dir();
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
                 && source.step_back(&global.settings, error, &scratch_dir, context::now()).await?
@@ -313,7 +316,7 @@ impl Args {
     async fn plan_restore(
         &self,
         global: &Global,
-        reference: &Reference,
+        reference: &mut Reference,
         earlier_notices: Vec<Notice>,
     ) -> Result<(PlannedRestore, Option<BuiltMoment>)> {
         let (mut opened, built) = self.open_restore_source(global, reference).await?;
@@ -350,7 +353,7 @@ impl Args {
     async fn restore_from_source(
         &self,
         global: &Global,
-        reference: &Reference,
+        reference: &mut Reference,
         repository_notices: &[Notice],
         fallback_notices: &[Notice],
         stop: &StopFlag,
@@ -434,10 +437,11 @@ impl Args {
 
     /// Resolves and opens the source. For a point in time, also returns the database built for it.
     /// Dropping that value deletes the database, unless a restore has moved it into place.
+    /// Replaces a snapshot's name in `reference` with its ID.
     async fn open_restore_source(
         &self,
         global: &Global,
-        reference: &Reference,
+        reference: &mut Reference,
     ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
         let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
         lookup.require_repository(reference)?;
@@ -455,6 +459,9 @@ impl Args {
         let started_at = Instant::now();
         let Resolution { result, mut notices, .. } =
             resolver.look_up(reference, options).await.into_resolution();
+        if let Some(id) = result.as_ref().ok().and_then(Source::snapshot_id) {
+            *reference = Reference::Name(id.into());
+        }
 
         let opened = async {
             let skip_hash_check = self.skip_hash_check;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Repository, SnapshotName};
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
 pub use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment};
@@ -75,6 +75,19 @@ pub enum Source<P> {
     File(PathBuf),
     /// The data directory of an etcd member.
     DataDirectory(PathBuf),
+}
+
+impl<P> Source<P> {
+    /// Returns the ID of a snapshot in a repository. Use it for any further lookup, because a new
+    /// snapshot changes the meaning of a name such as `latest`.
+    #[must_use]
+    pub fn snapshot_id(&self) -> Option<SnapshotId> {
+        match self {
+            Self::Snapshot(_, snapshot) => Some(snapshot.id),
+            Self::External(file) => Some(file.file.facts.id),
+            Self::PointInTime(..) | Self::File(_) | Self::DataDirectory(_) => None,
+        }
+    }
 }
 
 /// An open repository that contains a [`Source`], with the settings used to open it.

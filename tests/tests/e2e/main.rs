@@ -6,6 +6,7 @@
 
 mod adversary;
 mod agent;
+mod arriving_snapshot;
 mod audit;
 mod chart;
 mod cli;

@@ -12,13 +12,13 @@ use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
 
 use super::abort::ScenarioAbort;
-use super::runner::ScenarioRunner;
+use super::runner::{ResolvedPoint, ScenarioRunner};
 use super::{expected, names};
 use crate::archive::finder::Finder;
 use crate::archive::{Error, FoundMoment, WrittenMoment};
 use crate::recovery::restore::{self, BuildOptions, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
-use crate::snapshots::resolve::{Query, Stored};
+use crate::snapshots::resolve::Query;
 use crate::support::skipped::is_about_skipped_data;
 
 /// The `expected` text of the check that the requested point in time is available.
@@ -35,29 +35,32 @@ impl ScenarioRunner<'_> {
         &mut self,
         name: &SnapshotName,
         now: DateTime<Utc>,
-    ) -> Result<Stored<FoundMoment>, Error> {
-        let notices = &mut Vec::new();
+    ) -> Result<ResolvedPoint, Error> {
+        let mut notices = Vec::new();
         let query = Query::new(name, !self.request.moments);
         let finder_with_state =
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
 
-        let result = match query.find(&finder_with_state, notices).await {
+        let result = match query.find(&finder_with_state, &mut notices).await {
             Err(error @ Error::Gone { .. }) if self.request.fallback => {
                 self.checks.record_warning(
                     names::OPENED,
                     EXPECTED_POINT_AVAILABLE,
                     error.to_string(),
                 );
-                query.find(&self.recovery_point_finder(now), notices).await
+                query.find(&self.recovery_point_finder(now), &mut notices).await
             }
             result => result,
         };
 
-        // Opening the source repeats the other notices, and adds them to the receipt.
-        for notice in notices.drain(..).filter(is_about_skipped_data) {
-            self.checks.record_warning(names::OPENED, EXPECTED_POINT_AVAILABLE, notice.text);
+        for notice in notices.iter().filter(|notice| is_about_skipped_data(notice)) {
+            self.checks.record_warning(
+                names::OPENED,
+                EXPECTED_POINT_AVAILABLE,
+                notice.text.clone(),
+            );
         }
-        result
+        Ok(ResolvedPoint { name: name.clone(), stored: result?, notices })
     }
 
     /// Returns a finder for the drill's cluster that does not consult this host's local state.

@@ -24,8 +24,8 @@ use super::estimate::{HostResources, ResourceEstimate, inject_resource_defect};
 use super::point_in_time::{complete_until, missing_recovery_point_abort, provisional_manifest};
 use super::request::Choice;
 use super::runner::{
-    EXPECTED_INTACT_SNAPSHOT, EXPECTED_READABLE_DATABASE, RestoredCluster, ScenarioRunner,
-    database_path, failed_task_abort,
+    EXPECTED_INTACT_SNAPSHOT, EXPECTED_READABLE_DATABASE, ResolvedPoint, RestoredCluster,
+    ScenarioRunner, database_path, failed_task_abort,
 };
 use super::{expected, names};
 use crate::Error;
@@ -180,27 +180,12 @@ impl ScenarioRunner<'_> {
         }
 
         let now = (self.caller.clock)();
-        let name = match id {
-            Some(id) => id.into(),
-            None => self.requested_recovery_point(now).await?,
-        };
-        let abort = |error: &dyn Diagnose| match error.exit_code() {
-            ExitCode::Damaged => {
-                ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, error)
-            }
-            _ => ScenarioAbort::from_error(
-                names::OPENED,
-                format!("access to snapshot {name}"),
-                error,
-            ),
-        };
-
         self.point_in_time = None;
-        let id = match self.resolve_recovery_point(&name, now).await {
-            Ok(Stored::Snapshot(snapshot)) => snapshot.id,
-            Ok(Stored::PointInTime(point)) => self.point_in_time.insert(point).base,
-            Err(error @ Error::Repository(_)) => return Err(abort(&error)),
-            Err(error) => return Err(missing_recovery_point_abort(&error)),
+        let ResolvedPoint { name, stored, notices } = &*self.resolve_once(id, now).await?;
+        let abort = |error: &dyn Diagnose| failed_open_abort(name, error);
+        let id = match stored {
+            Stored::Snapshot(snapshot) => snapshot.id,
+            Stored::PointInTime(point) => self.point_in_time.insert(point.clone()).base,
         };
 
         let repository = &self.repository;
@@ -225,12 +210,15 @@ impl ScenarioRunner<'_> {
         let finder =
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
         let snapshot = if self.point_in_time.is_some() { id.into() } else { name.clone() };
-        let mut opened = restore::open(&finder, Restorable::Snapshot(&snapshot)).await;
-        // A snapshot that was saved in the meantime changes the meaning of `latest`.
-        if opened.as_ref().is_ok_and(|(opened, _)| opened.source().label != id.to_string()) {
-            opened = restore::open(&finder, Restorable::Snapshot(&id.into())).await;
-        }
-        let (opened, _) = opened.map_err(|error| abort(&error))?;
+        let opened = match stored {
+            Stored::Snapshot(snapshot) => restore::open_stored_snapshot(&finder, snapshot)
+                .await
+                .map(|opened| opened.with_leading_notices(notices.clone())),
+            Stored::PointInTime(_) => {
+                restore::open(&finder, Restorable::Snapshot(&snapshot)).await.map(|(base, _)| base)
+            }
+        };
+        let opened = opened.map_err(|error| abort(&error))?;
         self.checks.record(
             names::OPENED,
             true,
@@ -238,6 +226,28 @@ impl ScenarioRunner<'_> {
             id.to_string(),
         );
         Ok((manifest, opened))
+    }
+
+    /// Resolves the snapshot `id`, or else the requested recovery point unless that has been done.
+    async fn resolve_once(
+        &mut self,
+        id: Option<SnapshotId>,
+        now: DateTime<Utc>,
+    ) -> Result<Arc<ResolvedPoint>, ScenarioAbort> {
+        let name = match (id, &self.requested_point) {
+            (Some(id), _) => id.into(),
+            (None, Some(point)) => return Ok(Arc::clone(point)),
+            (None, None) => self.requested_recovery_point(now).await?,
+        };
+        let point = match self.resolve_recovery_point(&name, now).await {
+            Ok(point) => Arc::new(point),
+            Err(error @ Error::Repository(_)) => return Err(failed_open_abort(&name, &error)),
+            Err(error) => return Err(missing_recovery_point_abort(&error)),
+        };
+        if id.is_none() {
+            self.requested_point = Some(Arc::clone(&point));
+        }
+        Ok(point)
     }
 
     /// Returns the name of the recovery point to restore, choosing one at random if requested.
@@ -438,6 +448,15 @@ impl ScenarioRunner<'_> {
         // Members that do not stop in time are killed.
         let _ = live.cluster.stop().await;
         Ok(())
+    }
+}
+
+fn failed_open_abort(name: &SnapshotName, error: &dyn Diagnose) -> ScenarioAbort {
+    match error.exit_code() {
+        ExitCode::Damaged => {
+            ScenarioAbort::from_error(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, error)
+        }
+        _ => ScenarioAbort::from_error(names::OPENED, format!("access to snapshot {name}"), error),
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_node::{EtcdBinary, socket_peer_url};
-use etcdr_repository::{Identities, Repository};
+use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
@@ -24,6 +24,14 @@ use super::steps::StageTimer;
 use crate::archive::FoundMoment;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{FetchedFile, FileRepository};
+use crate::snapshots::resolve::Stored;
+
+/// A recovery point in the repository, with the notices about its choice.
+pub(super) struct ResolvedPoint {
+    pub(super) name: SnapshotName,
+    pub(super) stored: Stored<FoundMoment>,
+    pub(super) notices: Vec<Notice>,
+}
 
 /// The names of the restored members, in order.
 pub(super) const MEMBER_NAMES: [&str; 3] = ["a", "b", "c"];
@@ -44,6 +52,8 @@ pub(super) struct ScenarioRunner<'a> {
     pub(super) sandbox_dir: PathBuf,
     /// The recovery point to restore.
     pub(super) recovery_point_choice: Choice,
+    /// What that choice has resolved to. A new snapshot must not change it during a scenario.
+    pub(super) requested_point: Option<Arc<ResolvedPoint>>,
     /// The most recently opened point in time, or `None` if a snapshot was opened.
     pub(super) point_in_time: Option<FoundMoment>,
     /// The number of members in the restored cluster.

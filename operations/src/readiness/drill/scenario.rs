@@ -92,6 +92,7 @@ async fn create_runner<'a>(
         })?,
         sandbox_dir: sandbox.path().to_owned(),
         recovery_point_choice: request.snapshot.clone(),
+        requested_point: None,
         point_in_time: None,
         external_repository: files,
         fetched_file: None,

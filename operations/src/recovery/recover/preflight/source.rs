@@ -337,6 +337,7 @@ async fn verify_source(
 
     let report = verify_records(context, source, &built, &new_file).await?;
 
+    let reference = built.snapshot_id().map_or(reference, |id| Reference::Name(id.into()));
     let open_keys = || async {
         if let resolve::Source::PointInTime(_, built) = &built {
             return Ok(KeySource::from_file(built.written.reader()?));
@@ -431,9 +432,7 @@ fn pinned_name<P>(
     to_point: impl Fn(&P) -> &FoundMoment,
 ) -> Option<SnapshotName> {
     match source {
-        resolve::Source::Snapshot(_, snapshot) => Some(snapshot.id.into()),
-        resolve::Source::External(file) => Some(file.file.facts.id.into()),
         resolve::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
-        _ => None,
+        _ => source.snapshot_id().map(Into::into),
     }
 }
