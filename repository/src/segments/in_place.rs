@@ -57,6 +57,7 @@ mod tests {
     use crate::keys::generate;
 
     #[test]
+    #[expect(deprecated, reason = "X25519 is the default type of key")]
     fn plaintext_of_any_length_replaces_its_ciphertext_unless_that_is_corrupt() {
         let key = generate();
         let identities = Identities::parse(&key.identity_file, "key").unwrap();

@@ -57,7 +57,9 @@ fn split_page(page: &str) -> Option<(Vec<ObjectMeta>, String)> {
                 objects.push(read_object(&mut reader)?);
                 continue;
             }
-            Event::Start(tag) => drop(reader.read_to_end(tag.name()).ok()?),
+            Event::Start(tag) => {
+                reader.read_to_end(tag.name()).ok()?;
+            }
             Event::Decl(_) | Event::Empty(_) | Event::Text(_) => {}
             Event::End(_) => return Some((objects, rest + page.get(before..)?)),
             _ => return None,

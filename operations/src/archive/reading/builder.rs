@@ -492,8 +492,10 @@ impl SegmentRecordSource {
 
     /// Frees the caches of the base snapshot, unless there is enough memory for both.
     fn make_room(&self) {
-        if !self.can_be_read_with_base() {
-            self.base_snapshot.as_deref().inspect(|snapshot| snapshot.end_pass());
+        if let Some(snapshot) = self.base_snapshot.as_deref()
+            && !self.can_be_read_with_base()
+        {
+            snapshot.end_pass();
         }
     }
 
