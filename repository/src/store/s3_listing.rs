@@ -5,7 +5,6 @@
 //! parses the rest. A page with anything unusual is passed on unchanged, so only object_store
 //! decides what is invalid.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use async_trait::async_trait;
@@ -54,7 +53,7 @@ fn split_page(page: &str) -> Option<(Vec<ObjectMeta>, String)> {
         match reader.read_event().ok()? {
             Event::Start(_) if !is_in_root => is_in_root = true,
             Event::Start(tag) if tag.local_name().as_ref() == b"Contents" => {
-                objects.push(read_object(&mut reader)?);
+                objects.push(read_object(page, &mut reader)?);
                 continue;
             }
             Event::Start(tag) => {
@@ -68,16 +67,17 @@ fn split_page(page: &str) -> Option<(Vec<ObjectMeta>, String)> {
     }
 }
 
-/// Reads the rest of a `Contents` element.
-fn read_object(reader: &mut Reader<&[u8]>) -> Option<ObjectMeta> {
-    let [mut key, mut size, mut time, mut e_tag]: [Option<Cow<'_, str>>; 4] = Default::default();
+/// Reads the rest of a `Contents` element of `page`.
+fn read_object(page: &str, reader: &mut Reader<&[u8]>) -> Option<ObjectMeta> {
+    let [mut key, mut size, mut time, mut e_tag]: [Option<&str>; 4] = Default::default();
     loop {
         let tag = match reader.read_event().ok()? {
             Event::Start(tag) => tag,
             Event::End(_) => break,
             _ => return None,
         };
-        let inner = reader.read_text(tag.name()).ok()?;
+        let start = page.len() - reader.get_ref().len();
+        let span = reader.read_to_end(tag.name()).ok()?;
         let field = match tag.local_name().as_ref() {
             b"Key" => &mut key,
             b"Size" => &mut size,
@@ -85,19 +85,26 @@ fn read_object(reader: &mut Reader<&[u8]>) -> Option<ObjectMeta> {
             b"ETag" => &mut e_tag,
             _ => continue,
         };
-        let is_plain = inner.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'<');
-        if !is_plain || inner.is_empty() || field.replace(inner.decode().ok()?).is_some() {
+        let text = page.get(start..)?.get(..usize::try_from(span.end - span.start).ok()?)?;
+        if !is_plain(text) || field.replace(text).is_some() {
             return None;
         }
     }
 
     Some(ObjectMeta {
-        location: Path::parse(unescape(&key?).ok()?).ok()?,
-        last_modified: DateTime::parse_from_rfc3339(&time?).ok()?.to_utc(),
+        location: Path::parse(unescape(key?).ok()?).ok()?,
+        last_modified: DateTime::parse_from_rfc3339(time?).ok()?.to_utc(),
         size: size?.parse().ok()?,
-        e_tag: Some(unescape(&e_tag?).ok()?.into_owned()),
+        e_tag: Some(unescape(e_tag?).ok()?.into_owned()),
         version: None,
     })
+}
+
+/// Returns `true` if `text` is not empty, and has neither markup nor anything to trim.
+fn is_plain(text: &str) -> bool {
+    // Without an early exit, the compiler checks many bytes at once.
+    let add_byte = |is_plain, byte: u8| is_plain & byte.is_ascii_graphic() & (byte != b'<');
+    text.bytes().fold(!text.is_empty(), add_byte)
 }
 
 /// An S3 client whose complete listings accept extracted objects.
