@@ -35,8 +35,8 @@ pub use secondaries::add_secondaries;
 /// The maximum number of repositories that are read concurrently.
 const MAX_CONCURRENT_REPOSITORIES: usize = 4;
 /// The maximum number of clusters that are read concurrently, in all repositories together. Each
-/// holds a page of its listing in memory, or uses up to four connections.
-const MAX_CONCURRENT_CLUSTERS: usize = 64;
+/// uses up to four connections, and up to half of them hold a page of their listing in memory.
+const MAX_CONCURRENT_CLUSTERS: usize = 128;
 /// The minimum number of clusters for which a cached survey is reused.
 const MIN_CLUSTERS_TO_CACHE: usize = 50;
 /// The time for which a cached survey may be reused.

@@ -43,8 +43,8 @@ fn status_lists_a_cluster_once_and_still_finds_a_gap() {
 fn first_cluster_can_finish_last_and_is_still_reported_first() {
     let aged = AgedRepository::start();
     for (args, field) in [(STATUS, "clusters"), (AUDIT, "audits")] {
-        aged.set_clusters(70, 1, false);
-        aged.bucket.contents().held_until = Some(("c000000/", "c000069/manifests/"));
+        aged.set_clusters(130, 1, false);
+        aged.bucket.contents().held_until = Some(("c000000/", "c000129/manifests/"));
 
         let output = aged.backup.run(&args);
 
@@ -58,10 +58,32 @@ fn first_cluster_can_finish_last_and_is_still_reported_first() {
 }
 
 #[test]
+#[ignore = "extended: lists 100,000 objects"]
+fn status_lists_some_clusters_while_others_wait() {
+    let aged = AgedRepository::start();
+    aged.set_clusters(100, 70, true);
+    aged.bucket.contents().held_until = Some(("c0", "c000099/"));
+
+    assert_eq!(aged.backup.run(&STATUS).json()["clusters"].as_array().unwrap().len(), 100);
+
+    let mut listings = aged.bucket.take_log();
+    listings.retain(|request| request.operation == "LIST" && request.target.starts_with("c0"));
+    assert_eq!(listings.len(), 200);
+    let mut between_pages = BTreeSet::new();
+    for request in &listings {
+        let cluster = request.target.split('/').next().unwrap();
+        if !between_pages.remove(cluster) {
+            between_pages.insert(cluster);
+        }
+        assert!(between_pages.len() <= 64);
+    }
+}
+
+#[test]
 fn throttling_reduces_the_concurrency_and_loses_no_cluster() {
     let aged = AgedRepository::start();
     for (args, field, at_first, refusal) in
-        [(STATUS, "clusters", 64, (503, "SlowDown")), (AUDIT, "audits", 16, (429, "Throttling"))]
+        [(STATUS, "clusters", 128, (503, "SlowDown")), (AUDIT, "audits", 16, (429, "Throttling"))]
     {
         aged.set_clusters(2 * at_first, 1, false);
         let names = aged.bucket.contents().clones.names();

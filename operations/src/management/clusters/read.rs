@@ -17,6 +17,7 @@ use etcdr_schemas::{
 };
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
+use tokio::sync::Semaphore;
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::archive::read_loss_and_last_change;
@@ -89,8 +90,11 @@ pub(super) async fn read_cluster_statuses(
         download_budget: budget,
     });
 
+    // A listing needs the CPU, and the later reads wait for the backend. Clusters that are all
+    // listed at once also wait at once, which leaves the CPU idle.
+    let listing_slots = &Semaphore::new(concurrency.div_ceil(2));
     let concurrency = if files.is_some() { MAX_CONCURRENT_EXTERNAL_CLUSTERS } else { concurrency };
-    let read = |cluster| read_cluster_status(reader, files, cluster);
+    let read = |cluster| read_cluster_status(reader, files, listing_slots, cluster);
     let statuses = fan_out(clusters, concurrency, || repository.throttled_requests(), read);
     Ok((statuses.try_collect().await?, notes))
 }
@@ -109,12 +113,16 @@ struct ExternalSnapshotReader<'a> {
 async fn read_cluster_status(
     reader: DrillAndAuditReader<'_>,
     files: Option<ExternalSnapshotReader<'_>>,
+    listing_slots: &Semaphore,
     cluster: ClusterName,
 ) -> Result<(ClusterStatus, Upkeep), Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
     let mut upkeep = Upkeep::default();
     let read = async {
+        let slot = listing_slots.acquire().await;
         let listed = reader.repository.cluster_overview(&status.cluster).await?;
+        drop(slot);
+
         let checks = reader.read_results(&status.cluster, &listed.overview, 1).await?;
         checks.apply_to_status(&mut status);
         let prune = if listed.has_prune_record {
