@@ -1,7 +1,7 @@
 //! Reads and verifies snapshot data from start to end. This is the inverse of `seal`.
 //!
 //! ```text
-//! pieces -> [sha256 xN] -> [sha256, age, frames] -> [zstd, sha256 of the content xN]
+//! pieces -> [sha256 xN] -> [sha256 beside age, frames] -> [zstd, sha256 of the content xN]
 //!        -> [hold back the last] -> chunks
 //! ```
 //! The seek table has already been validated against the manifest. It specifies the size of each
@@ -19,7 +19,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use tokio::runtime::Handle;
 
-use crate::bridge;
+use crate::bridge::{self, BlockingTask};
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::hashing::Hasher;
@@ -238,7 +238,8 @@ struct HashingObjectReader {
     chunks: Option<BoxStream<'static, Result<Bytes>>>,
     runtime: Handle,
     current_chunk: Bytes,
-    hasher: Hasher,
+    /// The thread that hashes the current chunk while it is decrypted, or `None` before the first.
+    hashing: Option<BlockingTask<Hasher>>,
     /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
@@ -247,7 +248,7 @@ impl HashingObjectReader {
     fn new(opened: &OpenedSnapshotData, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
         let chunks = Some(opened.stream_stored_bytes());
         let runtime = opened.runtime.clone();
-        Self { chunks, runtime, current_chunk: Bytes::new(), hasher: Hasher::default(), digest }
+        Self { chunks, runtime, current_chunk: Bytes::new(), hashing: None, digest }
     }
 
     /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each
@@ -260,18 +261,33 @@ impl HashingObjectReader {
         self.chunks = chunk.is_some().then_some(rest);
         chunk.transpose()
     }
+
+    /// Waits until all chunks so far have been hashed.
+    fn take_hasher(&mut self) -> Result<Hasher> {
+        let Some(task) = self.hashing.take() else { return Ok(Hasher::default()) };
+        bridge::block_on(&self.runtime, task.join())
+    }
+
+    /// Moves on to the next chunk and starts to hash it. Returns `false` at the end of the stream.
+    fn advance(&mut self) -> Result<bool> {
+        let mut hasher = self.take_hasher()?;
+        let Some(chunk) = self.next_chunk()? else {
+            self.digest.get_or_init(|| hasher.finish());
+            return Ok(false);
+        };
+
+        self.current_chunk = chunk.clone();
+        self.hashing = Some(bridge::spawn_blocking(&self.runtime, move || {
+            hasher.update(&chunk);
+            Ok(hasher)
+        }));
+        Ok(true)
+    }
 }
 
 impl BufRead for HashingObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.current_chunk.is_empty() {
-            let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
-                self.digest.get_or_init(|| std::mem::take(&mut self.hasher).finish());
-                break;
-            };
-            self.current_chunk = chunk;
-            self.hasher.update(&self.current_chunk);
-        }
+        while self.current_chunk.is_empty() && self.advance().map_err(Error::into_io)? {}
         Ok(&self.current_chunk)
     }
 
