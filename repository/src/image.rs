@@ -31,6 +31,7 @@ use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
 mod chunk_cache;
+mod groups;
 mod index;
 pub(crate) mod opened;
 pub(crate) mod pieces;

@@ -1,5 +1,5 @@
-//! Computes the SHA-256 of the chunks of a save in eight lanes. One hash is sequential, but eight
-//! chunks can be hashed side by side.
+//! Computes the SHA-256 of chunks in eight lanes. One hash is sequential, but eight chunks can be
+//! hashed side by side.
 
 use std::collections::VecDeque;
 
@@ -8,9 +8,42 @@ use etcdr_schemas::{RunningSha256, Sha256Digest, Sha256State};
 use crate::buffers::BufferPool;
 use crate::known_digests::Fingerprint;
 
-const LANES: usize = Sha256State::SECTIONS;
+pub(crate) const LANES: usize = Sha256State::SECTIONS;
 /// With fewer lanes in use, hashing them in turn is as fast.
 const MIN_USEFUL_LANES: usize = 3;
+/// The size of a SHA-256 input block.
+const BLOCK_BYTES: usize = 64;
+
+/// Hashes up to eight `chunks` side by side, so that their verification only has to recognize them.
+/// Does nothing unless they have the same size, in whole blocks.
+pub(crate) fn remember_digests(chunks: &[&[u8]]) {
+    let start = RunningSha256::new();
+    let lanes: Vec<_> = chunks.iter().map(|chunk| (&start, *chunk)).collect();
+    for (chunk, end) in chunks.iter().zip(hash_together(&lanes).into_iter().flatten()) {
+        let mut hasher = SectionHasher::default();
+        hasher.add_hashed(chunk, end);
+        hasher.finish(&[]);
+    }
+}
+
+/// Returns the state of each hasher after its section, or `None` if there are too few lanes, or if
+/// the sections do not have the same number of whole blocks.
+fn hash_together(lanes: &[(&RunningSha256, &[u8])]) -> Option<[Sha256State; LANES]> {
+    let len = lanes.first()?.1.len();
+    let is_even = len.is_multiple_of(BLOCK_BYTES) && lanes.iter().all(|lane| lane.1.len() == len);
+    if lanes.len() < MIN_USEFUL_LANES || !is_even {
+        return None;
+    }
+
+    let mut starts = Vec::new();
+    let mut sections = Vec::new();
+    // Unused lanes repeat the work of others.
+    for (hasher, section) in lanes.iter().cycle().take(LANES) {
+        starts.push(hasher.state()?);
+        sections.push(*section);
+    }
+    Some(Sha256State::advance_sections(starts.try_into().ok()?, sections.try_into().ok()?))
+}
 
 /// A hasher whose digest the read-back can recognize.
 #[derive(Default)]
@@ -124,17 +157,9 @@ impl ChunkDigests {
 
     /// Returns each lane's state after its next section, unless there are too few lanes.
     fn hash_next_sections_together(&self) -> Option<[Sha256State; LANES]> {
-        if self.lanes.len() < MIN_USEFUL_LANES {
-            return None;
-        }
-        let mut starts = Vec::new();
-        let mut sections = Vec::new();
-        // Unused lanes repeat the work of others.
-        for lane in self.lanes.iter().cycle().take(LANES) {
-            starts.push(lane.hasher.hasher.state()?);
-            sections.push(lane.sections.front()?.as_slice());
-        }
-        Some(Sha256State::advance_sections(starts.try_into().ok()?, sections.try_into().ok()?))
+        let lanes = self.lanes.iter();
+        let lanes = lanes.map(|it| Some((&it.hasher.hasher, it.sections.front()?.as_slice())));
+        hash_together(&lanes.collect::<Option<Vec<_>>>()?)
     }
 
     /// Returns the digests in order, including that of a shorter last chunk.
@@ -157,6 +182,28 @@ mod tests {
 
     fn distinct_bytes(len: usize) -> Vec<u8> {
         (0u32..).flat_map(u32::to_le_bytes).take(len).collect()
+    }
+
+    #[test]
+    fn digests_are_remembered_only_for_enough_chunks_of_equal_blocks() {
+        let cases: [(&[usize], bool); 6] = [
+            (&[640; 8], true),
+            (&[640; 3], true),
+            (&[640; 2], false),
+            (&[641; 8], false),
+            (&[640, 640, 704], false),
+            (&[], false),
+        ];
+        for (case, (lengths, is_remembered)) in (0..).zip(cases) {
+            let chunk = |(lane, len): (u8, &usize)| [vec![case; len - 1], vec![lane]].concat();
+            let chunks: Vec<_> = (0..).zip(lengths).map(chunk).collect();
+            remember_digests(&chunks.iter().map(Vec::as_slice).collect::<Vec<_>>());
+
+            for chunk in &chunks {
+                let is_known = crate::known_digests::is_known(chunk, Sha256Digest::of(chunk));
+                assert_eq!(is_known, is_remembered, "{lengths:?}");
+            }
+        }
     }
 
     #[test]

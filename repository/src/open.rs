@@ -62,8 +62,7 @@ impl Repository {
         };
 
         self.download_cache().inspect(|cache| cache.expect_database(image.plain_size));
-        let stored = StoredSnapshotObject::new(object.clone(), &image.key, pieces)
-            .with_download_cache(self.object_cache(&image.key, image.stored_size));
+        let stored = self.stored_snapshot(object.clone(), image, pieces);
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;
         if lacks_checksums && matches!(opened, Err(Error::WrongIdentity { .. })) {
             // Nothing has been verified yet, so the object may have been replaced by one that is
@@ -109,8 +108,7 @@ impl Repository {
             LoadedChunkChecksums::Unusable(error) => (None, Some(error)),
         };
 
-        let stored = StoredSnapshotObject::new(object, &image.key, pieces)
-            .with_download_cache(self.object_cache(&image.key, image.stored_size));
+        let stored = self.stored_snapshot(object, image, pieces);
         let stream = stored.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
@@ -140,6 +138,18 @@ impl Repository {
             RangeReader::open(self.store.clone(), key, size, self.retry_policy.clone(), range_size);
         let object = object.await?.with_window(self.download_window.clone());
         Ok(if simulate_corruption { object.with_simulated_damage() } else { object })
+    }
+
+    /// Wraps `object` for reads with this repository's cache and download settings.
+    fn stored_snapshot(
+        &self,
+        object: RangeReader,
+        image: &Image,
+        checksums: Option<ChunkChecksumList>,
+    ) -> StoredSnapshotObject {
+        StoredSnapshotObject::new(object, &image.key, checksums)
+            .with_download_cache(self.object_cache(&image.key, image.stored_size))
+            .with_grouped_reads(self.reads_groups)
     }
 
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::{ClusterName, Sha256State, SnapshotId};
 use futures_util::Stream;
 use object_store::path::Path;
 use object_store::{ListResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, UpdateVersion};
@@ -70,6 +70,8 @@ pub struct Repository {
     /// The cache of downloaded snapshot data and segments, if enabled.
     download_cache: Option<Arc<dyn DownloadCache>>,
     pub(crate) download_window: DownloadWindow,
+    /// Whether a sequential read of snapshot data verifies several chunks together.
+    pub(crate) reads_groups: bool,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
@@ -176,6 +178,7 @@ impl Repository {
             manifest_cache: None,
             download_cache: None,
             download_window: DownloadWindow::default(),
+            reads_groups: false,
             delete_permission: Arc::default(),
             simulated_damage_key: None,
         }
@@ -223,10 +226,13 @@ impl Repository {
     /// the same way, with up to 40 MiB.
     ///
     /// Without this setting, a transfer uses at most four requests, which leaves room for etcd's
-    /// own traffic. A local repository ignores the setting.
+    /// own traffic. A local repository keeps to that limit. On a CPU without SHA instructions, it
+    /// uses up to 68 MiB to verify chunks side by side.
     #[must_use]
     pub fn with_fast_downloads(mut self) -> Self {
-        if !self.location.is_local() {
+        if self.location.is_local() {
+            self.reads_groups = Sha256State::has_fast_sections();
+        } else {
             self.download_window = DownloadWindow::adaptive(self.retry_policy.request_timeout());
         }
         self

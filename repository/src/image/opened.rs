@@ -16,7 +16,8 @@ use super::age_file::{
     copy_leading_bytes, encrypted_range,
 };
 use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
-use super::pieces::{ChunkChecksumList, ChunkLayout};
+use super::groups::stream_in_groups;
+use super::pieces::{ChunkChecksumList, ChunkLayout, DATA_CHUNK_BYTES};
 use crate::bridge;
 use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};
@@ -367,6 +368,8 @@ pub(crate) struct StoredSnapshotObject {
     chunk_fetcher: Option<ChunkFetcher>,
     chunk_cache: Arc<Mutex<ChunkCache>>,
     prefetch_enabled: Arc<AtomicBool>,
+    /// Whether a sequential read verifies several chunks together, and bypasses the caches.
+    reads_groups: bool,
 }
 
 impl StoredSnapshotObject {
@@ -392,6 +395,7 @@ impl StoredSnapshotObject {
             chunk_fetcher,
             chunk_cache: Arc::new(Mutex::new(ChunkCache::new(max_chunks))),
             prefetch_enabled: Arc::new(true.into()),
+            reads_groups: false,
         }
     }
 
@@ -401,6 +405,10 @@ impl StoredSnapshotObject {
             fetcher.download_cache = download_cache;
         }
         self
+    }
+
+    pub(crate) fn with_grouped_reads(self, reads_groups: bool) -> Self {
+        Self { reads_groups, ..self }
     }
 
     pub(crate) fn set_prefetch(&self, enabled: bool) {
@@ -469,10 +477,14 @@ impl StoredSnapshotObject {
         let Some(fetcher) = self.chunk_fetcher.clone() else {
             return self.range_reader.stream(handle).boxed();
         };
+        let layout = fetcher.layout();
+        // A group of larger chunks would take too much memory.
+        if self.reads_groups && layout.chunk_bytes() <= DATA_CHUNK_BYTES.into() {
+            return stream_in_groups(fetcher.range_reader, fetcher.key, fetcher.checksums, handle);
+        }
 
         let this = self.clone();
         let handle = handle.clone();
-        let layout = fetcher.layout();
         let start =
             move |range: Range<u64>, started_count: usize| -> Option<RunningDownload> {
                 let index = layout.fetch_index_at(range.start);

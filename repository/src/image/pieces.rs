@@ -17,7 +17,7 @@ use crate::known_digests::digest_expecting;
 use crate::lanes::ChunkDigests;
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
-const DATA_CHUNK_BYTES: u32 = 4 << 20;
+pub(super) const DATA_CHUNK_BYTES: u32 = 4 << 20;
 
 /// The chunk sizes that readers accept. The limits bound the memory for one chunk and for all
 /// checksums.
