@@ -160,7 +160,13 @@ impl BackupFixture {
     /// Builds an `etcdr` command with these arguments, without running it.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = process::command(etcdr_binary());
+        self.command_of(etcdr_binary(), args)
+    }
+
+    /// Like [`Self::command`], for another build of etcdr.
+    #[must_use]
+    pub fn command_of(&self, binary: &Path, args: &[&str]) -> Command {
+        let mut command = process::command(binary);
         command.args(args).envs(self.env.iter().map(|(name, value)| (name, value)));
         command.env("HOME", self.dir.path()).env("TMPDIR", self.dir.path());
         command.current_dir(self.dir.path());

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etcdr_tests::aged::{AgedRepository, SEGMENTS_PER_DAY, SEGMENTS_PER_MERGE};
+use etcdr_tests::backup::etcdr_binary;
 use serde_json::{Value, json};
 
-use crate::measure::{Samples, measure, read_peak_memory_kib};
+use crate::measure::{Sample, Samples, measure, read_peak_memory_kib};
 
 const SEGMENTS: usize = 30 * SEGMENTS_PER_DAY;
 const PRUNE: &str = "prune --keep-last=1000";
@@ -63,15 +64,22 @@ pub(crate) fn run() -> anyhow::Result<Value> {
     Ok(results.into())
 }
 
-/// Measures a command as a new host runs it.
-pub(crate) fn run_command(aged: &AgedRepository, line: &'static str) -> Value {
-    let home = tempfile::tempdir().unwrap();
-    let mut command = aged.backup.command(&line.split(' ').collect::<Vec<_>>());
-    command.env("HOME", home.path()).current_dir(home.path());
-
+/// Measures a command as a new host runs it. The bucket's log then has only its requests.
+pub(crate) fn measure_on_new_host(
+    aged: &AgedRepository,
+    binary: &Path,
+    line: &str,
+) -> anyhow::Result<Sample> {
+    let home = tempfile::tempdir()?;
+    let mut command = aged.backup.command_of(binary, &line.split(' ').collect::<Vec<_>>());
     drop(aged.bucket.take_log());
+    measure(command.env("HOME", home.path()).current_dir(home.path()))
+}
+
+/// Measures a command once, and prints the result.
+pub(crate) fn run_command(aged: &AgedRepository, line: &'static str) -> Value {
     let mut samples = Samples::new(line);
-    match measure(&mut command) {
+    match measure_on_new_host(aged, etcdr_binary(), line) {
         Ok(sample) => samples.push(sample),
         Err(_) => {
             println!("{line}: failed");

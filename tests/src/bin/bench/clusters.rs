@@ -4,9 +4,10 @@ use anyhow::Context as _;
 use etcdr_tests::aged::AgedRepository;
 use serde_json::{Value, json};
 
-use crate::aging::run_command;
+use crate::Settings;
+use crate::aging::{measure_on_new_host, run_command};
 use crate::downloading::BUCKET_DELAY;
-use crate::measure::check_goals;
+use crate::measure::{Samples, check_goals};
 
 const CLUSTERS: usize = 1000;
 const STATUS: &str = "status --all-clusters";
@@ -14,7 +15,7 @@ const AUDIT: &str = "audit --all-clusters --level=manifest";
 /// An audit of a shard that does not have the first cluster.
 const EMPTY_AUDIT: &str = "audit --all-clusters --level=manifest --shard=0/1000";
 
-pub(crate) fn run() -> anyhow::Result<Value> {
+pub(crate) fn run(settings: &Settings) -> anyhow::Result<Value> {
     let aged = AgedRepository::start();
     aged.bucket.contents().delay = BUCKET_DELAY;
     let measure = |line, clusters, snapshots, has_archive| {
@@ -24,6 +25,7 @@ pub(crate) fn run() -> anyhow::Result<Value> {
     };
     let new = measure(STATUS, CLUSTERS, 3, false);
     let old = measure(STATUS, CLUSTERS, 163, true);
+    let of_baseline = compare_status_with_baseline(settings, &aged)?;
     let none = measure(EMPTY_AUDIT, 1, 3, false);
     let [one, all] = [1, CLUSTERS].map(|clusters| measure(AUDIT, clusters, 3, false));
 
@@ -33,10 +35,29 @@ pub(crate) fn run() -> anyhow::Result<Value> {
     let ratios = check_goals(&[
         ("status, s", get(&new, "seconds")?, "<= 5"),
         ("status with archives, s", get(&old, "seconds")?, "<= 30"),
+        ("status with archives / baseline", of_baseline, "<= 1.05"),
         ("status with archives, requests", get(&old, "requests")?, "<= 12000"),
         ("status with archives, MiB", get(&old, "peak_mib")?, "<= 256"),
         ("audit / one cluster at a time", get(&all, "seconds")? / in_turn, "<= 0.125"),
         ("audit, MiB", get(&all, "peak_mib")?, "<= 256"),
     ]);
     Ok(json!({ "samples": [new, old, none, one, all], "ratios": ratios }))
+}
+
+/// Runs `status` with both builds in turn, and returns the ratio of their medians. The result is
+/// NaN if there is no baseline.
+fn compare_status_with_baseline(settings: &Settings, aged: &AgedRepository) -> anyhow::Result<f64> {
+    let Some(baseline) = &settings.baseline else { return Ok(f64::NAN) };
+    let [mut own, mut other] = ["status", "status, baseline"].map(Samples::new);
+    let mut bytes = 0;
+    for _ in 0..settings.rounds {
+        let _ = aged.bucket.take_sent_bytes();
+        own.push(measure_on_new_host(aged, &settings.etcdr, STATUS)?);
+        bytes = aged.bucket.take_sent_bytes();
+        other.push(measure_on_new_host(aged, baseline, STATUS)?);
+    }
+
+    own.print(bytes);
+    other.print(bytes);
+    Ok(own.median() / other.median())
 }

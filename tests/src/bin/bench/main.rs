@@ -136,7 +136,10 @@ async fn run_separate_benchmark(
         "undeleting" => undeleting::run(settings).await?,
         // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
         "aging" => tokio::task::spawn_blocking(aging::run).await??,
-        "clusters" => tokio::task::spawn_blocking(clusters::run).await??,
+        "clusters" => {
+            let settings = settings.clone();
+            tokio::task::spawn_blocking(move || clusters::run(&settings)).await??
+        }
         "standbys" => tokio::task::spawn_blocking(standbys::run).await??,
         _ => return Ok(None),
     }))
@@ -186,6 +189,7 @@ fn write_results(
 }
 
 /// The benchmark settings, read from the `ETCDR_BENCH_*` environment variables.
+#[derive(Clone)]
 struct Settings {
     /// The directory with the binaries of one etcd version, including `etcdutl`.
     etcd: PathBuf,

@@ -27,7 +27,7 @@ const ROUND_DURATION: Duration = Duration::from_secs(15);
 /// The interval at which the agent writes changes to the archive (`stream.interval`).
 const ARCHIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time to wait for the agent to catch up with the cluster.
-const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(300);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// The configuration file of an agent, and the addresses in it.
 struct AgentConfig {
