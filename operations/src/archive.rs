@@ -60,8 +60,8 @@ pub use reading::{check, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub(crate) use retention::expiration::delete_timelines;
 pub use retention::expiration::{infer_agent_retention, prune};
+pub(crate) use retention::holds::copy_hold_if_stronger;
 pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
-pub(crate) use retention::holds::{copy_hold_if_stronger, is_archive_hold};
 pub(crate) use retention::merged::{
     MergedSegmentCheck, delete_merged_segments, find_merged_segments,
 };

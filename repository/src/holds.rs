@@ -20,6 +20,10 @@ use crate::layout;
 use crate::records::JsonRecord as _;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::location::StoreKind;
+use crate::store::objects::WriteCondition;
+
+pub mod holders;
+mod owners;
 
 /// The number of concurrent hold reads.
 const HOLD_READ_CONCURRENCY: usize = 8;
@@ -100,6 +104,12 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`], or [`Error::Damaged`] if the hold is too large to read back.
     pub async fn hold(&self, cluster: &ClusterName, hold: &Hold) -> Result<()> {
+        if self.write_condition() == WriteCondition::NotKept {
+            // The owners of the existing hold must be released.
+            let replace = |_| Some(hold.clone());
+            let changed = self.change_hold(cluster, &hold.snapshot, hold.created_at, replace);
+            return Box::pin(changed).await.map(drop);
+        }
         let key = layout::hold(cluster, &hold.snapshot);
         self.put_record(&key, hold).await
     }
@@ -134,8 +144,9 @@ impl Repository {
                 return Err(error);
             }
 
-            let Some(hold) = change(state) else { return Ok(None) };
+            let Some(hold) = change(state.clone()) else { return Ok(None) };
             let json = hold.encode(&key)?;
+            self.write_owner_objects(cluster, state.as_ref(), &hold, now).await?;
             let written = match version {
                 HoldObjectVersion::Known(version) => {
                     self.put_if_version(&key, &json, &version).await
@@ -180,6 +191,9 @@ impl Repository {
         if !self.object_exists(&key).await? && !self.list_held_ids(cluster).await?.contains(id) {
             return Ok(false);
         }
+        for part in self.list_owner_objects(cluster, id).await? {
+            self.delete_and_verify(&part).await?;
+        }
         self.delete_and_verify(&key).await
     }
 
@@ -217,10 +231,9 @@ impl Repository {
 
         let reason = match read {
             Ok((bytes, version)) => {
-                return Ok((
-                    Some(hold_state(id, Hold::decode(&key, &bytes), now)),
-                    HoldObjectVersion::Known(version),
-                ));
+                let state = hold_state(id, Hold::decode(&key, &bytes), now);
+                let state = Box::pin(self.merge_owner_objects(cluster, id, state, now)).await?;
+                return Ok((Some(state), HoldObjectVersion::Known(version)));
             }
             Err(error) if is_missing(&error) => {
                 "the storage backend lists the object but cannot find it".to_owned()

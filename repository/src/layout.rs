@@ -12,6 +12,8 @@ use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::{AuditId, ClusterId, ClusterName, DrillId, MemberId, Revision, SnapshotId};
 use object_store::path::Path;
 
+use crate::ballot::Vote;
+
 use crate::newest::Lineage;
 
 #[doc(hidden)]
@@ -326,6 +328,16 @@ pub fn holds(cluster: &ClusterName) -> Path {
 #[must_use]
 pub fn hold(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/holds/{id}.json"))
+}
+
+/// Returns the prefix of the objects that each contain one owner's part of a hold.
+pub(crate) fn hold_owners(cluster: &ClusterName, id: &SnapshotId) -> Path {
+    Path::from(format!("{cluster}/holds/{id}.owners"))
+}
+
+/// Returns the key of one owner's part of a hold.
+pub(crate) fn hold_owner(cluster: &ClusterName, id: &SnapshotId, owner: &str) -> Path {
+    hold_owners(cluster, id).join(format!("{owner}.json"))
 }
 
 /// Returns the key of the record that marks backups from another repository as deliberate copies.
@@ -720,6 +732,27 @@ pub fn stream_segment(
     let extension = if encrypted { ".seg.zst.age" } else { ".seg.zst" };
     let marker = if id.is_fork() { FORK_MARKER } else { "" };
     Path::from(format!("{}/{marker}{:020}{extension}", stream_segments(cluster, id, kind), first.0))
+}
+
+/// Returns the prefix that contains all of a cluster's votes.
+pub(crate) fn votes(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/deltas/votes"))
+}
+
+/// Returns the prefix of the votes on the contents of a segment or a timeline record.
+pub(crate) fn votes_for(cluster: &ClusterName, key: &Path) -> Path {
+    let within_archive: Vec<_> = key.as_ref().split('/').skip(2).collect();
+    votes(cluster).join(within_archive.join("_"))
+}
+
+/// Returns the key of a vote in a directory from [`votes_for`].
+pub(crate) fn vote(directory: &Path, vote: Vote) -> Path {
+    directory.clone().join(vote.to_string())
+}
+
+/// Parses a vote from its key.
+pub(crate) fn parse_vote(key: &Path) -> Option<Vote> {
+    Vote::parse(key.filename()?)
 }
 
 /// The start of the file names in a fork, which keeps them from being taken for a timeline's

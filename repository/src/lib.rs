@@ -88,6 +88,7 @@
 //! # }
 //! ```
 
+pub mod ballot;
 mod deprecated;
 mod hashing;
 mod known_digests;
@@ -126,6 +127,7 @@ mod records;
 mod recovery;
 pub mod reports;
 mod segments;
+mod voting;
 
 pub mod holds;
 pub mod ledger;

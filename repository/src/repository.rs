@@ -448,7 +448,7 @@ impl Repository {
     ///
     /// Fails if the disk of a local repository has been unmounted since the repository was opened.
     /// Otherwise, the write would go to the empty mount point.
-    async fn writable_store(&self) -> Result<&dyn ObjectStore> {
+    pub(crate) async fn writable_store(&self) -> Result<&dyn ObjectStore> {
         self.require_info()?;
         let store = self.store.as_ref();
         if self.location.is_local() {

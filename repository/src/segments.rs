@@ -1,8 +1,8 @@
 //! Stores the segments and timeline records of the change archive.
 //!
 //! A segment has a plaintext header, and a body that is compressed and encrypted like snapshot data
-//! (docs/format.md, "Change archive"). Each segment is created with a conditional write and then
-//! read back. Writers need no coordination, because they all write the same records for a revision.
+//! (docs/format.md, "Change archive"). Each segment is created with a conditional write, or after a
+//! vote, and then read back. Any writer may win, because all have the same records for a revision.
 
 use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::RangeInclusive;
@@ -15,7 +15,7 @@ use etcdr_schemas::stream::{
     HistoryId, HistoryRecord, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES, STREAM_FORMAT, SegmentBody,
     SegmentHead, SegmentKind,
 };
-use etcdr_schemas::{ClusterName, Revision};
+use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join3;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
@@ -246,14 +246,15 @@ impl Repository {
         .await
     }
 
-    /// Creates a segment with a conditional write, and reads it back. Returns `false` if a
-    /// different segment already starts at the same revision.
+    /// Creates a segment, and reads it back. Returns `false` if a different segment already
+    /// starts at the same revision.
     ///
     /// # Errors
     /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
     /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
-        was_created(self.create_object(segment.key(), segment.bytes()).await)
+        let SegmentHead { cluster, writer, .. } = segment.head();
+        self.create_archive_object(cluster, segment.key(), segment.bytes(), writer.member).await
     }
 
     /// Reads the header that is stored under the key of `segment`. It differs from the header of
@@ -651,7 +652,9 @@ impl Repository {
     /// Returns [`Error::Store`] if a request fails.
     pub async fn begin_history(&self, record: &HistoryRecord) -> Result<bool> {
         let key = layout::history(&record.cluster, record.history);
-        let is_first = self.create_record(&key, record).await?;
+        let json = record.encode(&key)?;
+        let is_first =
+            self.create_archive_object(&record.cluster, &key, &json, MemberId::default()).await?;
         if is_first {
             self.sign_timeline_record(record).await?;
         }

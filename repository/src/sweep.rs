@@ -33,6 +33,7 @@ use objects::classify_deletion;
 pub use crate::deprecated::Swept;
 
 mod objects;
+mod votes;
 
 /// The number of concurrent delete requests.
 const DELETE_CONCURRENCY: usize = 8;
@@ -169,6 +170,7 @@ impl Repository {
 
         let claims = self.find_expired_lock_records(cluster, &fresh.objects, grace).await?;
         self.delete_garbage(cluster, claims, options, &mut swept).await?;
+        self.delete_old_votes(cluster, &fresh.objects, options, &mut swept).await?;
         self.compact_deletion_log(cluster, &fresh, has_tombstone, options, &mut swept).await?;
         self.abort_stale_uploads(cluster, &fresh.objects, options, &mut swept).await?;
         Ok(swept)

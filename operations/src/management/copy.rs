@@ -13,6 +13,7 @@ mod files;
 mod survey;
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::holds::holders::is_archive_hold;
 use etcdr_repository::{
     Error as RepositoryError, HoldState, Origin, Repository, StoreFault, TransferError,
 };
@@ -30,7 +31,7 @@ pub use survey::{Survey, Wanted};
 
 use crate::Clock;
 pub use crate::Error;
-use crate::archive::{copy_hold_if_stronger, is_archive_hold};
+use crate::archive::copy_hold_if_stronger;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

@@ -24,8 +24,8 @@ pub enum WriteCondition {
     /// The backend was tested and supports conditional writes, so exactly one of several writers
     /// succeeds.
     Kept,
-    /// The backend was tested and ignores or rejects the condition, so only one writer at a time is
-    /// safe.
+    /// The backend was tested and ignores or rejects the condition, so two writers can both
+    /// acquire a lock. The change archive and holds are protected by additional objects.
     NotKept,
     /// The backend was not tested, because an earlier version of etcdr created the repository.
     Unknown,
@@ -213,6 +213,20 @@ pub(crate) async fn put(
     ObjectWriter { store, key, bytes, retry_policy }.put().await
 }
 
+/// Like [`put`], but does not read the object back.
+pub(crate) async fn upload(
+    store: &dyn ObjectStore,
+    key: &Path,
+    bytes: Bytes,
+    retry_policy: &RetryPolicy,
+) -> Result<()> {
+    with_retries(retry_policy, || async {
+        let put = store.put(key, PutPayload::from(bytes.clone()));
+        with_timeout(retry_policy, WRITE_OPERATION, key, put).await.map(drop)
+    })
+    .await
+}
+
 /// Deletes an object and verifies that it is gone. Returns `false` if the backend reports that the
 /// object did not exist.
 pub(crate) async fn remove(
@@ -269,11 +283,7 @@ struct ObjectWriter<'a> {
 
 impl ObjectWriter<'_> {
     async fn put(&self) -> Result<VerifiedWrite> {
-        let request = with_retries(self.retry_policy, || async {
-            let put = self.store.put(self.key, PutPayload::from(self.bytes.clone()));
-            with_timeout(self.retry_policy, WRITE_OPERATION, self.key, put).await.map(drop)
-        });
-        request.await?;
+        upload(self.store, self.key, self.bytes.clone(), self.retry_policy).await?;
         self.verify_by_reading_back().await
     }
 
@@ -362,7 +372,11 @@ impl ObjectWriter<'_> {
 }
 
 /// Returns the error for a backend that acknowledged an operation but did not apply it.
-fn write_not_applied_error(operation: &'static str, key: &Path, reason: &'static str) -> Error {
+pub(crate) fn write_not_applied_error(
+    operation: &'static str,
+    key: &Path,
+    reason: &'static str,
+) -> Error {
     let error = Error::from_store_error(
         operation,
         key,
@@ -372,7 +386,7 @@ fn write_not_applied_error(operation: &'static str, key: &Path, reason: &'static
 }
 
 /// Returns a retryable error that is classified as [`StoreFault::Conflict`].
-fn conflict_error(key: &Path) -> Error {
+pub(crate) fn conflict_error(key: &Path) -> Error {
     let source = "<Code>OperationAborted</Code>".into();
     Error::from_store_error(
         WRITE_OPERATION,
@@ -419,7 +433,7 @@ pub(super) enum EndlessListingError {
 pub(crate) struct EndlessListingDetector {
     deadline: Instant,
     entry_count: u64,
-    /// The number of entries that are segments of the change archive.
+    /// The number of entries that are segments of the change archive, or votes for them.
     segment_count: u64,
     checkpoint_key: Path,
     /// The entry count at which `checkpoint_key` is next replaced.
@@ -445,7 +459,7 @@ impl EndlessListingDetector {
     /// Counts one entry, and returns an error if the listing must be stopped.
     pub(super) fn check_entry(&mut self, key: &Path) -> Result<(), EndlessListingError> {
         self.entry_count = self.entry_count.saturating_add(1);
-        if layout::parse_stream_segment(key).is_some() {
+        if layout::parse_stream_segment(key).is_some() || layout::parse_vote(key).is_some() {
             self.segment_count += 1;
             self.deadline += LISTING_TIME_PER_SEGMENT;
         }

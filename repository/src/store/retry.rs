@@ -77,6 +77,11 @@ impl RetryPolicy {
         Self { request_timeout, slow_request_watch, ..self }
     }
 
+    /// Returns a policy that sends each request once.
+    pub(crate) fn without_retries(&self) -> Self {
+        Self { retry_duration: Duration::ZERO, ..self.clone() }
+    }
+
     /// Returns the timeout for a single attempt.
     pub(crate) const fn request_timeout(&self) -> Duration {
         self.request_timeout

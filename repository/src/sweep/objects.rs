@@ -81,6 +81,9 @@ impl Repository {
 
         self.try_delete_object(&layout::signature(cluster, id)).await?;
         if hold.is_some() {
+            for part in self.list_owner_objects(cluster, id).await? {
+                self.try_delete_object(&part).await?;
+            }
             self.try_delete_object(&layout::hold(cluster, id)).await?;
         }
         Ok(PruneOutcome::Deleted)

@@ -1,5 +1,7 @@
 //! Tests of storage backends with limited features: no conditional writes, or no deletes.
 
+mod late_writes;
+
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -31,6 +33,7 @@ struct LimitedStore {
     inner: InMemory,
     on_create: ConditionalCreate,
     allows_deletes: bool,
+    stalls: late_writes::Stalls,
 }
 
 impl fmt::Display for LimitedStore {
@@ -59,6 +62,7 @@ impl ObjectStore for LimitedStore {
             }
             _ => opts,
         };
+        self.stalls.intercept(path, &body).await?;
         self.inner.put_opts(path, body, opts).await
     }
 
@@ -103,7 +107,12 @@ impl ObjectStore for LimitedStore {
 }
 
 fn limited_store(on_create: ConditionalCreate, allows_deletes: bool) -> Arc<LimitedStore> {
-    Arc::new(LimitedStore { inner: InMemory::new(), on_create, allows_deletes })
+    Arc::new(LimitedStore {
+        inner: InMemory::new(),
+        on_create,
+        allows_deletes,
+        stalls: Default::default(),
+    })
 }
 
 async fn init(store: &Arc<LimitedStore>, keys: &AgeKeys) -> Result<Repository, Error> {

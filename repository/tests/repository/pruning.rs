@@ -140,6 +140,25 @@ fn far_future() -> DateTime<Utc> {
     time_at_hour(0) + Duration::days(365_000)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn votes_are_deleted_after_a_day_however_short_the_grace_period() {
+    let stores = init_on_all_backends(&AgeKeys::new()).await;
+    for TestStore { repository, storage, .. } in &stores[1..] {
+        let repository = repository.clone().without_write_condition();
+        let vote = |object| format!("default/deltas/votes/{object}/0-1-{:064}.proposed", 0);
+        for key in [vote("old"), vote("recent"), "default/claims/newest".to_owned()] {
+            storage.put(&key, b"contents").await;
+        }
+        storage.backdate(&vote("old"));
+
+        let inventory = repository.inventory(&cluster()).await.unwrap();
+        repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
+        let mut votes = storage.keys().await;
+        votes.retain(|key| key.contains("/votes/"));
+        assert_eq!(votes, [vote("recent")]);
+    }
+}
+
 /// Returns the keys of the objects that make up a snapshot.
 fn snapshot_keys(id: &SnapshotId, signed: bool) -> Vec<String> {
     let mut keys = vec![

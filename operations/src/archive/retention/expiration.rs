@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::holds::holders::{
+    extend_hold_for_archive, is_archive_hold, new_archive_hold,
+};
 use etcdr_repository::{
     Error as RepositoryError, HoldState, ListedSegment, Repository, StoreFault,
 };
@@ -15,7 +18,6 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments};
-use super::holds::{extend_hold_for_archive, is_archive_hold, new_archive_hold};
 use super::merged::{MergedSegmentCheck, find_merged_segments};
 use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::graph::coverage;

@@ -5,7 +5,9 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use etcdr_repository::{Error as RepositoryError, StoreFault};
+use etcdr_repository::{
+    Error as RepositoryError, Repository, SealedSegment, StoreFault, WriteCondition,
+};
 use etcdr_schemas::Diagnose;
 use tokio::time::timeout;
 
@@ -18,6 +20,8 @@ const STORAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const SLOW_STORAGE_BYTES_PER_SECOND: u64 = 100 << 10;
 /// The timeout for a step that takes many requests, once the storage backend has responded.
 const STORAGE_STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The factor by which a vote extends the timeout for storing a segment.
+const VOTE_TIMEOUT_FACTOR: u32 = 2;
 /// The number of failures in a row from which they are reported.
 const LASTING_FAILURES: u32 = 4;
 
@@ -45,6 +49,26 @@ impl StorageAttempts {
         step: impl Future<Output = Result<T, RepositoryError>>,
     ) -> Result<Option<T>, RepositoryError> {
         self.try_within(STORAGE_STEP_TIMEOUT + transfer_time(bytes), Box::pin(step)).await
+    }
+
+    /// Uploads a segment. Returns `Some(false)` if another segment already starts at the same
+    /// revision, and `None` if the storage backend is unavailable.
+    pub(super) async fn write_segment(
+        &self,
+        repository: &Repository,
+        segment: &SealedSegment,
+    ) -> Result<Option<bool>, RepositoryError> {
+        let size = segment.bytes().len() as u64;
+        let write = repository.write_segment(segment);
+        if repository.write_condition() != WriteCondition::NotKept {
+            return self.request(size, write).await;
+        }
+
+        // A vote can choose another agent's segment, which may be much larger than this one.
+        let is_lasting =
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).0 >= LASTING_FAILURES;
+        let base = if is_lasting { STORAGE_STEP_TIMEOUT } else { STORAGE_REQUEST_TIMEOUT };
+        self.try_within((base + transfer_time(size)) * VOTE_TIMEOUT_FACTOR, write).await
     }
 
     /// Returns the last failure once, if it is one of many.

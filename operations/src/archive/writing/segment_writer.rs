@@ -560,7 +560,7 @@ impl ArchiveWriter {
 
         let mut stored = None;
         if !self.skips_store() && self.stored_end.is_known() && self.conflict.is_none() {
-            stored = self.upload_segment(&segment).await?;
+            stored = self.attempts().write_segment(&self.repository, &segment).await?;
             if stored.is_none() {
                 self.spool.pause_uploads();
             }
@@ -597,7 +597,7 @@ impl ArchiveWriter {
         }
         let records = (self.written, self.pending_records.clone());
         let pack = self.build_segment(archiver, SegmentKind::Pack, records, None, None).await?;
-        match self.upload_segment(&pack).await? {
+        match self.attempts().write_segment(&self.repository, &pack).await? {
             Some(true) => self.mark_written(archiver, position_after(pack.head()), None),
             Some(false) => return Err(corruption),
             None => {}
@@ -630,13 +630,6 @@ impl ArchiveWriter {
         if self.agents_ahead(archiver) == 0 || !self.merge_buffer.is_empty() {
             self.merge_buffer.add(start, rows, hash);
         }
-    }
-
-    /// Uploads a segment. Returns `Some(false)` if another segment already starts at the same
-    /// revision, and `None` if the storage backend is unavailable.
-    async fn upload_segment(&self, segment: &SealedSegment) -> Result<Option<bool>, Error> {
-        let size = segment.bytes().len() as u64;
-        Ok(self.attempts().request(size, self.repository.write_segment(segment)).await?)
     }
 
     /// Compares the pending records with the segments that other agents have stored, and marks the
@@ -768,7 +761,7 @@ impl ArchiveWriter {
             self.build_segment(archiver, SegmentKind::Pack, records, until, batch.hash_kv).await?;
         self.changed_auth_state = None;
 
-        let failure = match self.upload_segment(&segment).await {
+        let failure = match self.attempts().write_segment(&self.repository, &segment).await {
             Ok(Some(true)) => None,
             Ok(Some(false)) => {
                 if !self.is_stored_merge_own(&segment, batch.start, &batch.records).await {

@@ -432,12 +432,10 @@ impl SegmentSpool {
 
         let is_stored = match free_kind {
             _ if decision == SpoolDecision::Delete => Some(true),
-            Some(SegmentKind::Live) => {
-                self.attempts.request(size, repository.write_segment(&segment)).await?
-            }
+            Some(SegmentKind::Live) => self.attempts.write_segment(repository, &segment).await?,
             Some(SegmentKind::Pack) => {
                 let pack = segment.into_pack(repository.signer())?;
-                self.attempts.request(size, repository.write_segment(&pack)).await?
+                self.attempts.write_segment(repository, &pack).await?
             }
             None => {
                 let store = Box::pin(forks.store(segment, differs, now));
