@@ -9,6 +9,7 @@
 //! 2. Every point that a listing shows has a plan, and its time selects the revision shown with it.
 //! 3. `prune` and `copy` keep every lost end, and `prune` frees the rest once it has expired.
 //! 4. A loss that a save saw raises an alarm, a proved one is true, and all commands agree on them.
+//! 5. A point that an agent has reported as archived survives an upload that arrives late.
 //!
 //! A case is excused only if the model's own `facts` show that the evidence never existed, or
 //! that it is one of the limits that `invariants` lists. The test prints how often each occurs.
@@ -35,12 +36,31 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::invariants::{Fault, Trial};
-    use super::steps::{Step, generate};
+    use super::steps::{Step, generate, generate_with_stalls};
 
     const DEFAULT_HISTORIES: u64 = 1000;
+    const DEFAULT_LATE_HISTORIES: u64 = 150;
 
     /// The number of failures of one rule that are shortened and shown.
     const MAX_SHOWN_FAILURES: usize = 5;
+
+    /// The storage backend of a history. `known-failures.txt` has a section for each.
+    #[derive(Debug, Clone, Copy)]
+    enum Backend {
+        Prompt,
+        LateConditional,
+        LateUnconditional,
+    }
+
+    impl Backend {
+        fn generate(self, seed: u64) -> Vec<Step> {
+            match self {
+                Self::Prompt => generate(seed),
+                Self::LateConditional => generate_with_stalls(seed, false),
+                Self::LateUnconditional => generate_with_stalls(seed, true),
+            }
+        }
+    }
 
     /// Returns the end of a history, or its first fault.
     fn run(steps: &[Step]) -> Result<Trial, Fault> {
@@ -57,8 +77,8 @@ mod tests {
     }
 
     /// Removes steps for as long as the same rule is broken, and describes the rest.
-    fn describe_shortest(seed: u64, mut fault: Fault) -> String {
-        let mut steps = generate(seed);
+    fn describe_shortest(backend: Backend, seed: u64, mut fault: Fault) -> String {
+        let mut steps = backend.generate(seed);
         let mut length = usize::MAX;
         while steps.len() < length {
             length = steps.len();
@@ -73,8 +93,11 @@ mod tests {
     }
 
     /// Returns the invariant that each listed seed breaks.
-    fn known_failures() -> BTreeMap<u64, &'static str> {
+    fn known_failures(backend: Backend) -> BTreeMap<u64, &'static str> {
         let lines = include_str!("model/known-failures.txt").lines();
+        let heading = format!("[{backend:?}]");
+        let section = lines.skip_while(|line| *line != heading).skip(1);
+        let lines = section.take_while(|line| !line.is_empty());
         let rows = lines.filter(|line| !line.starts_with('#')).map(|line| {
             let (seed, rule) = line.split_once(' ').expect("a seed and an invariant");
             (seed.parse().expect("a seed"), rule)
@@ -83,14 +106,14 @@ mod tests {
     }
 
     /// Asserts that exactly the listed seeds fail, each on its listed invariant.
-    fn check_histories(first: u64, count: u64) {
-        let known = known_failures();
+    fn check_histories(backend: Backend, first: u64, count: u64) {
+        let known = known_failures(backend);
         let mut excuses = BTreeMap::<_, usize>::new();
         let mut points = [0, 0];
         let mut failures = BTreeMap::<_, usize>::new();
         let mut surprises = Vec::new();
         for seed in first..first + count {
-            match run(&generate(seed)) {
+            match run(&backend.generate(seed)) {
                 Ok(_) if known.contains_key(&seed) => surprises.push(format!("{seed} passes")),
                 Ok(trial) => {
                     let [stored, refused] = trial.count_refused_points();
@@ -104,7 +127,7 @@ mod tests {
                     let count = failures.entry(fault.rule).or_default();
                     *count += 1;
                     if *count <= MAX_SHOWN_FAILURES {
-                        println!("{}", describe_shortest(seed, fault));
+                        println!("{}", describe_shortest(backend, seed, fault));
                     }
                 }
             }
@@ -115,11 +138,37 @@ mod tests {
         assert!(surprises.is_empty(), "not as in known-failures.txt:\n{}", surprises.join("\n"));
     }
 
-    #[test]
-    fn random_histories_keep_the_invariants() {
+    fn check_requested_histories(backend: Backend, default_count: u64) {
         let number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
         let first = number("ETCDR_TEST_SEED").unwrap_or(1);
-        check_histories(first, number("ETCDR_TEST_HISTORIES").unwrap_or(DEFAULT_HISTORIES));
+        check_histories(backend, first, number("ETCDR_TEST_HISTORIES").unwrap_or(default_count));
+    }
+
+    #[test]
+    fn random_histories_keep_the_invariants() {
+        check_requested_histories(Backend::Prompt, DEFAULT_HISTORIES);
+    }
+
+    #[test]
+    fn late_uploads_with_conditional_writes_keep_the_invariants() {
+        check_requested_histories(Backend::LateConditional, DEFAULT_LATE_HISTORIES);
+    }
+
+    #[test]
+    fn late_uploads_without_conditional_writes_keep_the_invariants() {
+        check_requested_histories(Backend::LateUnconditional, DEFAULT_LATE_HISTORIES);
+    }
+
+    #[test]
+    #[ignore = "extended: randomized loop"]
+    fn long_run_late_conditional() {
+        check_histories(Backend::LateConditional, 1, 5000);
+    }
+
+    #[test]
+    #[ignore = "extended: randomized loop"]
+    fn long_run_late_unconditional() {
+        check_histories(Backend::LateUnconditional, 1, 5000);
     }
 
     /// Declares the parts of the long run, which can run side by side or on different days.
@@ -128,7 +177,7 @@ mod tests {
             #[test]
             #[ignore = "extended: randomized loop"]
             fn $name() {
-                check_histories($first_seed, 10_000);
+                check_histories(Backend::Prompt, $first_seed, 10_000);
             }
         )* };
     }

@@ -14,7 +14,7 @@ use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
 use super::etcd::{Change, Data, Etcd};
 use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
-use super::store::{Host, Segment, Snapshot, Store};
+use super::store::{Host, Object, Segment, Snapshot, Stalled, Store};
 use crate::Error;
 use crate::archive::MomentName;
 use crate::archive::graph::ends::follows_break;
@@ -55,6 +55,14 @@ enum Obstacle {
     Diverged,
     /// The agent cannot compare its member with the timeline, which lacks no revision.
     Undecided,
+    /// An upload has stalled, and the agent starts over.
+    Stalled,
+}
+
+impl From<Stalled> for Obstacle {
+    fn from(Stalled: Stalled) -> Self {
+        Self::Stalled
+    }
 }
 
 impl Agent {
@@ -88,7 +96,9 @@ impl Agent {
         let waits_from = self.waits_from.take().filter(|(run, _)| *run == etcd.run);
         let opened = watch.ok_or(()).or_else(|()| {
             let later = self.continue_spool(store, etcd).map(|_| &etcd.data);
-            self.spool.upload(store, self.host, later);
+            if self.spool.upload(store, self.host, later)?.has_gap {
+                return Err(Obstacle::Gap);
+            }
             join(store, etcd, self, waits_from.map(|(_, revision)| revision))
         });
         let flushed = opened.and_then(|watch| self.flush(store, etcd, watch));
@@ -98,15 +108,22 @@ impl Agent {
                 self.waits_from = waits_from.or(Some((etcd.run, etcd.revision())));
                 None
             }
-            Err(obstacle) => Some(self.start_timeline(store, etcd, obstacle)),
+            Err(Obstacle::Stalled) => None,
+            Err(obstacle) => self.start_timeline(store, etcd, obstacle),
         };
     }
 
     pub(super) fn upload_spool(&mut self, store: &mut Store) {
         self.stop();
         if !self.is_cut_off {
-            self.spool.upload(store, self.host, None);
+            let _ = self.spool.upload(store, self.host, None);
         }
+    }
+
+    /// Returns the last point that the agent reports as archived, unless it has spooled changes.
+    pub(super) fn archived(&self) -> Option<(HistoryId, Revision)> {
+        let watch = self.watch.as_ref().filter(|_| self.spool.last().is_none())?;
+        Some((watch.history, watch.written.revision))
     }
 
     /// Replaces the short segments since the last merge with one merged segment.
@@ -123,7 +140,7 @@ impl Agent {
         let end = etcd.data.until(watch.written.revision);
         let start = std::mem::replace(&mut watch.merged, watch.written);
         let pack = self.build_segment(store, &watch, (start, &end), SegmentKind::Pack);
-        if pack.is_some_and(|pack| store.create_segment(pack)) {
+        if pack.is_some_and(|pack| matches!(store.upload_segment(pack), Ok(true))) {
             let is_merged = |it: &&Segment| {
                 it.head.kind == SegmentKind::Live
                     && it.before() >= start.revision
@@ -162,17 +179,30 @@ impl Agent {
         etcd: &Etcd,
         mut watch: Watch,
     ) -> Result<Watch, Obstacle> {
-        let mut has_conflict = self.spool.upload(store, self.host, Some(&etcd.data));
+        let Ok(uploaded) = self.spool.upload(store, self.host, Some(&etcd.data)) else {
+            self.spool_pending(store, etcd, &mut watch);
+            return Ok(watch);
+        };
+        if uploaded.has_gap {
+            return Err(Obstacle::Gap);
+        }
+
+        let mut has_conflict = uploaded.has_conflict;
         while !has_conflict {
             match self.place_pending(store, etcd, &watch) {
                 AppendDecision::Append => {
                     let range = (watch.written, &etcd.data);
                     let segment = self.build_segment(store, &watch, range, SegmentKind::Live);
-                    if let Some(segment) = segment {
-                        watch.written = position_after(&segment.head);
-                        watch.wrote_last_segment = store.create_segment(segment);
-                        assert!(watch.wrote_last_segment, "the key of an append is taken");
+                    let Some(segment) = segment else { return Ok(watch) };
+                    let is_free = store.segment(&segment.key()).is_none();
+                    assert!(is_free, "the key of an append is taken");
+                    let end = position_after(&segment.head);
+                    match store.upload_segment(segment.clone()) {
+                        Ok(true) => {}
+                        Ok(false) => continue,
+                        Err(Stalled) => self.spool.push(segment),
                     }
+                    (watch.written, watch.wrote_last_segment) = (end, true);
                     return Ok(watch);
                 }
                 AppendDecision::Adopt(position) => {
@@ -187,7 +217,8 @@ impl Agent {
 
         if !self.host.is_old {
             self.spool_pending(store, etcd, &mut watch);
-            self.spool.upload(store, self.host, None);
+            // A real agent repeats this upload before it starts a timeline.
+            while self.spool.upload(store, self.host, None).is_err() {}
         }
         Err(Obstacle::Diverged)
     }
@@ -211,7 +242,7 @@ impl Agent {
         }
     }
 
-    fn start_timeline(&self, store: &mut Store, etcd: &Etcd, obstacle: Obstacle) -> Watch {
+    fn start_timeline(&self, store: &mut Store, etcd: &Etcd, obstacle: Obstacle) -> Option<Watch> {
         let newest = store.timelines().rfind(|id| id.cluster_id == etcd.id);
         let previous = newest.or_else(|| Some(last_timeline(store)?.id));
         let archived = newest.into_iter().flat_map(|id| store.segments_of(id));
@@ -230,7 +261,7 @@ impl Agent {
             apart,
             agreed_until: None,
         });
-        store.put_record(HistoryRecord {
+        let record = Object::Record(HistoryRecord {
             format: STREAM_FORMAT,
             cluster: ClusterName::default(),
             history,
@@ -240,7 +271,9 @@ impl Agent {
             by: self.name.to_owned(),
         });
         let start = Position::anchored_at(base.revision());
-        Watch::new(store, etcd, (history, HistoryBeginning { base, after }), start)
+        let is_first = store.upload(record).ok()?;
+        is_first
+            .then(|| Watch::new(store, etcd, (history, HistoryBeginning { base, after }), start))
     }
 
     /// Builds the segment from `start` to `end`, unless it would be empty.

@@ -1,11 +1,12 @@
 //! Checks the invariants after each step of a history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::{Lineages, Loss, SnapshotName};
 use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
 use etcdr_schemas::{Revision, SnapshotId};
 
+use super::agent::Agent;
 use super::etcd::Data;
 use super::facts::{Facts, has_gap_or_conflict};
 use super::restore::{
@@ -34,7 +35,10 @@ const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none foll
 // The cases that the product decides without evidence that may exist.
 
 const MISDATED_SNAPSHOT: &str = "limit: `latest` follows the times of snapshots, and one is wrong";
+const LATE_RIVAL: &str = "limit: a late segment of another history has entered a timeline";
 const MISDATED_CHANGE: &str = "limit: times show which timeline went on, and one is wrong";
+
+const STATE_EXISTED: &str = "1: every plan yields a state that existed";
 
 /// A broken invariant.
 #[derive(Debug)]
@@ -55,6 +59,8 @@ pub(super) struct Trial {
     facts: Facts,
     /// The states that pinned names have restored.
     meanings: BTreeMap<(HistoryId, Revision), Data>,
+    /// The points that agents have reported as archived.
+    reported: BTreeSet<(HistoryId, Revision)>,
     /// The ranges that the last listing showed.
     listed: Vec<(HistoryId, RestorableRange)>,
     /// The last backed-up state before an unintended break, until the next snapshot.
@@ -65,11 +71,26 @@ pub(super) struct Trial {
 
 impl Trial {
     pub(super) fn new() -> Self {
-        let (facts, meanings, listed, excuses) = Default::default();
-        Self { world: World::new(), facts, meanings, listed, end_before_accident: None, excuses }
+        let (facts, meanings, reported, listed, excuses) = Default::default();
+        Self {
+            world: World::new(),
+            facts,
+            meanings,
+            reported,
+            listed,
+            end_before_accident: None,
+            excuses,
+        }
     }
 
     pub(super) fn step(&mut self, step: Step) -> Verdict {
+        let verdict = self.apply_and_check(step);
+        let is_spliced = verdict.as_ref().is_err_and(|fault| fault.rule == STATE_EXISTED);
+        let has_rival = self.world.store.uploads.has_mixed_histories;
+        self.excuse(verdict, &[(has_rival && !is_spliced, LATE_RIVAL)])
+    }
+
+    fn apply_and_check(&mut self, step: Step) -> Verdict {
         let version = self.world.store.version;
         let is_upkeep = matches!(step, Step::Prune(_) | Step::Copy | Step::CopyRecent);
         let before = is_upkeep.then(|| self.restorable_points());
@@ -79,7 +100,10 @@ impl Trial {
             let backed_up = self.facts.furthest.get(&self.world.sides[0].run);
             self.end_before_accident = backed_up.cloned().filter(|_| is_accident);
         }
+        let is_late = matches!(step, Step::Deliver(_)) && self.world.store.uploads.has_stalled();
+        let reported = if is_late { self.reported_states() } else { BTreeMap::new() };
         self.world.apply(step);
+        self.reported.extend(self.world.agents.iter().filter_map(Agent::archived));
 
         self.facts.has_split |= step == Step::Split;
         self.facts.has_old_writer |= matches!(step, Step::SwitchVersion(_));
@@ -89,6 +113,7 @@ impl Trial {
         }
         self.facts.update(&self.world.store, &self.world.sides);
 
+        self.check_reported(&reported)?;
         let now = self.check_now()?;
         now.iter().try_for_each(|now| self.check_left_behind(now))?;
         self.check_listing(is_upkeep)?;
@@ -130,7 +155,7 @@ impl Trial {
             Err(Failure::Refused(why)) => Ok(Err(why)),
             Err(Failure::Spliced(history, details)) => {
                 let is_by_revision = self.facts.timelines_by_revision.contains(&history);
-                let fault = Fault { rule: "1: every plan yields a state that existed", details };
+                let fault = Fault { rule: STATE_EXISTED, details };
                 self.excuse(Err(fault), &[(is_by_revision, NO_POSITION)])?;
                 Ok(Err(String::new()))
             }
@@ -508,6 +533,22 @@ impl Trial {
             self.excuse(verdict, &excuses)?;
         }
         Ok(())
+    }
+
+    // Invariant 5.
+
+    fn reported_states(&self) -> BTreeMap<(HistoryId, Revision), Data> {
+        let restore = |it: &_| Some((*it, restore_pinned(&self.world.store, *it).ok()?.data));
+        self.reported.iter().filter_map(restore).collect()
+    }
+
+    fn check_reported(&self, before: &BTreeMap<(HistoryId, Revision), Data>) -> Verdict {
+        before.iter().try_for_each(|(point @ (history, revision), data)| {
+            let after = restore_pinned(&self.world.store, *point).map(|it| it.data);
+            require(after.as_ref().ok() == Some(data), "5: a late upload loses nothing", || {
+                format!("@r{revision}@{history} was {data:?} and is {after:?}")
+            })
+        })
     }
 }
 

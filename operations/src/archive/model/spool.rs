@@ -8,7 +8,7 @@ use etcdr_schemas::stream::{
 };
 
 use super::etcd::Data;
-use super::store::{HeldPoint, Host, Segment, Store};
+use super::store::{HeldPoint, Host, Segment, Stalled, Store};
 use crate::archive::MomentName;
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::{search, separate_cache_misses};
@@ -20,6 +20,14 @@ use crate::backup_cache::UncachedObjects;
 #[derive(Default)]
 pub(super) struct Spool(VecDeque<Segment>);
 
+/// What an upload has found, each of which ends the timeline.
+#[derive(Default)]
+pub(super) struct Uploaded {
+    pub(super) has_conflict: bool,
+    /// Whether other segments had both keys of a segment.
+    pub(super) has_gap: bool,
+}
+
 impl Spool {
     pub(super) fn push(&mut self, segment: Segment) {
         self.0.push_back(segment);
@@ -29,39 +37,50 @@ impl Spool {
         self.0.back()
     }
 
-    /// Empties the spool. `later` is the cluster's state, if a watch continues the spool. Returns
-    /// `true` if a segment conflicts with its timeline.
-    pub(super) fn upload(&mut self, store: &mut Store, host: Host, later: Option<&Data>) -> bool {
+    /// Empties the spool. `later` is the cluster's state, if a watch continues the spool.
+    pub(super) fn upload(
+        &mut self,
+        store: &mut Store,
+        host: Host,
+        later: Option<&Data>,
+    ) -> Result<Uploaded, Stalled> {
         if host.is_old {
             self.0.drain(..).for_each(|file| upload_by_revision(store, file));
-            return false;
+            return Ok(Uploaded::default());
         }
 
-        let mut has_conflict = false;
+        let mut uploaded = Uploaded::default();
+        let mut taken_keys = Vec::new();
         while let Some(own) = self.trail(later) {
-            let file = self.0.pop_front().unwrap();
+            let file = self.0[0].clone();
             let stored = headers_around(store, file.head.history, &own);
             let fork = find_fork(store, &file.head);
             let follows_conflict = fork.as_ref().is_some_and(|fork| fork.differs);
 
             let decision = decide_spooled(&file.head, &own, &stored, follows_conflict);
-            let is_stored = match decision {
-                SpoolDecision::Delete => {
-                    let is_stored = store.segments().any(|it| it.end.includes(&file.end));
-                    assert!(is_stored, "the only copy of {:?} is deleted", file.end);
-                    true
-                }
+            let free_kind = match decision {
                 SpoolDecision::Upload(kind) => [kind, SegmentKind::Pack, SegmentKind::Live]
                     .into_iter()
-                    .any(|kind| store.create_segment(with_kind(&file, kind))),
-                SpoolDecision::Conflict | SpoolDecision::Unproved { .. } => false,
+                    .find(|kind| !taken_keys.contains(kind)),
+                _ => None,
             };
-            has_conflict |= decision == SpoolDecision::Conflict;
-            if !is_stored {
+            uploaded.has_conflict |= decision == SpoolDecision::Conflict;
+            if let Some(kind) = free_kind {
+                if !store.upload_segment(with_kind(&file, kind))? {
+                    taken_keys.push(kind);
+                    continue;
+                }
+            } else if decision == SpoolDecision::Delete {
+                let is_stored = store.segments().any(|it| it.end.includes(&file.end));
+                assert!(is_stored, "the only copy of {:?} is deleted", file.end);
+            } else {
+                uploaded.has_gap |= matches!(decision, SpoolDecision::Upload(_));
                 store_in_fork(store, file, fork, decision == SpoolDecision::Conflict);
             }
+            self.0.pop_front();
+            taken_keys.clear();
         }
-        has_conflict
+        Ok(uploaded)
     }
 
     /// Returns the positions of the oldest file, and of the changes that continue it.

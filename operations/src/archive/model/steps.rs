@@ -2,8 +2,8 @@
 
 /// An event. Every step is possible in every state, so that a history can be shortened freely.
 ///
-/// There are two agents, 0 and 1. During a split, each side has the number of its agent. Otherwise
-/// both numbers mean the only cluster.
+/// There are three agents. During a split, agent 0 is on side 0, and the others are on side 1.
+/// Otherwise all numbers mean the only cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// A side gets this many writes.
@@ -20,6 +20,12 @@ pub(super) enum Step {
     /// An agent that cannot reach etcd uploads its spool.
     Upload(usize),
     Merge(usize),
+    /// From now on, the storage backend has no conditional writes.
+    IgnoreConditions,
+    /// The agents' uploads succeed this many times, and then one stalls.
+    StallAfter(usize),
+    /// One of the stalled uploads arrives.
+    Deliver(usize),
     Stop(usize),
     CutOff(usize),
     Reconnect(usize),
@@ -126,6 +132,38 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
         let episode = episode(&mut rng);
         steps.extend(episode.into_iter().filter(|_| !rng.one_in(6)));
     }
+    steps
+}
+
+/// Returns the history of [`generate`] with uploads that stall, and that arrive at any later step.
+pub(super) fn generate_with_stalls(seed: u64, ignores_conditions: bool) -> Vec<Step> {
+    use Step::*;
+    let mut rng = Rng(!seed);
+    let mut steps = Vec::from_iter(ignores_conditions.then_some(IgnoreConditions));
+    // An object takes three uploads with a vote, and more after a conflict.
+    let successes = if ignores_conditions { &[0, 1, 2, 2, 2, 3, 3, 4][..] } else { &[0, 0, 0, 1] };
+
+    for step in generate(seed) {
+        match step {
+            // Older versions allow only one writer on such a storage backend.
+            SwitchVersion(_) if ignores_conditions => {}
+            Run(writer) | Merge(writer) | Upload(writer) if rng.one_in(3) => {
+                steps.extend([StallAfter(rng.choose(successes)), step]);
+                steps.extend(rng.one_in(4).then_some(Stop(writer)));
+                for _ in 0..rng.below(4) {
+                    let next = rng.below(3);
+                    let stall = StallAfter(rng.choose(successes));
+                    steps.extend(rng.one_in(3).then_some(stall));
+                    steps.extend([rng.write(next), Run(next)]);
+                    steps.extend(rng.one_in(4).then_some(Merge(next)));
+                }
+            }
+            _ => steps.push(step),
+        }
+        let delivery = Deliver(rng.below(4));
+        steps.extend(rng.one_in(4).then_some(delivery));
+    }
+    steps.extend([Deliver(0); 3]);
     steps
 }
 

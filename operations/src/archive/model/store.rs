@@ -27,6 +27,10 @@ use crate::backup_cache::{
     SegmentQuery, UncachedObjects, digest_each_revision,
 };
 
+mod uploads;
+
+pub(super) use uploads::{Object, Stalled, Uploads};
+
 /// The number of rounds of requests after which a decision counts as stuck.
 const MAX_READ_ROUNDS: usize = 500;
 
@@ -94,6 +98,7 @@ pub(super) struct Store {
     segments: BTreeMap<SegmentKey, (ListedSegment, Segment)>,
     pruned_until: BTreeMap<HistoryId, Revision>,
     pub(super) holds: Vec<HeldPoint>,
+    pub(super) uploads: Uploads,
     /// The number of changes to the repository.
     pub(super) version: u64,
     cache: RefCell<ClusterBackupCache>,
@@ -113,6 +118,7 @@ impl Store {
             segments,
             pruned_until,
             holds,
+            uploads: Uploads::default(),
             version: 0,
             cache,
             listed_at,

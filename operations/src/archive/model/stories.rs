@@ -441,3 +441,22 @@ fn snapshot_from_the_other_side_of_a_split_is_not_newer_data() {
 const fn more(agent: usize) -> [Step; 2] {
     [Write(agent, 3), Run(agent)]
 }
+
+#[test]
+fn late_uploads_overwrite_nothing_without_conditional_writes() {
+    // The stalled uploads of a writer, of a writer and its successor, and of a merge.
+    let stalls: [&[Step]; 3] = [
+        &[StallAfter(2), Run(0)],
+        &[StallAfter(2), Run(0), Write(0, 2), StallAfter(3), Run(1)],
+        &[Run(0), StallAfter(2), Merge(0)],
+    ];
+    for stall in stalls {
+        let world = tell(&[
+            &[IgnoreConditions, Write(0, 20), Run(0), Run(1), Run(2), Write(0, 2)],
+            stall,
+            &[Write(0, 5), Run(2), Merge(2), Write(0, 5), Run(2), Deliver(0), Deliver(0)],
+        ]);
+        assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{stall:?}");
+        assert_eq!(world.store.records().len(), 1, "{stall:?}");
+    }
+}

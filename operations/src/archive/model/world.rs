@@ -14,7 +14,7 @@ use super::upkeep;
 pub(super) struct World {
     /// The running clusters. There are two during a split.
     pub(super) sides: Vec<Etcd>,
-    pub(super) agents: [Agent; 2],
+    pub(super) agents: [Agent; 3],
     pub(super) store: Store,
     disk_copy: Etcd,
     replaced_disk: Etcd,
@@ -27,7 +27,7 @@ impl World {
     pub(super) fn new() -> Self {
         Self {
             sides: vec![Etcd::empty()],
-            agents: ["zero", "one"].map(Agent::new),
+            agents: ["zero", "one", "two"].map(Agent::new),
             store: Store::new(DateTime::UNIX_EPOCH + TimeDelta::days(20_000)),
             disk_copy: Etcd::empty(),
             replaced_disk: Etcd::empty(),
@@ -60,6 +60,9 @@ impl World {
             Step::Run(agent) => agents[agent].run(store, &sides[side(agent)]),
             Step::Upload(agent) => agents[agent].upload_spool(store),
             Step::Merge(agent) => agents[agent].merge(store, &sides[side(agent)]),
+            Step::IgnoreConditions => store.uploads.ignores_conditions = true,
+            Step::StallAfter(count) => store.uploads.stalls_after = Some(count),
+            Step::Deliver(number) => store.deliver(number),
             Step::Stop(agent) => agents[agent].stop(),
             Step::CutOff(agent) => agents[agent].is_cut_off = true,
             Step::Reconnect(agent) => agents[agent].is_cut_off = false,
@@ -82,6 +85,7 @@ impl World {
             Step::EndSplit(survivor) => *sides = vec![sides[side(survivor)].clone()],
             Step::WaitDays(days) => {
                 store.now += TimeDelta::days(days);
+                store.uploads.expire();
                 // Only an outage keeps a running agent from the repository for so long.
                 agents.iter_mut().filter(|agent| !agent.is_cut_off).for_each(Agent::stop);
             }
