@@ -19,6 +19,8 @@ help:
 	@echo "make test-api       compile the cli of every release against the libraries"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
 	@echo "make test-ceph      storage tests against Ceph RGW, with and without versioning"
+	@echo "make test-garage    three agents, a killed writer, a prune and restores on Garage"
+	@echo "make test-seaweedfs the same on SeaweedFS"
 	@echo "make test-nfs       two agents, a prune and a restore on real NFS"
 	@echo "make test-arm64     a backup cycle with the binary in ETCDR_TEST_ARM64"
 	@echo "make test-soak      three agents under random faults for 30 minutes"
@@ -60,6 +62,9 @@ test-api:
 test-azure test-ceph test-nfs test-arm64: setup-quick
 	scripts/$@
 
+test-garage test-seaweedfs: setup-quick
+	scripts/test-store $(@:test-%=%)
+
 test-soak: setup-quick
 	ETCDR_TEST_SOAK_MINUTES=30 RUST_TEST_NOCAPTURE=1 scripts/test extended dependencies::soak_
 
@@ -100,4 +105,4 @@ setup: setup-quick
 	scripts/debian-systems & scripts/kube-packages && wait $$!
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-ceph test-nfs test-arm64 test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-ceph test-garage test-seaweedfs test-nfs test-arm64 test-soak binary bench lint audit dist setup-quick setup

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# The steps that test-arm64, test-ceph and test-nfs share. They run in a network of their own, and
-# in a temporary directory.
+# The steps that test-arm64, test-ceph, test-nfs and test-store share. They run in a network of
+# their own, and in a temporary directory.
 
 fail() { echo "FAILED: $*" >&2 && exit 1; }
 
