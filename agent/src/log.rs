@@ -238,11 +238,11 @@ fn log_hash_mismatch(members: &[MemberId], revision: Revision) {
 /// expected.
 fn log_no_conditional_writes(expected: bool) {
     if !expected {
-        debug!("the storage backend does not support conditional writes; run only one agent");
+        debug!("the storage backend does not support conditional writes");
     } else {
         warn!(
             "the storage backend no longer honors conditional writes and overwrote an existing \
-             object; run only one agent"
+             object; restart the other agents"
         );
     }
 }

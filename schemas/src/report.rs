@@ -211,7 +211,7 @@ pub struct InitReport {
     /// The default recipients (public keys that snapshots are encrypted to).
     pub recipients: Vec<String>,
     /// Whether the storage backend supports conditional writes (create if absent). If it does not,
-    /// only one writer at a time is safe.
+    /// two agents can acquire the same lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditional_writes: Option<bool>,
 }

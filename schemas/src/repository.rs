@@ -28,7 +28,7 @@ pub struct RepositoryInfo {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unencrypted: bool,
     /// Whether the storage backend supports conditional writes (create if absent), as tested by
-    /// `etcdr init`. Optional. If `false`, only one writer at a time is safe.
+    /// `etcdr init`. Optional. If `false`, two agents can acquire the same lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditional_writes: Option<bool>,
     /// Fields added by newer versions, preserved unchanged.

@@ -421,6 +421,8 @@ impl ConditionalWriteCheck {
         let delay = match test_conditional_writes(shared).await {
             Ok((is_supported, is_expected)) => {
                 set_store_ignores_conditions(shared, !is_supported && is_expected);
+                let note = (!is_expected).then(write_condition::unconditional_note);
+                shared.upkeep.unconditional_note.send_replace(note);
                 shared.emit_event(&Event::WriteCondition {
                     kept: is_supported,
                     expected: is_expected,

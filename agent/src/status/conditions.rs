@@ -150,18 +150,16 @@ pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
     ]
 });
 
-/// The storage backend does not support conditional writes. Run only one agent. Scheduled
-/// defragmentation is disabled. etcdr tests for conditional writes during `init`, when the agent
-/// starts, and every 6 hours.
+/// The storage backend has lost conditional writes since `init`, and other hosts may still rely on
+/// them. Scheduled defragmentation is disabled. The agent tests for them when it starts, and every
+/// 6 hours.
 pub(super) static NO_CONDITIONAL_WRITES: WarningKind =
     non_urgent_kind("store.unconditional", || {
         message![
-            etcdr_operations::write_condition::UNCONDITIONAL_ADVICE,
-            " Agents cannot use locks to coordinate, and scheduled defragmentation is disabled."
+            etcdr_operations::write_condition::LOST_CONDITION_ADVICE,
+            " Scheduled defragmentation is disabled."
         ]
     });
-pub(super) const CONDITIONAL_WRITES_UNSUPPORTED_TEXT: &str =
-    "The storage backend does not support conditional writes.";
 pub(super) const CONDITIONAL_WRITES_BROKEN_TEXT: &str =
     "The storage backend no longer honors conditional writes: it overwrote an existing object.";
 

@@ -278,16 +278,12 @@ impl ObservedState {
                 conditions.raise(&kinds::DUPLICATE_AGENT_NAME, name, text, now);
             }
             Event::ClockSkew { seconds } => self.update_clock_skew(*seconds, now),
-            Event::WriteCondition { kept: true, .. } => {
-                conditions.clear_kind(&kinds::NO_CONDITIONAL_WRITES);
-            }
-            Event::WriteCondition { kept: false, expected } => {
-                let text = if *expected {
-                    kinds::CONDITIONAL_WRITES_BROKEN_TEXT
-                } else {
-                    kinds::CONDITIONAL_WRITES_UNSUPPORTED_TEXT
-                };
+            Event::WriteCondition { kept: false, expected: true } => {
+                let text = kinds::CONDITIONAL_WRITES_BROKEN_TEXT;
                 conditions.raise(&kinds::NO_CONDITIONAL_WRITES, "", text, now);
+            }
+            Event::WriteCondition { .. } => {
+                conditions.clear_kind(&kinds::NO_CONDITIONAL_WRITES);
             }
             Event::TaskFailed { task, error } => {
                 let text = format!("Agent task {task} panicked: {error}");

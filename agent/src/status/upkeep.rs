@@ -35,6 +35,8 @@ pub(crate) struct KnownUpkeep {
     pub(crate) overwrite_denied_since: watch::Sender<Option<DateTime<Utc>>>,
     /// The note that changes to users and roles are not detected, if it applies.
     pub(crate) accounts_note: watch::Sender<Option<Notice>>,
+    /// The note that the repository has never had conditional writes, if it applies.
+    pub(crate) unconditional_note: watch::Sender<Option<Notice>>,
     /// The forks that the last check of the change archive found.
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
     /// The cluster of which this one is a restored copy, while the agent waits for an operator.
@@ -46,7 +48,8 @@ impl KnownUpkeep {
     pub(crate) fn add_to<T>(&self, report: T, now: DateTime<Utc>) -> WithUpkeep<T> {
         let latest = self.latest.borrow();
         let notes = latest.iter().flat_map(|(known, it)| upkeep::notes(known, &it.config, now));
-        let notes = notes.chain(self.accounts_note.borrow().clone()).collect();
+        let notes = notes.chain(self.accounts_note.borrow().clone());
+        let notes = notes.chain(self.unconditional_note.borrow().clone()).collect();
         WithUpkeep::new(report, latest.as_ref().map(|(known, _)| *known), notes)
     }
 

@@ -90,16 +90,16 @@ fn full_storage_is_not_ready_until_a_snapshot_is_saved() {
 }
 
 #[test]
-fn missing_conditional_writes_raise_a_non_urgent_warning() {
+fn only_lost_conditional_writes_raise_a_non_urgent_warning() {
     let status = healthy_agent();
-    for (expected, text) in [(false, "does not support"), (true, "no longer")] {
-        status.apply(&Event::WriteCondition { kept: false, expected }, noon());
+    for (kept, expected) in [(true, true), (false, false)] {
+        status.apply(&Event::WriteCondition { kept: false, expected: true }, noon());
         let report = status.report(noon());
         assert_eq!(report.warnings[0].code, "store.unconditional");
-        assert!(report.warnings[0].text.contains(text), "{}", report.warnings[0].text);
+        assert!(report.warnings[0].text.contains("no longer"), "{}", report.warnings[0].text);
         assert!(report.ready && urgent_codes(&report).is_empty());
 
-        status.apply(&Event::WriteCondition { kept: true, expected }, noon());
+        status.apply(&Event::WriteCondition { kept, expected }, noon());
         assert!(status.report(noon()).warnings.is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_operations::settings::Error;
-use etcdr_operations::write_condition::UNCONDITIONAL_ADVICE;
+use etcdr_operations::write_condition::unconditional_note;
 use etcdr_operations::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
 use etcdr_schemas::report::InitReport;
@@ -142,9 +142,7 @@ impl Args {
             warnings.push(NoticeKind::InitUnsigned.with(unsigned_recipients_warning()));
         }
         if repository.write_condition() == WriteCondition::NotKept {
-            warnings.push(NoticeKind::StoreUnconditional.with(format!(
-                "the storage backend does not support conditional writes. {UNCONDITIONAL_ADVICE}"
-            )));
+            warnings.push(unconditional_note());
         }
         if let Some(outer) =
             alias::enclosing(settings, settings.config.repository.display_name()).await

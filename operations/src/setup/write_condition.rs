@@ -5,8 +5,8 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Claim, Error, Lineage, Repository, Slot, StoreFault};
-use etcdr_schemas::ClusterName;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 
 use super::settings::Settings;
 
@@ -15,9 +15,22 @@ use super::settings::Settings;
 pub use crate::deprecated::{By, Probed};
 
 /// The advice for a storage backend without conditional writes, whenever it lost them.
-pub const UNCONDITIONAL_ADVICE: &str = "Make sure that only one agent or job writes to this \
-    repository at a time, or use storage with conditional writes (If-None-Match, or hard links on \
-    a file system). On Ceph RGW, bucket versioning can be the cause.";
+pub const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the storage \
+    backend lists each object as soon as it is written. A snapshot may be taken twice, and \
+    scheduled defragmentation and `node recover` are disabled.";
+
+/// The advice for a storage backend that had conditional writes during `init`.
+pub const LOST_CONDITION_ADVICE: &str = "Run `etcdr config check` and restart the agent on every \
+    host that uses this repository. Until then, those hosts can overwrite archived changes and \
+    holds. On Ceph RGW, bucket versioning can be the cause.";
+
+/// Returns the note about a repository that `init` found to have no conditional writes.
+#[must_use]
+pub fn unconditional_note() -> Notice {
+    NoticeKind::StoreUnconditional.with(format!(
+        "the storage backend does not support conditional writes. {UNCONDITIONAL_ADVICE}"
+    ))
+}
 
 /// The schedule name under which test locks are written. It is not a valid name for a user's
 /// schedule.

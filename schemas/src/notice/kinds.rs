@@ -441,7 +441,7 @@ notice_kinds! {
     /// An `AWS_SSE_*` variable needs another value of `AWS_SERVER_SIDE_ENCRYPTION`.
     StoreEncryptionIgnored = "store.encryption_ignored", Note;
     /// The storage backend does not support conditional writes.
-    StoreUnconditional = "store.unconditional", Warning;
+    StoreUnconditional = "store.unconditional", Note;
     /// The agent cannot detect changes to etcd's users and roles.
     StreamAuthNotWatched = "stream.auth_not_watched", Note;
     /// The UTC time that an argument refers to.

@@ -368,7 +368,7 @@ fn agents_take_over_archiving_without_losing_changes() {
 
     // The agents probed the storage concurrently. None may mistake another's probe for a fault.
     let logs: String = agents.iter().map(Agent::log).collect();
-    assert!(!logs.contains(wording("log.single-agent-only")), "{logs}");
+    assert!(!logs.contains(wording("log.conditional-writes-lost")), "{logs}");
 
     // Archiving continues when a member dies and its agent has nothing to read.
     cluster.kill_member(2);

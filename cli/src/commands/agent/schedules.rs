@@ -37,7 +37,7 @@ pub(super) struct Args {
     ///
     /// If two people change the cluster-wide pause at the same time, neither change overwrites the
     /// other, provided that your storage backend supports conditional writes. If it does not (the
-    /// `store.unconditional` warning), check the result of your change with `etcdr status`.
+    /// `store.unconditional` notice), check the result of your change with `etcdr status`.
     ///
     /// A cluster-wide pause is tied to the etcd cluster ID, so it does not carry over to a restored
     /// cluster, which has a new ID. An agent that has just started must also reach at least one

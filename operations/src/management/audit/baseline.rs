@@ -187,8 +187,8 @@ fn new_queue(
 }
 
 fn unconditional_store_finding(repository: &Repository) -> Option<Finding> {
-    let message = "the storage backend does not support conditional writes, so concurrent \
-        writers can overwrite each other";
+    let message = "the storage backend does not support conditional writes, so two agents can \
+        acquire the same lock";
     (repository.write_condition() == WriteCondition::NotKept)
         .then(|| kinds::STORE_UNCONDITIONAL.at(repository.location().to_string(), message))
 }

@@ -49,8 +49,8 @@ pub const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
 pub const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
 
 kinds! {
-    /// The storage backend does not support conditional writes, so only one writer at a time is
-    /// safe.
+    /// The storage backend does not support conditional writes, so two agents can acquire the same
+    /// lock.
     STORE_UNCONDITIONAL = "store.unconditional", Notice,
         crate::setup::write_condition::UNCONDITIONAL_ADVICE;
     /// The snapshot data that a manifest refers to is missing.

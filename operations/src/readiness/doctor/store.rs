@@ -12,7 +12,7 @@ use super::ConfigChecker;
 use crate::Clock;
 use crate::management::clusters;
 use crate::setup::alias::{self, Relation};
-use crate::setup::write_condition::{self, ProbeWriter};
+use crate::setup::write_condition::{self, ProbeResult, ProbeWriter};
 use crate::snapshots::files::FileRepository;
 
 /// The largest difference between the clocks of this host and the storage backend that causes no
@@ -188,7 +188,7 @@ impl ConfigChecker<'_> {
         let by = ProbeWriter { instance, agent: "config check" };
         match write_condition::probe(repository, cluster, by, now).await {
             Ok(probed) => {
-                self.check_conditional_writes(probed.kept, repository);
+                self.check_conditional_writes(&probed, repository);
                 self.check_delete_permission(probed.deleted);
                 if self.task.is_none() && !repository.location().is_local() {
                     match Box::pin(repository.test_upload(cluster, now)).await {
@@ -209,15 +209,24 @@ impl ConfigChecker<'_> {
         }
     }
 
-    /// Warns unless both `init` and this check have found conditional writes.
-    fn check_conditional_writes(&mut self, is_supported: bool, repository: &Repository) {
-        if is_supported && repository.info().conditional_writes != Some(false) {
+    /// Warns if other hosts may still rely on conditional writes, or if nothing can replace them.
+    fn check_conditional_writes(&mut self, probed: &ProbeResult, repository: &Repository) {
+        let is_expected = repository.info().conditional_writes != Some(false);
+        if probed.kept && is_expected {
             return self.record_passed("store.create", "conditional writes are supported");
         }
-        let detail = "the storage backend does not support conditional writes, so etcdr checks \
-                      whether an object exists before writing it";
-        let advice = write_condition::UNCONDITIONAL_ADVICE;
-        self.record_result("store.create", Checked::Warning, detail, Some(advice.into()));
+
+        let (result, advice) = if probed.stored_at.is_none() {
+            let advice = "The storage backend does not list a new object immediately either. Make \
+                          sure that only one agent or job writes to this repository at a time.";
+            (Checked::Warning, advice)
+        } else if is_expected {
+            (Checked::Warning, write_condition::LOST_CONDITION_ADVICE)
+        } else {
+            (Checked::Passed, write_condition::UNCONDITIONAL_ADVICE)
+        };
+        let detail = "the storage backend does not support conditional writes";
+        self.record_result("store.create", result, detail, Some(advice.into()));
     }
 
     /// Records whether objects can be deleted, which only pruning requires.

@@ -1,4 +1,4 @@
-//! Tests that an agent detects a storage backend that stops supporting conditional writes.
+//! Tests of an agent on a storage backend that lacks conditional writes, or loses them.
 
 use std::sync::atomic::Ordering;
 
@@ -8,6 +8,8 @@ use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
+
+use crate::stream::{start_archiving, wait_for_archive};
 
 /// The backend supports conditional writes during `init`, and starts to ignore the condition later.
 #[test]
@@ -41,4 +43,27 @@ fn agent_detects_that_storage_ignores_conditional_writes() {
     agent.start(&backup);
     wait_until("it is kept again", || has_metric_value(&agent, 1), || agent.log());
     assert!(!has_warning(&agent));
+}
+
+#[test]
+fn storage_that_never_had_conditional_writes_gets_only_a_note() {
+    let s3 = S3Server::start();
+    s3.quirks.ignores_condition.store(true, Ordering::Relaxed);
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let (cluster, agents) = start_archiving(&mut backup, |_| {});
+    let agent = &agents[0];
+    let has_code = |value: &serde_json::Value| value.to_string().contains("store.unconditional");
+
+    wait_until("the note", || has_code(&agent.status()), || agent.log());
+    assert!(!has_code(&agent.status()["warnings"]));
+
+    cluster.ctl(&["put", "/a", "archived"]);
+    wait_for_archive(&cluster, &agents);
+    assert!(backup.run(&["snapshot", "get", "now", "/a"]).assert_ok().stdout.contains("archived"));
+
+    let file = backup.path("check.yaml");
+    std::fs::write(&file, agent.config.to_string()).unwrap();
+    let report = backup.run(&["config", "check", "--config", &file, "-o", "json"]).json();
+    let mut checks = report["checks"].as_array().unwrap().iter();
+    assert_eq!(checks.find(|check| check["name"] == "store.create").unwrap()["result"], "passed");
 }

@@ -132,7 +132,7 @@ fn every_revision_survives_outages_under_load() {
     wait_for_archive(&cluster, &agents);
 
     // The agents probed the storage concurrently. None may mistake another's probe for a fault.
-    assert!(!logs(&agents).contains(wording("log.single-agent-only")), "{}", logs(&agents));
+    assert!(!logs(&agents).contains(wording("log.conditional-writes-lost")), "{}", logs(&agents));
 
     let all_hashes: Vec<_> = hashes.into_iter().collect();
     let mut rng = Rng(3);
