@@ -164,15 +164,22 @@ async fn one_of_several_simultaneous_writers_succeeds() {
 }
 
 #[tokio::test]
-async fn deleted_key_keeps_its_contents_while_a_retried_upload_may_arrive() {
-    let (store, repository) = unconditional_repository().await;
-    let segment = Object::Segment("live");
-    store.stalls.stall_after(Some(2));
-    assert!(segment.create(&repository, 2).await.unwrap());
+async fn deleted_key_keeps_its_contents_while_an_upload_may_arrive() {
+    // The same call repeats the stalled upload, or a later one does, as for a spooled segment.
+    for is_abandoned in [false, true] {
+        let (store, repository) = unconditional_repository().await;
+        let segment = Object::Segment("live");
+        if is_abandoned {
+            store.stalls.run(2, segment.create(&repository, 2)).await;
+        } else {
+            store.stalls.stall_after(Some(2));
+        }
+        assert!(segment.create(&repository, 2).await.unwrap());
 
-    store.inner.delete(&keys_with(&store, "/live/").await[0]).await.unwrap();
-    assert!(!segment.create(&repository, 1).await.unwrap());
-    assert_eq!(segment.author(&repository).await, 2);
+        store.inner.delete(&keys_with(&store, "/live/").await[0]).await.unwrap();
+        assert!(!segment.create(&repository, 1).await.unwrap(), "{is_abandoned}");
+        assert_eq!(segment.author(&repository).await, 2);
+    }
 }
 
 #[tokio::test]
