@@ -5,6 +5,7 @@ pub(crate) mod download_cache;
 pub(crate) mod fan_out;
 pub(crate) mod file_flags;
 pub(crate) mod file_stamp;
+pub(crate) mod go_yaml;
 pub(crate) mod instructions;
 pub(crate) mod key_prefix;
 pub(crate) mod process_settings;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use super::file_flags::required_files;
+use super::go_yaml;
 
 /// The settings with which a member without data finds its cluster.
 const BOOTSTRAP_SETTINGS: [&str; 5] = [
@@ -74,7 +75,7 @@ impl ProcessSettings {
 
         if let Some(path) = settings.path("config-file") {
             let text = read_file(&path)?.ok_or(format!("{} does not exist", path.display()))?;
-            let Ok(Value::Object(document)) = serde_saphyr::from_str(&text) else {
+            let Some(Value::Object(document)) = go_yaml::parse(&text) else {
                 return Err(format!("{} is not a valid YAML mapping", path.display()).into());
             };
             settings.values = flatten_config_file(&document);

@@ -13,6 +13,9 @@ pub(super) type Environment = BTreeMap<String, String>;
 /// The maximum length of a word after its variables have been replaced.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
 
+/// The characters that each end a line.
+const LINE_ENDS: [char; 2] = ['\n', '\r'];
+
 /// Returns the assignments in the `[Unit]`, `[Service]` and `[Mount]` sections, in order.
 pub(super) fn parse_unit_file(text: &str) -> Vec<(String, String)> {
     let mut assignments = Vec::new();
@@ -20,7 +23,8 @@ pub(super) fn parse_unit_file(text: &str) -> Vec<(String, String)> {
     let mut line = String::new();
 
     // A comment does not end a continued line.
-    let parts = text.trim_start_matches('\u{feff}').lines().chain([""]).map(str::trim);
+    let lines = text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split(LINE_ENDS));
+    let parts = lines.chain([""]).map(str::trim);
     for part in parts.filter(|part| !part.starts_with(['#', ';'])) {
         line.push_str(part);
         if part.chars().rev().take_while(|character| *character == '\\').count() % 2 == 1 {
@@ -47,12 +51,14 @@ pub(super) fn parse_environment_file(text: &str) -> Environment {
 
     while let Some(first) = rest.find(|character| !character.is_whitespace()) {
         if matches!(first, '#' | ';') {
-            rest.find(|character| *character == '\n');
+            rest.find(|character| LINE_ENDS.contains(character));
             continue;
         }
 
         let mut name = String::from(first);
-        name.extend(std::iter::from_fn(|| rest.next_if(|next| !matches!(next, '=' | '\n'))));
+        name.extend(std::iter::from_fn(|| {
+            rest.next_if(|next| *next != '=' && !LINE_ENDS.contains(next))
+        }));
         if rest.next() == Some('=') {
             let value = read_environment_value(&mut rest);
             if name.trim_end().chars().all(is_variable_character) {
@@ -80,9 +86,9 @@ fn read_environment_value(rest: &mut Peekable<Chars<'_>>) -> String {
     }
 
     let mut unquoted = String::new();
-    while let Some(character) = rest.next().filter(|character| *character != '\n') {
+    while let Some(character) = rest.next().filter(|character| !LINE_ENDS.contains(character)) {
         if character == '\\' {
-            unquoted.extend(rest.next().filter(|escaped| *escaped != '\n'));
+            unquoted.extend(rest.next().filter(|escaped| !LINE_ENDS.contains(escaped)));
         } else {
             unquoted.push(character);
         }
@@ -223,10 +229,21 @@ mod tests {
             ("A=\nB=c", Some("")),
             ("#A=b\n;A=c", None),
             ("export A=b", None),
+            ("B=c\rA=b\rC=d", Some("b")),
+            ("# comment\rnonsense\rA='b'\rC=d", Some("b")),
+            ("A=b\\\rc", Some("bc")),
         ];
         for (text, expected) in cases {
             let variables = parse_environment_file(text);
             assert_eq!(variables.get("A").map(String::as_str), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn unit_files_are_read_with_any_line_ends() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = ["[Service]", "# comment", "A=b\\", "c", ""].join(end);
+            assert_eq!(parse_unit_file(&text), [("A".to_owned(), "b c".to_owned())], "{end:?}");
         }
     }
 

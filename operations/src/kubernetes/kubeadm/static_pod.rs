@@ -13,6 +13,7 @@ use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
 use crate::support::file_flags;
+use crate::support::go_yaml;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Limits what `$(VARIABLE)` references can expand to.
@@ -63,7 +64,7 @@ impl StaticPod {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let source = text.trim_start_matches('\u{feff}');
         let document: Value =
-            serde_json::from_str(source).ok().or_else(|| serde_saphyr::from_str(source).ok())?;
+            serde_json::from_str(source).ok().or_else(|| go_yaml::parse(source))?;
         let pointer = main_container_pointer(&document);
         let container = document.pointer(&pointer).unwrap_or(&Value::Null);
 

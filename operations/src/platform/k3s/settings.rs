@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::support::go_yaml;
 use crate::support::process_settings::is_true;
 use crate::systemd::{Service, UnitError, UnitFiles};
 
@@ -144,10 +145,9 @@ fn merge_file(
     path: &Path,
     text: &str,
 ) -> Result<(), String> {
-    let document = match serde_saphyr::from_str(text) {
-        Ok(Value::Object(document)) => document,
-        Ok(Value::Null) => return Ok(()),
-        // The parser's message would quote the file, which may have the token.
+    let document = match go_yaml::parse(text) {
+        Some(Value::Object(document)) => document,
+        Some(Value::Null) => return Ok(()),
         _ => return Err(format!("{} is not a valid YAML mapping", path.display())),
     };
     for (key, value) in document {

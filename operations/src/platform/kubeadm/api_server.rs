@@ -13,6 +13,7 @@ use reqwest::{Certificate, Client, Identity, StatusCode, Url};
 use serde_json::Value;
 
 use crate::kubernetes::kubeadm::Host;
+use crate::support::go_yaml;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a certificate, key or kubeconfig file.
@@ -130,7 +131,7 @@ fn read_credential_file(path: &Path) -> io::Result<Vec<u8>> {
 /// Returns the certificate and key of a kubeconfig's current user, as PEM.
 fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
     let text = String::from_utf8(read_credential_file(path).ok()?).ok()?;
-    let config: Value = serde_saphyr::from_str(&text).ok()?;
+    let config: Value = go_yaml::parse(&text)?;
 
     let find_entry = |list: &str, name: &Value| {
         let entries = config[list].as_array()?;

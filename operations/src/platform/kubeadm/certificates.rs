@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::pods::StaticPods;
 use crate::kubernetes::kubeadm::Host;
 use crate::platform::relocation::{Move, MoveObstacle, text_of};
+use crate::support::go_yaml;
 
 /// kubeadm's leaf certificates, each with its CA, as paths in `pki` without an extension.
 const LEAVES: [(&str, &str); 7] = [
@@ -125,7 +126,7 @@ fn examine(pem: &[u8], planned: &Move<'_>) -> Option<(Vec<String>, bool)> {
 
 /// Returns the credentials in one of kubeadm's kubeconfigs, each of which has one user.
 pub(super) fn first_user(kubeconfig: &str) -> Value {
-    let config: Value = serde_saphyr::from_str(kubeconfig).unwrap_or_default();
+    let config: Value = go_yaml::parse(kubeconfig).unwrap_or_default();
     config["users"][0]["user"].clone()
 }
 

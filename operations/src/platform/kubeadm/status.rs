@@ -11,6 +11,7 @@ use tokio::net::UnixStream;
 use crate::kubernetes::kubeadm::{ETCD, Host};
 use crate::platform::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
 use crate::platform::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
+use crate::support::go_yaml;
 use crate::support::response_timeout::response_timeout;
 use crate::systemd::read_text;
 
@@ -134,7 +135,7 @@ async fn find_stopped_runtime(manifests: &Path) -> Option<&'static str> {
 /// Returns the socket of the container runtime, or `None` if the kubelet with this configuration
 /// and these flags does not run `manifests`.
 fn runtime_socket(config: &str, flags: &str, manifests: &Path) -> Option<String> {
-    let config: Value = serde_saphyr::from_str(config).ok()?;
+    let config: Value = go_yaml::parse(config)?;
     (Path::new(config["staticPodPath"].as_str()?) == manifests).then_some(())?;
 
     let mut words = flags.split(['"', ' ', '\n']);
