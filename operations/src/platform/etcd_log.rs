@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::layout::list_paths_with_prefix;
+use crate::support::process_settings::flag_of_variable;
 
 /// The number of bytes that are read from the end of a pod's log.
 const MAX_LOG_BYTES: u64 = 256 << 10;
@@ -19,6 +20,8 @@ const MAX_START_TIME_LAG: Duration = Duration::from_secs(1);
 /// The beginnings of the lines with which Go's `flag` package rejects a command line.
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 const INVALID_VALUES: [&str; 2] = ["invalid value ", "invalid boolean value "];
+/// The texts with which etcd 3.4 and later versions introduce an invalid variable.
+const VERIFICATION_FAILURES: [&str; 2] = ["error verifying flags, ", "failed to verify flags: "];
 /// The beginnings of the other lines that Go or etcd 3.4 writes without a level before it exits.
 const FATAL_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "error verifying flags"];
 /// The texts that precede the last error of k3s or RKE2.
@@ -104,15 +107,18 @@ pub(super) fn abbreviate(error: &str) -> String {
     error.lines().next().unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect()
 }
 
-/// Returns the flag that an error rejects, and its value if only that is invalid.
+/// Returns the flag or the variable that an error rejects, and its value if only that is invalid.
 pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
     if let Some(flag) = error.strip_prefix(UNKNOWN_FLAG) {
         return Some((flag, None));
     }
-    let rest = INVALID_VALUES.iter().find_map(|prefix| error.strip_prefix(prefix))?;
+    let reason = VERIFICATION_FAILURES.iter().find_map(|prefix| error.strip_prefix(prefix));
+    let reason = reason.unwrap_or(error);
+    let rest = INVALID_VALUES.iter().find_map(|prefix| reason.strip_prefix(prefix))?;
     let (value, rest) = rest.strip_prefix('"')?.split_once("\" for ")?;
-    let flag = rest.trim_start_matches("flag ").strip_prefix('-')?.split(':').next()?;
-    Some((flag, Some(value)))
+    let name = rest.trim_start_matches("flag ").split(':').next()?;
+    let name = name.strip_prefix('-').or(flag_of_variable(name).and(Some(name)))?;
+    Some((name, Some(value)))
 }
 
 /// Returns `true` for Raft's panic when the leader commits entries that this member has
@@ -209,6 +215,15 @@ mod tests {
             ("flag provided but not defined: -a-b", Some(("a-b", None))),
             (r#"invalid value "x y" for flag -a: parse error"#, Some(("a", Some("x y")))),
             (r#"invalid boolean value "2" for -a: parse error"#, Some(("a", Some("2")))),
+            (
+                r#"error verifying flags, invalid value "8GB" for ETCD_A: no"#,
+                Some(("ETCD_A", Some("8GB"))),
+            ),
+            (
+                r#"failed to verify flags: invalid value "8GB" for ETCD_A: no"#,
+                Some(("ETCD_A", Some("8GB"))),
+            ),
+            (r#"invalid value "1" for something: no"#, None),
             ("invalid value ", None),
             ("panic: -a", None),
         ];

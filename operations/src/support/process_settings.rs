@@ -67,9 +67,9 @@ impl ProcessSettings {
         read_file: impl Fn(&Path) -> Result<Option<String>, E>,
     ) -> Result<Self, E> {
         let flags = parse_flags(arguments)?;
-        let variables = environment.iter().filter_map(|(name, value)| {
-            Some((name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"), value.clone()))
-        });
+        let variables = environment
+            .iter()
+            .filter_map(|(name, value)| Some((flag_of_variable(name)?, value.clone())));
         let values = variables.chain(flags.clone()).collect();
         let mut settings = Self { values, working_dir, ..Self::from_flags(flags) };
 
@@ -198,6 +198,11 @@ impl ProcessSettings {
             config_file: None,
         }
     }
+}
+
+/// Returns the flag that a variable of etcd stands for, or `None` for any other name.
+pub(crate) fn flag_of_variable(name: &str) -> Option<String> {
+    Some(name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"))
 }
 
 /// Parses the arguments of an etcd server, which are all flags. A flag without a value is `true`.

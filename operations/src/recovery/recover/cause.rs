@@ -11,6 +11,7 @@ use super::probe::members::{MemberState, Peer};
 use super::probe::split::Split;
 use crate::platform::etcd_log::{rejected_flag, shows_lost_entries};
 use crate::platform::status::{ProcessState, StartObstacle};
+use crate::support::process_settings::flag_of_variable;
 
 /// The flags that a restore or a join sets itself.
 const REPLACED_FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-state"];
@@ -36,7 +37,7 @@ pub(crate) enum Cause {
     DiskFull,
     DuplicateManifest(PathBuf),
     ImageUnavailable(String),
-    /// etcd exits with this error because of a flag that is still set.
+    /// etcd exits with this error because of a flag or a variable that is still set.
     FlagRejected {
         flag: String,
         error: String,
@@ -288,7 +289,10 @@ fn cause_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Caus
             let Some((flag, value)) = rejected_flag(&error) else {
                 return Some(Cause::Exited(error));
             };
-            let current = facts.member.as_ref().and_then(|member| member.platform.argument(flag));
+            let current = facts.member.as_ref().and_then(|member| match flag_of_variable(flag) {
+                Some(setting) => member.platform.setting(&setting),
+                None => member.platform.argument(flag),
+            });
             if current.is_some_and(|current| value.is_none_or(|value| value == current)) {
                 Cause::FlagRejected { flag: flag.to_owned(), error }
             } else {
@@ -354,7 +358,9 @@ pub(crate) fn find_blocker(facts: &RecoveryFacts, is_join: bool) -> Option<Cause
             .map(Cause::RuntimeStopped),
         (!expired.is_empty()).then_some(Cause::CertificatesExpired(expired)),
         cause_in_process(facts, service.process).filter(|cause| match cause {
-            Cause::FlagRejected { flag, .. } => !REPLACED_FLAGS.contains(&flag.as_str()),
+            Cause::FlagRejected { flag, .. } => {
+                !REPLACED_FLAGS.contains(&flag_of_variable(flag).as_deref().unwrap_or(flag))
+            }
             cause => matches!(cause, Cause::ImageUnavailable(_)),
         }),
         is_cut_off.then(|| Cause::PeerUrlsBlocked(blocked.collect())),

@@ -217,7 +217,7 @@ impl Remedy<'_> {
                 search(image),
             ),
             Cause::FlagRejected { flag, .. } => {
-                ("The data is intact. Remove or correct the flag. To find it:", search(flag))
+                ("The data is intact. Remove or correct the setting. To find it:", search(flag))
             }
             Cause::Exited(_) => (
                 "The database is intact. Fix the error. To read the log:",

@@ -386,7 +386,7 @@ fn restore_and_join_are_refused_only_on_proof() {
     let starts_runtime: FactsChange = |f| f.service.as_mut().unwrap().kubelet_starts_runtime = true;
     let both = |code| [Some(code); 2];
     // The changes, and the cause that blocks a restore and a join.
-    let cases: [(&[FactsChange], [Option<&str>; 2]); 22] = [
+    let cases: [(&[FactsChange], [Option<&str>; 2]); 24] = [
         (&[], [None; 2]),
         (&[NO_KUBELET], [None; 2]),
         (&[|f| fail_with(f, "panic: corrupt WAL")], [None; 2]),
@@ -403,6 +403,8 @@ fn restore_and_join_are_refused_only_on_proof() {
         (&[|f| fail_with(f, "flag provided but not defined: -removed")], [None; 2]),
         (&[|f| fail_with(f, "invalid value \"1\" for flag -new: no")], both("flag_rejected")),
         (&[|f| fail_with(f, "invalid value \"2\" for flag -new: no")], [None; 2]),
+        (&[|f| fail_with(f, "invalid value \"1\" for ETCD_NEW: no")], both("flag_rejected")),
+        (&[|f| fail_with(f, "invalid value \"2\" for ETCD_NEW: no")], [None; 2]),
         (&[|f| set_expired(f, "cert-file")], both("certificates_expired")),
         (&[|f| set_expired(f, "peer-cert-file")], [None, Some("certificates_expired")]),
         (&[|f| set_expired(f, "trusted-ca-file")], [None; 2]),
