@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use etcdr_node::ProcessStatus;
+use etcdr_restore_engine::LockHolder;
 use etcdr_schemas::message::quote;
 
 use super::obstacles::find_start_obstacle;
@@ -10,8 +11,12 @@ use crate::platform::etcd_log::last_error_in_journal;
 use crate::platform::status::{
     ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceCommands, ServiceStatus, query,
 };
+use crate::snapshots::resolve::DATABASE;
 use crate::support::response_timeout::response_timeout;
 use crate::systemd::{Unit, run_program};
+
+/// The time before a restart within which an error counts as that of the previous attempt.
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(120);
 
 /// Reads the state of a unit, and the journal of its last start if that failed.
 pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
@@ -20,15 +25,24 @@ pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
     let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
     let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
 
+    let started = get("ExecMainStartTimestampMonotonic=").parse().ok().map(Duration::from_micros);
     let mut status = ServiceStatus::default();
     if let Some(process) = get("MainPID=").parse().ok().and_then(ProcessStatus::of) {
+        let holder = LockHolder::of(&unit.settings.data_dir().join(DATABASE));
+        let is_retry = is_retrying(get("NRestarts="), get("ActiveState="), holder.is_some());
         status = ServiceStatus::of_process(process);
+        let since = started.map(|started| started.saturating_sub(MAX_RESTART_DELAY));
+        if is_retry
+            && status.process == ProcessState::Running
+            && let Some(error) = last_unit_error(unit, get("ExecMainPID="), since).await
+        {
+            status.process = ProcessState::Failed(error);
+        }
     } else if get("ActiveState=") == "inactive" {
         status.process = ProcessState::Stopped;
     } else if get("SubState=") == "start-pre" {
         status.time_to_start = Some(ETCD_START_TIME);
     } else {
-        let started = get("ExecMainStartTimestampMonotonic=");
         status.process = match last_unit_error(unit, get("ExecMainPID="), started).await {
             Some(error) => ProcessState::Failed(error),
             None => symptom(get("Result="), get("ExecMainStatus=")),
@@ -66,13 +80,22 @@ pub(crate) fn commands(unit: &Unit, status: Option<&ServiceStatus>) -> ServiceCo
     }
 }
 
-/// Returns the error of the unit's last process, which `started` that many microseconds after boot.
-async fn last_unit_error(unit: &Unit, pid: &str, started: &str) -> Option<String> {
-    let started = Duration::from_micros(started.parse().ok()?);
+/// Returns `true` if systemd has restarted the unit after a failure, and nothing shows yet that
+/// this attempt gets further. An etcd that waits for a quorum is not ready either, but has locked
+/// its database.
+fn is_retrying(restarts: &str, active_state: &str, is_database_locked: bool) -> bool {
+    restarts.parse::<u32>().is_ok_and(|count| count > 0)
+        && active_state == "activating"
+        && !is_database_locked
+}
+
+/// Returns the unit's last error, unless it was logged earlier than `since` after the boot.
+async fn last_unit_error(unit: &Unit, pid: &str, since: Option<Duration>) -> Option<String> {
+    let since = since?;
     // If a process exits at once, journald may record neither its unit nor its invocation ID.
     let [by_unit, by_pid] = [format!("_SYSTEMD_UNIT={}", unit.name), format!("_PID={pid}")];
     let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
-    last_error_in_journal(&query("journalctl", &filter).await, started)
+    last_error_in_journal(&query("journalctl", &filter).await, since)
 }
 
 /// Interprets a unit's `Result` and `ExecMainStatus`.
@@ -93,4 +116,22 @@ async fn find_missing_user(unit: &Unit) -> Option<String> {
     let arguments = ["passwd", "--", user];
     response_timeout(QUERY_TIMEOUT, run_program("getent", &arguments)).await.ok()?.err()?;
     (!query("getent", &["passwd", "0"]).await.is_empty()).then(|| user.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn previous_error_applies_until_a_restart_gets_further() {
+        for (name, restarts, state, is_locked, expected) in [
+            ("a restart loop", "3", "activating", false, true),
+            ("a start by the operator", "0", "activating", false, false),
+            ("waiting for a quorum", "3", "activating", true, false),
+            ("ready", "3", "active", false, false),
+            ("systemd does not count restarts", "", "activating", false, false),
+        ] {
+            assert_eq!(is_retrying(restarts, state, is_locked), expected, "{name}");
+        }
+    }
 }
