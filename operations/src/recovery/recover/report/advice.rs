@@ -406,7 +406,8 @@ impl RecoveryAdviser<'_> {
         let moves = facts.host_health.default_settings.iter().map(|file| {
             let file = file.to_string_lossy();
             let aside = quote(&format!("{file}.etcdr-before"));
-            format!("mv -T --backup=numbered {} {aside}", quote(&file))
+            // The stop can delete a file, as SQLite does with its WAL.
+            format!("{{ [ ! -e {0} ] || mv -T --backup=numbered {0} {aside}; }}", quote(&file))
         });
         let diagnose_again = self.request.render_command(Subcommand::Recover.command());
         let why = if facts.host_health.has_sqlite_data {

@@ -94,7 +94,8 @@ fn member_joins_another_cluster_only_by_choice() {
 #[test]
 fn default_settings_are_moved_aside_first() {
     let defaults: FactsChange = |f| f.host_health.default_settings = vec!["/e".into()];
-    let commands = "cp1: mv -T --backup=numbered /e /e.etcdr-before\ncp1: etcdr recover";
+    let commands =
+        "cp1: { [ ! -e /e ] || mv -T --backup=numbered /e /e.etcdr-before; }\ncp1: etcdr recover";
     check_diagnoses(&[
         (&[NO_DATA, defaults], Diagnosis::SettingsDiffer, commands),
         (&[EMPTY, PEERS_DOWN, defaults], Diagnosis::SettingsDiffer, commands),
