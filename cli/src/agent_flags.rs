@@ -5,12 +5,13 @@ use etcdr_schemas::{Subcommand, SuggestedCommand};
 /// The global flags that an agent rejects, as (argument ID, flag, setting to use instead). A value
 /// passed as a flag would not change when the file is reloaded, and the other agents would not see
 /// it.
-pub(crate) const FLAGS_REJECTED_BY_AGENT: [(&str, &str, &str); 5] = [
+pub(crate) const FLAGS_REJECTED_BY_AGENT: [(&str, &str, &str); 6] = [
     ("repository", "--repository", "repository.url"),
     ("named_cluster", "--cluster", "cluster"),
     ("identity", "--identity", "restore.identities"),
     ("public_key", "--public-key", "repository.public_key"),
     ("store_cacert", "--store-cacert", "repository.cacert"),
+    ("credentials", "--credentials", "repository.credentials_file"),
 ];
 
 /// The global flags that `upkeep install` rejects, as (argument ID, flag). It writes its own

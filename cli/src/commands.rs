@@ -135,8 +135,8 @@ const COMMANDS_WITHOUT_REPOSITORY: [&str; 10] = [
     "man",
 ];
 /// The IDs of the global arguments that select or access a repository.
-const REPOSITORY_ARG_IDS: [&str; 5] =
-    ["repository", "named_cluster", "identity", "public_key", "store_cacert"];
+const REPOSITORY_ARG_IDS: [&str; 6] =
+    ["repository", "named_cluster", "identity", "public_key", "store_cacert", "credentials"];
 
 /// Builds the clap definition of the command line, with help at the given level of detail.
 ///
@@ -152,8 +152,8 @@ pub(crate) fn build_clap_command(detail: HelpDetail) -> clap::Command {
         grammar = grammar.mut_subcommand(name, hide_repository_flags);
     }
     let show = |arg: clap::Arg| {
-        let is_used =
-            ["repository", "named_cluster", "store_cacert"].contains(&arg.get_id().as_str());
+        let is_used = ["repository", "named_cluster", "store_cacert", "credentials"]
+            .contains(&arg.get_id().as_str());
         if is_used { arg.hide(false) } else { arg }
     };
     for name in ["agent", "upkeep"] {
@@ -400,6 +400,7 @@ mod tests {
             "--identity",
             "--public-key",
             "--store-cacert",
+            "--credentials",
         ];
 
         let mut checked = Vec::new();

@@ -86,6 +86,10 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_STORE_CACERT")]
     store_cacert: Option<PathBuf>,
 
+    /// File with the storage credentials as NAME=value lines [config: repository.credentials_file]
+    #[arg(long, global = true, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+
     /// ID of a repository whose etcdr.json is lost, to read its backups without that file
     #[arg(long, global = true, value_name = "ID", value_parser = parse_repository_id)]
     repository_id: Option<String>,
@@ -194,6 +198,9 @@ impl Global {
         for file in &self.identity {
             add_flag("--identity", "ETCDR_IDENTITY", Some(path(file)));
         }
+        if let Some(file) = self.typed_credentials() {
+            arguments.extend(["--credentials".into(), file.into()]);
+        }
         if let Some(id) = &self.repository_id {
             arguments.extend(["--repository-id".into(), id.into()]);
         }
@@ -211,7 +218,17 @@ impl Global {
         }
         overrides.set_path("--public-key", "repository.public_key", self.public_key.as_deref());
         overrides.set_path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
+        overrides.set_path(
+            "--credentials",
+            "repository.credentials_file",
+            self.credentials.as_deref(),
+        );
         overrides.cli_only_options.repository_id.clone_from(&self.repository_id);
+    }
+
+    /// Returns `--credentials`, unless a secondary repository was selected, which has its own.
+    pub(crate) fn typed_credentials(&self) -> Option<&Path> {
+        self.credentials.as_deref().filter(|_| self.selected_repository.is_none())
     }
 
     /// Returns `--public-key` if it was typed. A variable must not change what a service trusts.

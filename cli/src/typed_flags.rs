@@ -11,8 +11,8 @@ use etcdr_schemas::{Message, Subcommand, SuggestedCommand};
 use crate::agent_flags;
 
 /// The global flags that select the configuration, repository, cluster and keys.
-const GLOBAL_FLAGS: [&str; 6] =
-    ["config", "repository", "cluster", "identity", "public-key", "store-cacert"];
+const GLOBAL_FLAGS: [&str; 7] =
+    ["config", "repository", "cluster", "identity", "public-key", "store-cacert", "credentials"];
 
 /// The flags of `prune` that decide what it deletes, and how it logs that.
 const PRUNE_FLAGS: [&str; 11] = [

@@ -95,8 +95,7 @@ def protect_and_recover(flags="", renew=lambda: None):
     changed = set(run("e1", state).stdout.splitlines()) ^ set(before)
     check(not changed, f"a repeated run changed the host: {sorted(changed)}")
 
-    # Each step has a line that loads the credentials, and one that runs etcdr.
-    steps = {it[2]: it[1] for it in re.finditer(r"(set -a .*\n +etcdr (\w+) .*)", printed)}
+    steps = {it[2]: it[1] for it in re.finditer(r"(etcdr (\w+) .*--credentials store.env)", printed)}
     await_archive()
     run("e1", f"cd /shared; export ETCDR_CONFIG=/dev/null; {steps['drill']}")
     run("e1", "systemctl restart etcdr-agent")
@@ -123,10 +122,9 @@ def protect_and_recover(flags="", renew=lambda: None):
         run(host, "echo '# template' > /etc/default/etcd")
         join = run(host, f"etcdr recover --join http://{address('e1')}:2379 --yes", [NOT_COVERED])
         check("--repository" in join.stderr, "a machine without settings is not told what it needs")
-        load, command = f"cd /shared; {steps['recover']}".split("\n")
-        [step] = diagnose(host, ["member_lost"], f"{load} {command}")["instructions"]
+        [step] = diagnose(host, ["member_lost"], f"cd /shared; {steps['recover']}")["instructions"]
         [join] = step["commands"]
-        last_line = run(host, f"{load}\n{join}").stdout.splitlines()[-1]
+        last_line = run(host, f"cd /shared; {join}").stdout.splitlines()[-1]
         check("etcdr agent install" in last_line, f"recover ends with {last_line}")
         run(host, f"cd /shared; {last_line}")
         check(run(host, files, None).stdout == expected[host], f"{host} has other files")

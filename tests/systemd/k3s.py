@@ -105,8 +105,7 @@ def start_cluster(*hosts):
     run("e1", ": > /etc/systemd/system/k3s.service.env")
     write("/test/before/", 3)
     printed = [install(host) for host in hosts][-1]
-    load, command = re.search(r"(set -a .*)\n +(etcdr recover .*)", printed).groups()
-    return f"cd /shared; {load}", command
+    return re.search(r"etcdr recover .*--credentials store.env", printed)[0]
 
 
 def check_servers(*hosts):
@@ -136,9 +135,9 @@ def roll_back(flags, expected, *hosts):
     check_servers(*hosts)
 
 
-def recover_new_machine(host, situation, load, command):
-    report = diagnose(host, [situation], f"{load} {command}")
-    last_line = follow(report, host, before=load).splitlines()[-1]
+def recover_new_machine(host, situation, command):
+    report = diagnose(host, [situation], f"cd /shared; {command}")
+    last_line = follow(report, host, before="cd /shared;").splitlines()[-1]
     check("etcdr agent install" in last_line, f"recover ends with {last_line}")
     run(host, f"cd /shared; {last_line}")
 
@@ -164,7 +163,7 @@ def k3s_points_in_time():
 
 def k3s_another_machine():
     """The new machine has a default installation. Later, its own address changes."""
-    load, command = start_cluster("e1")
+    command = start_cluster("e1")
     write("/test/after/", 3)
     await_archive()
     boot_another_machine("e1")
@@ -174,9 +173,9 @@ def k3s_another_machine():
     check("SQLite" in refusal, f"the installer does not name SQLite: {refusal}")
     check("mv " not in run("e1", "etcdr recover", None).stdout, "SQLite is set aside for nothing")
 
-    [step] = diagnose("e1", ["settings_differ"], f"{load} {command}")["instructions"]
+    [step] = diagnose("e1", ["settings_differ"], f"cd /shared; {command}")["instructions"]
     run("e1", "\n".join(step["commands"][:-1]))
-    recover_new_machine("e1", "no_saved_files", load, step["commands"][-1])
+    recover_new_machine("e1", "no_saved_files", step["commands"][-1])
     check_servers("e1")
 
     renumber(["e1"], 3)
@@ -187,7 +186,7 @@ def k3s_another_machine():
 
 def k3s_two_servers_lost():
     """The survivor has `server` set. The first server then rejoins, which has `cluster-init`."""
-    load, command = start_cluster(*ALL)
+    command = start_cluster(*ALL)
     for host in ALL:
         run(host, "systemctl stop etcdr-agent")
     write("/test/unarchived/", 5)
@@ -202,7 +201,7 @@ def k3s_two_servers_lost():
     follow(diagnose("e1", ["replaced"]), "e1")
     cluster("wipe", "e3")
     provision("e3")
-    recover_new_machine("e3", "member_lost", load, command)
+    recover_new_machine("e3", "member_lost", command)
     power_cycle(*ALL)
     check_servers(*ALL)
 

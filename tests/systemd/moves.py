@@ -54,19 +54,18 @@ def edit_settings_as_told(host):
 def three_other_machines():
     start_store()
     printed = [install(host) for host in ALL][-1]
-    load, command = re.search(r"(set -a .*)\n +(etcdr recover .*)", printed).groups()
-    load = f"cd /shared; {load}"
+    command = re.search(r"etcdr recover .*--credentials store.env", printed)[0]
     write("/after/", 5)
     await_archive()
     cluster("power-off", *ALL)
 
     for host in ALL:
         boot_another_machine(host)
-        retry(host, f"{load} {command} | grep -e --yes")
-        report = diagnose(host, ["no_saved_files"], f"{load} {command}")
+        retry(host, f"cd /shared; {command} | grep -e --yes")
+        report = diagnose(host, ["no_saved_files"], f"cd /shared; {command}")
         [move] = [line for step in report["instructions"] for line in step["commands"]]
         check(f"--move-from {host}" in move, f"{host} is told to run {move}")
-        last_line = run(host, f"{load}\n{move}", (0, 3)).stdout.splitlines()[-1]
+        last_line = run(host, f"cd /shared; {move}", (0, 3)).stdout.splitlines()[-1]
         check("etcdr agent install" in last_line, f"recover ends with {last_line}")
         run(host, f"cd /shared; {last_line}")
     power_cycle(*ALL)

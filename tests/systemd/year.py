@@ -219,12 +219,12 @@ def replace_a_host(printed):
     cluster("wipe", "e3")
     run("e3", "echo '# template' > /etc/default/etcd")
 
-    [(load, recover)] = re.findall(r"(set -a .*) &&\n +(etcdr recover .*)", printed)
+    [recover] = re.findall(r"etcdr recover .*--credentials store.env", printed)
     typed.append(recover)
-    [step] = diagnose("e3", ["member_lost"], f"cd /shared; {load}; {recover}")["instructions"]
+    [step] = diagnose("e3", ["member_lost"], f"cd /shared; {recover}")["instructions"]
     [join] = step["commands"]
-    install = type_command("e3", join, load).splitlines()[-1]
-    type_command("e3", install, f"{load}; HEARTBEAT_URL={MONITOR}/agent")
+    install = type_command("e3", join).splitlines()[-1]
+    type_command("e3", install, f"HEARTBEAT_URL={MONITOR}/agent")
 
     restored = run("e3", f"cat {CONFIG} /etc/etcdr/heartbeat-url /etc/etcdr/keys/*").stdout
     check(restored == settings, f"the settings were\n{settings}\nand are\n{restored}")
@@ -251,12 +251,12 @@ def rotate_the_signing_key():
 
 def lose_all_hosts(printed, old_snapshot):
     cluster("wipe", *ALL, UPKEEP_HOST)
-    [(load, recover)] = re.findall(r"(set -a .*) &&\n +(etcdr recover .*)", printed)
+    [recover] = re.findall(r"etcdr recover .*--credentials store.env", printed)
     for host in ALL:
         run(host, "echo '# template' > /etc/default/etcd")
         flags = "--give-up e2 --give-up e3" if host == "e1" else f"--join https://{address('e1')}:2379"
-        install = type_command(host, f"{recover} {flags} --warnings-ok --yes", load).splitlines()[-1]
-        type_command(host, install, f"{load}; HEARTBEAT_URL={MONITOR}/agent")
+        install = type_command(host, f"{recover} {flags} --warnings-ok --yes").splitlines()[-1]
+        type_command(host, install, f"HEARTBEAT_URL={MONITOR}/agent")
         run(host, f"etcdr verify {old_snapshot} --level object")
     type_command(UPKEEP_HOST, f"{UPKEEP} --heartbeat-url {MONITOR}/upkeep --yes")
     check_cluster(*ALL)

@@ -21,8 +21,8 @@ pub struct SuggestedCommand {
     /// Whether the command needs the global flags that select the repository and the cluster.
     ///
     /// These are `--config`, `--repository`, `--cluster`, `--identity`, `--public-key`,
-    /// `--store-cacert` and `--repository-id`. In an error, the ones that you passed are already in
-    /// `args`.
+    /// `--store-cacert`, `--credentials` and `--repository-id`. In an error, the ones that you
+    /// passed are already in `args`.
     pub takes_global_flags: bool,
 }
 

@@ -41,6 +41,9 @@ pub(super) fn restore_command_for_other_host(
         };
         words.push(format!("--identity {file}"));
     }
+    if let Some(file) = global.typed_credentials() {
+        words.push(format!("--credentials {}", quote_absolute_path(file)?));
+    }
     for (flag, file) in [
         ("--public-key", &config.repository.public_key),
         ("--store-cacert", &config.repository.cacert),

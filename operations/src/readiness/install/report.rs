@@ -160,10 +160,10 @@ pub(super) fn next_steps(
         if request.signing_key.is_some() {
             command = command.args(["--public-key", "keys/signing.pub"]);
         }
-        let load =
-            request.credentials.as_ref().map(|_| "set -a && . ./store.env && set +a".to_owned());
-        let commands = load.into_iter().chain([command.to_string()]).collect();
-        RecoverInstruction { host: None, why: why.to_owned(), commands }
+        if request.credentials.is_some() {
+            command = command.args(["--credentials", "store.env"]);
+        }
+        RecoverInstruction { host: None, why: why.to_owned(), commands: vec![command.to_string()] }
     };
     let has_drill_key = config.drills.public_keys.iter().any(|path| path == DRILL_KEY_PATH);
     let drill_key = has_drill_key.then_some(["--signing-key", "keys/drill.key"]);

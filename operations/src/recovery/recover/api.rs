@@ -14,7 +14,6 @@ use super::report::remedy::Remedy;
 use super::request::{Action, LeaseChoice, Mode, RecoveryRequest};
 use super::{Outcome, run_request};
 use crate::Error;
-use crate::setup::settings::Settings;
 use crate::snapshots::resolve::LeftBehind;
 
 /// Diagnoses this host, and runs the recovery if the request's mode is [`Mode::Execute`].
@@ -36,7 +35,7 @@ pub async fn run_with_diagnosis(
     context: &Context<'_>,
 ) -> Result<(Outcome, Situation), Error> {
     let (outcome, facts, _) =
-        run_request(&to_private(request, &Options::default(), context), context).await?;
+        run_request(&to_private(request, &Options::default()), context).await?;
     Ok((outcome, to_situation(diagnose_cluster(&facts))))
 }
 
@@ -49,7 +48,7 @@ pub async fn run_to_conclusion(
     options: &Options,
     context: &Context<'_>,
 ) -> Result<Conclusion, Error> {
-    let request = &to_private(request, options, context);
+    let request = &to_private(request, options);
     let (outcome, facts, omissions) = run_request(request, context).await?;
     let diagnosis = diagnose(&facts);
 
@@ -136,12 +135,7 @@ pub struct Options {
     pub peer_addresses: BTreeMap<String, IpAddr>,
 }
 
-fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> RecoveryRequest {
-    let Settings { config, variables, .. } = context.settings;
-    let has_shell_credentials = config.repository.credentials_file.is_none()
-        && !variables.is_empty()
-        && request.global_arguments.iter().any(|it| it.starts_with("--repository"));
-
+fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
     let (request, options) = (request.clone(), options.clone());
     RecoveryRequest {
         action: request.action,
@@ -160,7 +154,6 @@ fn to_private(request: &Request, options: &Options, context: &Context<'_>) -> Re
         move_from: options.move_from,
         address: options.address,
         peer_addresses: options.peer_addresses,
-        has_shell_credentials,
         left_behind: options.left_behind.0,
     }
 }

@@ -717,7 +717,7 @@ impl RecoveryRun<'_> {
             self.add_instruction(host_instruction(
                 &name,
                 why,
-                self.request.render_for_other_host(command),
+                self.request.render_command(command.args(["--yes"])),
             ));
         }
     }

@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::kubernetes::kubeadm::MANIFESTS;
 use crate::support::skipped::SkippedData;
 
-const LOAD_CREDENTIALS: &str = "set -a; [ ! -e store.env ] || . ./store.env; set +a; ";
-
 /// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
@@ -34,8 +32,6 @@ pub(crate) struct RecoveryRequest {
     pub(crate) move_from: Option<String>,
     pub(crate) address: Option<IpAddr>,
     pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
-    /// `true` if a flag names the repository and the shell has credentials, as on a new machine.
-    pub(crate) has_shell_credentials: bool,
     pub(crate) left_behind: Vec<SkippedData>,
 }
 
@@ -196,13 +192,6 @@ impl RecoveryRequest {
     /// Renders the command that executes `action`, including `--yes`.
     pub(crate) fn render_confirmed_command(&self, action: &Action) -> String {
         self.render_command(action.command().args(["--yes"]))
-    }
-
-    /// Like [`Self::render_confirmed_command`], for another host. If this one is a new machine,
-    /// that one may be new too, and then needs the credentials that `agent install` was given.
-    pub(crate) fn render_for_other_host(&self, command: SuggestedCommand) -> String {
-        let load = if self.has_shell_credentials { LOAD_CREDENTIALS } else { "" };
-        format!("{load}{}", self.render_command(command.args(["--yes"])))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.

@@ -64,6 +64,7 @@ fn agent_rejects_flags_and_ignores_variables_for_file_only_settings() {
         ("--cluster", "other", "cluster"),
         ("--identity", "/x", "restore.identities"),
         ("--public-key", "/x", "repository.public_key"),
+        ("--credentials", "/x", "repository.credentials_file"),
         ("--store-cacert", "/x", "repository.cacert"),
     ] {
         for args in

@@ -232,9 +232,11 @@ fn credentials_file_formats_are_parsed_and_errors_name_the_line() {
         std::fs::write(backup.path("store.env"), &text).unwrap();
         let config = format!("repository: {{credentials_file: {}}}", backup.path("store.env"));
         std::fs::write(backup.path("store.yaml"), config).unwrap();
-        let output = backup.run(&["--config", &backup.path("store.yaml"), "snapshot", "list"]);
-        assert_eq!(output.code, code, "{text}: {output:?}");
-        let _ = output.assert_stderr(message);
+        for (flag, file) in [("--config", "store.yaml"), ("--credentials", "store.env")] {
+            let output = backup.run(&[flag, &backup.path(file), "snapshot", "list"]);
+            assert_eq!(output.code, code, "{flag} {text}: {output:?}");
+            let _ = output.assert_stderr(message);
+        }
     }
 }
 

@@ -17,12 +17,13 @@ use crate::options::{Global, OutputFormat};
 use crate::{output, progress};
 
 /// The flags that apply only when saving to a repository or through an agent, as (clap ID, flag).
-const REPOSITORY_ONLY_FLAGS: [(&str, &str); 10] = [
+const REPOSITORY_ONLY_FLAGS: [(&str, &str); 11] = [
     ("repository", "--repository"),
     ("named_cluster", "--cluster"),
     ("identity", "--identity"),
     ("public_key", "--public-key"),
     ("store_cacert", "--store-cacert"),
+    ("credentials", "--credentials"),
     ("recipient", "--recipient"),
     ("signing_key", "--signing-key"),
     ("compression_level", "--compression-level"),

@@ -175,7 +175,7 @@ impl RecoveryAdviser<'_> {
             if host == facts.member_name {
                 return own_join_instruction(self.request, facts, &join, why);
             }
-            return host_instruction(host, why, self.request.render_for_other_host(join.command()));
+            return host_instruction(host, why, self.request.render_confirmed_command(&join));
         }
         self.manual_rejoin(host, url)
     }

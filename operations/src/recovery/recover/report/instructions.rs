@@ -246,7 +246,7 @@ fn restore_instructions(
             let name = &peer.member.name;
             let why = format!("Stop {name}, wait for the restored cluster, and join that cluster:");
             let command = join_of_peer(&join, name, facts.moving());
-            host_instruction(name, why, request.render_for_other_host(command))
+            host_instruction(name, why, request.render_command(command.args(["--yes"])))
         })
         .collect();
 

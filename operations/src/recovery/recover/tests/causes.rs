@@ -192,13 +192,15 @@ fn member_is_not_pointed_back_at_data_that_it_has_left_behind() {
 }
 
 #[test]
-fn only_the_commands_for_other_hosts_load_the_credentials() {
+fn commands_for_all_hosts_name_the_credentials() {
     let facts = &Platform::Systemd.outage(&[]);
-    let request = &RecoveryRequest { has_shell_credentials: true, ..request(Action::Recover) };
+    let global_arguments = vec!["--credentials".into(), "store.env".into()];
+    let request = &RecoveryRequest { global_arguments, ..request(Action::Recover) };
     let steps =
         instructions::plan_instructions(request, facts, &plan_recovery(request, facts).unwrap());
-    let loads: Vec<_> = steps.iter().map(|it| it.commands[0].contains(". ./store.env")).collect();
-    assert_eq!(loads, [true, true, false]);
+    let loads: Vec<_> =
+        steps.iter().map(|it| it.commands[0].contains("--credentials store.env")).collect();
+    assert_eq!(loads, [true; 3]);
 }
 
 #[test]
