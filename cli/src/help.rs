@@ -7,7 +7,7 @@
 //! Both show only the first paragraph of a flag's doc comment. Further paragraphs appear in the man
 //! pages and in the generated reference, docs/cli.md.
 
-use clap::builder::{PossibleValue, StyledStr};
+use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, ArgGroup, Command, Id};
 
 use crate::text_wrap;
@@ -82,6 +82,12 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 4] = [
     ("etcdr undelete", "snapshot_only watch receipt recipient passphrase_file user"),
 ];
 
+/// The global flags that `recover -h` shows, because a replacement machine has no configuration.
+const RECOVER_GLOBAL_FLAGS: [&str; 2] = ["repository", "identity"];
+
+/// The start of a list of exit codes, which ends a command's description.
+const EXIT_CODE_LIST: &str = "\n\nExit codes:\n";
+
 /// The clap template for `--help`. The description goes in `before-help`, because a command's
 /// one-line `about` text is needed for the command list of its parent.
 const FULL_HELP_TEMPLATE: &str = "{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
@@ -146,16 +152,7 @@ pub(crate) fn with_top_level_help(program: Command, list_all: bool) -> Command {
 pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command {
     let command = match detail {
         HelpDetail::Short => command,
-        HelpDetail::Full => {
-            let text = command.get_long_about().or(command.get_about()).cloned();
-            let examples = command.get_after_long_help().map(|text| style_heading(&command, text));
-            let command =
-                command.before_help(text.unwrap_or_default()).help_template(FULL_HELP_TEMPLATE);
-            match examples {
-                Some(examples) => command.after_help(examples),
-                None => command,
-            }
-        }
+        HelpDetail::Full => arrange_full_help(command),
     };
 
     let misplaced = find_misplaced_flags(&command);
@@ -163,9 +160,12 @@ pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command
         RARELY_USED_FLAGS_BY_COMMAND.iter().find(|(name, _)| command.get_bin_name() == Some(name));
     let is_rare =
         |arg: &Arg| rare.is_some_and(|(_, ids)| ids.split(' ').any(|id| arg.get_id() == id));
+    let is_recover = command.get_bin_name() == Some("etcdr recover");
+    let is_needed = |arg: &Arg| is_recover && RECOVER_GLOBAL_FLAGS.contains(&arg.get_id().as_str());
 
     command
         .mut_args(|arg| match detail {
+            HelpDetail::Short if is_needed(&arg) => summarize(arg),
             HelpDetail::Short if is_rare(&arg) => arg.hide_short_help(true),
             HelpDetail::Short => configure_for_short_help(arg),
             HelpDetail::Full if misplaced.contains(arg.get_id()) => {
@@ -174,6 +174,20 @@ pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command
             HelpDetail::Full => configure_for_full_help(arg),
         })
         .mut_subcommands(|command| apply_help_layout(command, detail))
+}
+
+/// Puts the description before the flags, and a list of exit codes and the examples after them.
+fn arrange_full_help(command: Command) -> Command {
+    let text = command.get_long_about().or(command.get_about());
+    let text = text.map(ToString::to_string).unwrap_or_default();
+    let (description, exit_codes) = text.split_at(text.find(EXIT_CODE_LIST).unwrap_or(text.len()));
+
+    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let sections = [exit_codes.trim_start(), &examples].into_iter().filter(|it| !it.is_empty());
+    let sections: Vec<_> = sections.map(|section| style_heading(&command, section)).collect();
+
+    let command = command.before_help(description.to_owned()).help_template(FULL_HELP_TEMPLATE);
+    if sections.is_empty() { command } else { command.after_help(sections.join("\n\n")) }
 }
 
 /// Returns the flags of `command` that inherited the heading of a flattened struct declared before
@@ -196,11 +210,10 @@ fn find_misplaced_flags(command: &Command) -> Vec<Id> {
 }
 
 /// Styles the first line of `text` as a help heading.
-fn style_heading(command: &Command, text: &StyledStr) -> StyledStr {
+fn style_heading(command: &Command, text: &str) -> String {
     let header = command.get_styles().get_header();
-    let text = text.to_string();
     match text.split_once('\n') {
-        Some((heading, body)) => format!("{header}{heading}{header:#}\n{body}").into(),
+        Some((heading, body)) => format!("{header}{heading}{header:#}\n{body}"),
         None => text.into(),
     }
 }
@@ -243,11 +256,14 @@ fn configure_for_short_help(arg: Arg) -> Arg {
         }
         "version" => arg.hide_short_help(true),
         id if arg.is_global_set() || RARELY_USED_FLAGS.contains(&id) => arg.hide_short_help(true),
-        _ => {
-            let text = arg.get_help().map(|text| help_summary(&text.to_string()).to_owned());
-            arg.help_heading(None::<&str>).hide_env(true).help(text.unwrap_or_default())
-        }
+        _ => summarize(arg),
     }
+}
+
+/// Shortens the help of `arg`, and lists it without a heading.
+fn summarize(arg: Arg) -> Arg {
+    let text = arg.get_help().map(|text| help_summary(&text.to_string()).to_owned());
+    arg.help_heading(None::<&str>).hide_env(true).help(text.unwrap_or_default())
 }
 
 /// Returns the start of a help text, up to the end of its first sentence, its first semicolon, or a

@@ -158,7 +158,7 @@ pub(super) struct Args {
     ///   create, such as Events, Pods and ReplicaSets; each namespace's built-in objects; and
     ///   cluster-scoped objects other than Namespaces, PersistentVolumes and CRDs. If you created
     ///   such objects yourself, they remain only in the old data directory.
-    #[arg(long)]
+    #[arg(long, visible_alias = "force")]
     restore: bool,
 
     /// Roll back to the data from before the last recovery
