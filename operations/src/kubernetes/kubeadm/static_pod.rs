@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::support::file_flags;
 use crate::support::go_yaml;
+use crate::support::process_settings::flag_of_variable;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Limits what `$(VARIABLE)` references can expand to.
@@ -75,8 +76,7 @@ impl StaticPod {
             .map(|word| expand_variables(word, &variables))
             .collect();
         let from_environment = variables.iter().filter_map(|(name, value)| {
-            let flag = name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-");
-            Some((flag, expand_variables(value, &variables)))
+            Some((flag_of_variable(name)?, expand_variables(value, &variables)))
         });
         let flags = from_environment.chain(parse_flags(&words)).collect();
 
