@@ -165,7 +165,7 @@ pub(crate) fn apply_help_layout(command: Command, detail: HelpDetail) -> Command
 
     command
         .mut_args(|arg| match detail {
-            HelpDetail::Short if is_needed(&arg) => summarize(arg),
+            HelpDetail::Short if is_needed(&arg) => summarize(arg).display_order(0),
             HelpDetail::Short if is_rare(&arg) => arg.hide_short_help(true),
             HelpDetail::Short => configure_for_short_help(arg),
             HelpDetail::Full if misplaced.contains(arg.get_id()) => {
