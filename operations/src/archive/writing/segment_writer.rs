@@ -80,7 +80,7 @@ pub(super) struct ArchiveWriter {
     last_cluster_revision: Option<(Revision, DateTime<Utc>)>,
     presence_check: ArchivePresenceCheck,
     /// The position after the last record that was written to the repository or the spool.
-    written: Position,
+    pub(super) written: Position,
     stored_end: StoredEnd,
     /// A revision at which the timeline has other records than this member. Nothing more may be
     /// added to the timeline.
@@ -835,9 +835,17 @@ impl ArchiveWriter {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
-        let mut head = SegmentHead {
+        let mut head = SegmentHead { kind, until, hash_kv, ..self.next_header(archiver) };
+        head.set_start_position(start);
+        let recipients = self.keys.recipients.clone();
+        rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
+    }
+
+    /// Returns the header of the next segment, without its position and its records.
+    pub(super) fn next_header(&self, archiver: &Archiver<'_>) -> SegmentHead {
+        SegmentHead {
             format: STREAM_FORMAT,
-            kind,
+            kind: SegmentKind::Live,
             cluster: self.cluster.clone(),
             history: self.timeline,
             repository_id: Some(self.repository.id().to_owned()),
@@ -847,7 +855,7 @@ impl ArchiveWriter {
             sum: RowSum::default(),
             from: DateTime::UNIX_EPOCH,
             to: DateTime::UNIX_EPOCH,
-            until,
+            until: None,
             late: false,
             writer: archiver.segment_writer_info(&self.member_status),
             body: SegmentBody {
@@ -856,14 +864,11 @@ impl ArchiveWriter {
                 frames: 0,
                 recipients: Vec::new(),
             },
-            hash_kv,
+            hash_kv: None,
             accounts: (archiver.accounts)().saved,
             changed_accounts: self.changed_auth_state,
             begun: self.timeline_beginning.clone(),
             extra: Map::new(),
-        };
-        head.set_start_position(start);
-        let recipients = self.keys.recipients.clone();
-        rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
+        }
     }
 }
