@@ -7,11 +7,11 @@
 //! deletes old ones.
 //!
 //! While storage is unavailable, changes wait in the `backlog` or the `spool`, and
-//! `offline_start` continues the spool after a restart. `stored_end` then reads the timeline again,
-//! `placement` decides whether the changes still belong in it, and `fork_writer` stores those that
-//! do not. [`accounts`] detects changes to users and roles, which have no revisions and therefore
-//! need a snapshot. `auth_state` reads their state from etcd. `spool_upload` stores a spool
-//! without an agent.
+//! `offline_start` continues the spool or the `checkpoint` after a restart. `stored_end` then reads
+//! the timeline again, `placement` decides whether the changes still belong in it, and
+//! `fork_writer` stores those that do not. [`accounts`] detects changes to users and roles, which
+//! have no revisions and therefore need a snapshot. `auth_state` reads their state from etcd.
+//! `spool_upload` stores a spool without an agent.
 
 pub mod accounts;
 pub mod archiver;
@@ -19,6 +19,7 @@ mod attempts;
 mod auth_state;
 pub(super) mod backlog;
 mod changes;
+mod checkpoint;
 pub(super) mod deadline;
 pub mod follower;
 pub(super) mod fork_writer;

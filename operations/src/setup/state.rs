@@ -227,6 +227,11 @@ impl StateFolder {
         self.0.join("stream").join(cluster.as_str())
     }
 
+    /// Returns the file that records where the archived and spooled changes of a cluster end.
+    pub(crate) fn checkpoint_file(&self, cluster: &ClusterName) -> PathBuf {
+        self.0.join(format!("checkpoint-{cluster}.json"))
+    }
+
     fn lost_condition_file(&self) -> PathBuf {
         self.0.join("unconditional.json")
     }

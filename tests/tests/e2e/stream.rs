@@ -12,6 +12,7 @@ mod joins;
 mod lineages;
 mod load;
 mod mass_deletion;
+mod offline_start;
 mod outages;
 mod point_in_time;
 mod raft_log;

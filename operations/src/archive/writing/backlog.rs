@@ -6,30 +6,38 @@
 use std::fmt;
 
 use super::archiver::Archiver;
+use super::checkpoint::{Checkpoint, CheckpointWriter};
 use super::segment_writer::ArchiveWriter;
 use crate::Error;
 
 /// Changes that were read from etcd and are neither in the repository nor in the spool. Pass the
 /// same backlog to each [`Archiver::resume`], so that a new configuration does not discard them.
 #[derive(Default)]
-pub struct Backlog(Option<ArchiveWriter>);
+pub struct Backlog(Option<(ArchiveWriter, CheckpointWriter)>);
 
 impl Backlog {
     /// Takes over the unwritten changes of a watch that has ended. `error` is the failure that
     /// ended the watch, or `None` if the watch was stopped.
-    pub(super) fn take_unwritten_changes(&mut self, writer: ArchiveWriter, error: Option<&Error>) {
+    pub(super) fn take_unwritten_changes(
+        &mut self,
+        archiver: &Archiver<'_>,
+        writers: (ArchiveWriter, CheckpointWriter),
+        error: Option<&Error>,
+    ) {
         if error.is_none_or(changes_belong_to_timeline) {
-            self.0 = Some(writer);
+            self.0 = Some(writers);
+        } else {
+            Checkpoint::delete(archiver.settings);
         }
     }
 
     /// Makes one attempt to store the changes. Returns `false` if they must wait for the storage
     /// backend.
     pub(super) async fn try_store_changes(&mut self, archiver: &Archiver<'_>) -> bool {
-        let Some(writer) = &mut self.0 else { return true };
+        let Some((writer, checkpoint)) = &mut self.0 else { return true };
         match writer.write_remaining_records(archiver).await {
             Ok(()) if writer.unwritten_range().is_some() => return false,
-            Ok(()) => {}
+            Ok(()) => checkpoint.save(writer.written, writer.next_header(archiver)),
             Err(error) => log_lost_changes(writer, &error),
         }
 
@@ -40,7 +48,7 @@ impl Backlog {
 
 impl Drop for Backlog {
     fn drop(&mut self) {
-        if let Some(writer) = &self.0 {
+        if let Some((writer, _)) = &self.0 {
             log_lost_changes(
                 writer,
                 &"the storage backend is unavailable, and the spool is full or disabled",
@@ -52,7 +60,7 @@ impl Drop for Backlog {
 impl fmt::Debug for Backlog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Backlog")
-            .field(&self.0.as_ref().and_then(ArchiveWriter::unwritten_range))
+            .field(&self.0.as_ref().and_then(|(writer, _)| writer.unwritten_range()))
             .finish()
     }
 }

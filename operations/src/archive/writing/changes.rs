@@ -191,6 +191,15 @@ impl MvccRecordBuffer {
         sums
     }
 
+    /// Returns each revision with the CRC-32C of its own records.
+    pub(super) fn checksum_of_each_revision(&self) -> impl Iterator<Item = (Revision, u32)> {
+        let add = |sum, row: &ReceivedMvccRecord| add_record(sum, row.key, &row.encoded_key_value);
+        let revisions = self.records.chunk_by(|left, right| left.key.main == right.key.main);
+        revisions.filter_map(move |rows| {
+            Some((rows.first()?.key.main, rows.iter().fold(RowSum::default(), add).crc32c))
+        })
+    }
+
     /// Computes the checksum that a segment with these records would have.
     ///
     /// The work runs on a blocking thread so that the watch can still be read, because etcd makes

@@ -14,6 +14,7 @@ use super::archiver::{ArchiveSession, Archiver, ResumePosition};
 use super::attempts::is_storage_outage;
 use super::backlog::Backlog;
 use super::changes::{ChangeBatchStatus, WatchReader};
+use super::checkpoint::CheckpointWriter;
 use super::housekeeping::{Merge, merge_queue};
 use super::offline_start::StorageOutageReader;
 use super::segment_writer::ArchiveWriter;
@@ -204,8 +205,8 @@ impl<'a> Archiver<'a> {
     /// Connects to a member and the repository, uploads the spool, and joins or starts a timeline.
     /// Returns `None` if another agent must start the timeline.
     ///
-    /// While the storage backend is unavailable, a watch reads the changes that follow the spool.
-    /// That watch is left in `offline` unless the timeline takes it over.
+    /// While the storage backend is unavailable, a watch reads the changes that follow the stored
+    /// ones. That watch is left in `offline` unless the timeline takes it over.
     async fn open_timeline(
         &'a self,
         outvoted: &OutvotedMember,
@@ -222,11 +223,9 @@ impl<'a> Archiver<'a> {
             connected => connected?,
         };
 
-        *offline = self.open_watch_from_spool(&client, &status, &spool).await?;
-        let repository = match offline {
-            Some(offline) => self.spool_until_repository_opens(offline, &mut spool).await?,
-            None => self.open_repository(!spool.is_empty()).await?,
-        };
+        let open =
+            self.open_repository_or_spool((&client, &status), &mut spool, offline, on_failure);
+        let repository = Box::pin(open).await?;
 
         let upload_failure =
             self.upload_whole_spool(&repository, &mut spool, offline, on_failure).await?;
@@ -365,12 +364,22 @@ impl<'a> Archiver<'a> {
         on_failure: OnFailure<'_>,
     ) -> Result<(), Error> {
         let ActiveTimeline { position, mut reader } = timeline;
+        let newest_header = position.newest_segment_header.as_ref();
+        let joins_at = newest_header.map_or(position.start_after, |head| head.last);
         let (merge_sender, merges) = merge_queue();
         let open = self.open_writer(session, position, merge_sender, stop);
         let (mut writer, witness_queue) = reader.read_during_deferring_error(open).await?;
+        let mut checkpoint =
+            CheckpointWriter::open(self, &session.client, &mut reader, joins_at).await;
 
         let has_witness = self.settings.config.stream.witness;
-        let flush = self.flush_periodically(&session.client, &mut reader, &mut writer, on_failure);
+        let flush = self.flush_periodically(
+            &session.client,
+            &mut reader,
+            &mut writer,
+            &mut checkpoint,
+            on_failure,
+        );
         let result = tokio::select! {
             Err(error) = flush => Err(error),
             () = wait_for_stop(stop) => Ok(()),
@@ -384,16 +393,22 @@ impl<'a> Archiver<'a> {
         if result.is_ok() {
             let _ = timeout(
                 FINAL_READ_TIMEOUT,
-                self.catch_up_with_cluster(&session.client, &mut reader, &mut writer),
+                self.catch_up_with_cluster(
+                    &session.client,
+                    &mut reader,
+                    &mut writer,
+                    &mut checkpoint,
+                ),
             )
             .await;
         }
         let _ = reader.read_during(sleep(BUFFERED_READ_TIMEOUT)).await;
+        checkpoint.observe(reader.records());
         writer.queue_records(reader.take_records());
         drop(reader);
         let _ = timeout(FINAL_TTL_FETCH_TIMEOUT, writer.leases.fetch_ttls(&session.client)).await;
 
-        backlog.take_unwritten_changes(writer, result.as_ref().err());
+        backlog.take_unwritten_changes(self, (writer, checkpoint), result.as_ref().err());
         self.store_backlog(backlog, stop).await;
         result
     }
@@ -446,10 +461,12 @@ impl<'a> Archiver<'a> {
         client: &Client,
         reader: &mut WatchReader<'_>,
         writer: &mut ArchiveWriter,
+        checkpoint: &mut CheckpointWriter,
         on_failure: OnFailure<'_>,
     ) -> Result<Infallible, Error> {
         let mut flush_interval = tokio::time::interval(self.settings.config.stream.interval.0);
         loop {
+            checkpoint.save(writer.written, writer.next_header(self));
             let timer = async {
                 tokio::select! {
                     _ = flush_interval.tick() => ChangeBatchStatus::ReadyToWrite,
@@ -462,7 +479,7 @@ impl<'a> Archiver<'a> {
                 continue;
             }
 
-            let current = self.catch_up_with_cluster(client, reader, writer).await?;
+            let current = self.catch_up_with_cluster(client, reader, writer, checkpoint).await?;
             reader.read_during(writer.flush(self)).await??;
             writer.attempts().take_lasting_failure().inspect(on_failure);
             let behind = reader.revisions_behind(current);
@@ -483,6 +500,7 @@ impl<'a> Archiver<'a> {
         client: &Client,
         reader: &mut WatchReader<'_>,
         writer: &mut ArchiveWriter,
+        checkpoint: &mut CheckpointWriter,
     ) -> Result<Revision, Error> {
         let requested_at = (self.clock)();
         let current = reader.read_during(client.current_revision()).await??;
@@ -492,6 +510,7 @@ impl<'a> Archiver<'a> {
             reader.record_caught_up(requested_at);
         }
 
+        checkpoint.observe(reader.records());
         writer.queue_records(reader.take_records());
         writer.record_cluster_revision(current, requested_at);
         Ok(current)

@@ -1,19 +1,20 @@
-//! Continues the spool when an agent starts while the storage backend is unavailable.
+//! Spools changes when an agent starts while the storage backend is unavailable.
 //!
-//! New changes are appended to the spooled ones until the backend responds, so that another restart
-//! loses none of them.
+//! The agent continues the newest spooled segment, or else its checkpoint, once the member is
+//! proved to have the same history.
 
 use std::time::Duration;
 
 use etcdr_node::{Client, Status};
 use etcdr_repository::Repository;
-use etcdr_schemas::stream::{SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
 use etcdr_schemas::{Diagnose as _, Revision};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::archiver::Archiver;
 use super::attempts::is_storage_outage;
 use super::changes::WatchReader;
+use super::checkpoint::{Checkpoint, CheckpointWriter, Verdict};
 use super::leases::LeaseTracker;
 use super::placement::position_after;
 use super::spool::{LaterChanges, SegmentSpool};
@@ -22,36 +23,48 @@ use crate::archive::reading::metadata::CompactionLog;
 use crate::backup::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};
 use crate::setup::trust;
 
-/// A watch that starts at the newest spooled segment, used while the repository is unavailable.
+/// The time after which a repository that has not opened yet counts as unavailable.
+const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A watch that continues the stored changes while the repository is unavailable.
 pub(super) struct StorageOutageReader<'a> {
     /// Buffers the changes of the newest spooled segment, for a later comparison, and all changes
     /// after it.
     pub(super) reader: WatchReader<'a>,
-    newest_spooled_header: SegmentHead,
-    /// Whether the member's changes are known to match the newest spooled segment. The cluster ID
-    /// is not sufficient, because a restored cluster can have the same ID.
-    member_matches_spool: bool,
+    start: Continuation,
+    checkpoint: CheckpointWriter,
     client: Client,
     member_status: Status,
     leases: LeaseTracker,
     compactions: CompactionLog,
 }
 
+/// The place at which the next segment is spooled.
+struct Continuation {
+    /// The header from which the next segment takes its timeline.
+    header: SegmentHead,
+    position: Position,
+    /// Whether the member is known to have the changes up to `position`. Until then, `header` is
+    /// that of the newest spooled segment, which the member's records must match.
+    is_proved: bool,
+}
+
 impl StorageOutageReader<'_> {
-    /// Returns `true` if the member has the records of the newest spooled segment.
+    /// Returns `true` if the member has the changes that the next segment follows.
     async fn matches_spool(&mut self) -> Result<bool, Error> {
-        if !self.member_matches_spool {
-            let newest_head = &self.newest_spooled_header;
-            let member_rows = self.reader.records().clone_until(newest_head.last);
-            self.member_matches_spool = member_rows.last_revision() == Some(newest_head.last)
-                && member_rows.checksum().await? == newest_head.sum;
+        let Continuation { header, is_proved, .. } = &mut self.start;
+        if !*is_proved {
+            let member_rows = self.reader.records().clone_until(header.last);
+            *is_proved = member_rows.last_revision() == Some(header.last)
+                && member_rows.checksum().await? == header.sum;
         }
-        Ok(self.member_matches_spool)
+        Ok(*is_proved)
     }
 
     /// Returns the changes that have been received after the spool, if they continue it.
     pub(super) async fn later_changes(&mut self) -> Result<Option<LaterChanges>, Error> {
-        let SegmentHead { history, last: after, .. } = self.newest_spooled_header;
+        let history = self.start.header.history;
+        let after = self.start.position.revision;
         let has_arrived = self.reader.revisions_behind(after) <= 0;
         if has_arrived && !self.matches_spool().await? {
             return Ok(None);
@@ -62,20 +75,91 @@ impl StorageOutageReader<'_> {
 }
 
 impl<'a> Archiver<'a> {
-    /// Opens a watch at the start of the newest spooled segment. Returns `None` if that segment is
-    /// absent, belongs to another cluster, is too far behind or has been compacted in etcd.
-    pub(super) async fn open_watch_from_spool(
+    /// Opens the repository, and spools changes for as long as that fails. The watch that continues
+    /// the spool is left in `offline`.
+    pub(super) async fn open_repository_or_spool(
         &self,
-        client: &Client,
-        status: &Status,
+        member: (&Client, &Status),
+        spool: &mut SegmentSpool,
+        offline: &mut Option<StorageOutageReader<'a>>,
+        on_failure: &(dyn Fn(&Error) + Sync),
+    ) -> Result<Repository, Error> {
+        let checkpoint = Checkpoint::read(self.settings);
+        let mut refusal = None;
+        if spool.is_empty() && checkpoint.is_some() {
+            match timeout(FIRST_OPEN_TIMEOUT, self.open_repository(false)).await {
+                Ok(Err(error)) if is_outage(&error) => refusal = Some(error),
+                Ok(opened) => return opened,
+                Err(_) => {}
+            }
+        }
+
+        *offline = Box::pin(self.open_outage_reader(member, spool, checkpoint)).await?;
+        let Some(reader) = offline else { return self.open_repository(!spool.is_empty()).await };
+        refusal.inspect(on_failure);
+        let repository = self.spool_until_repository_opens(reader, spool).await?;
+
+        // The repository has better evidence than the checkpoint.
+        offline.take_if(|_| spool.is_empty());
+        Ok(repository)
+    }
+
+    /// Opens a watch that continues the spool, or else the checkpoint. Returns `None` if the member
+    /// has another history, or cannot be compared.
+    async fn open_outage_reader(
+        &self,
+        member: (&Client, &Status),
         spool: &SegmentSpool,
+        checkpoint: Option<Checkpoint>,
     ) -> Result<Option<StorageOutageReader<'a>>, Error> {
+        let (client, status) = member;
         let is_same_cluster = |head: &SegmentHead| head.history.cluster_id == status.cluster_id;
-        let Some(newest_head) = spool.newest_segment_header().filter(is_same_cluster) else {
-            return Ok(None);
+        let spooled = spool.newest_segment_header().filter(is_same_cluster);
+        let spool_end = spooled.as_ref().map(|head| (head.history, position_after(head)));
+        let checkpoint = checkpoint
+            .filter(|it| spool_end.is_none_or(|(history, _)| history == it.next_header.history));
+        let verdict = match &checkpoint {
+            Some(checkpoint) => checkpoint.compare(self, client).await?,
+            None => Verdict::Unknown,
         };
 
-        let after = Revision(newest_head.first.0 - 1);
+        if let Some(header) = spooled.filter(|_| verdict != Verdict::Different) {
+            let after = Revision(header.first.0 - 1);
+            let start =
+                Continuation { position: position_after(&header), header, is_proved: false };
+            if let Some(reader) = self.watch_for_spool(member, after, start).await? {
+                return Ok(Some(reader));
+            }
+        }
+
+        let Some(Checkpoint { next_header: header, end, .. }) = checkpoint else { return Ok(None) };
+        let is_last = spool.is_empty() || spool_end == Some((header.history, end));
+        if verdict == Verdict::Same && is_last {
+            let start = Continuation { header, position: end, is_proved: true };
+            if let Some(reader) = self.watch_for_spool(member, end.revision, start).await? {
+                return Ok(Some(reader));
+            }
+        }
+
+        if spool.is_empty() {
+            tracing::warn!(
+                revision = end.revision.0,
+                "cannot spool changes: etcd was restored, compacted or written to heavily since \
+                 the last archived revision"
+            );
+            // Otherwise, each attempt to open the repository would read etcd's history again.
+            Checkpoint::delete(self.settings);
+        }
+        Ok(None)
+    }
+
+    /// Opens a watch after revision `after`, unless that is too far behind or has been compacted.
+    async fn watch_for_spool(
+        &self,
+        (client, status): (&Client, &Status),
+        after: Revision,
+        start: Continuation,
+    ) -> Result<Option<StorageOutageReader<'a>>, Error> {
         let is_too_far_behind =
             client.current_revision().await?.0 - after.0 > MAX_CATCH_UP_REVISIONS;
         if is_too_far_behind
@@ -87,10 +171,13 @@ impl<'a> Archiver<'a> {
         let mut compactions = CompactionLog::default();
         compactions.refresh_from_etcd(client).await?;
         let reader = self.open_watch_after(&mut timeline_watch_gate(client), after).await?;
-        Ok(reader.map(|reader| StorageOutageReader {
+        let Some(mut reader) = reader else { return Ok(None) };
+        let checkpoint =
+            CheckpointWriter::open(self, client, &mut reader, start.position.revision).await;
+        Ok(Some(StorageOutageReader {
             reader,
-            newest_spooled_header: newest_head,
-            member_matches_spool: false,
+            start,
+            checkpoint,
             client: client.clone(),
             member_status: status.clone(),
             leases: LeaseTracker::default(),
@@ -99,7 +186,7 @@ impl<'a> Archiver<'a> {
     }
 
     /// Opens the repository as soon as the storage backend responds, and spools changes until then.
-    pub(super) async fn spool_until_repository_opens(
+    async fn spool_until_repository_opens(
         &self,
         offline: &mut StorageOutageReader<'a>,
         spool: &mut SegmentSpool,
@@ -121,7 +208,7 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Writes the changes received after the newest spooled segment to the spool.
+    /// Writes the changes received after the stored ones to the spool.
     pub(super) async fn spool_new_changes(
         &self,
         offline: &mut StorageOutageReader<'a>,
@@ -135,7 +222,7 @@ impl<'a> Archiver<'a> {
             return Ok(());
         }
 
-        let rows = offline.reader.records().clone_after(offline.newest_spooled_header.last);
+        let rows = offline.reader.records().clone_after(offline.start.position.revision);
         let (Some(first), Some(last)) = (rows.first_revision(), rows.last_revision()) else {
             return Ok(());
         };
@@ -148,17 +235,19 @@ impl<'a> Archiver<'a> {
             until: None,
             writer: self.segment_writer_info(&offline.member_status),
             hash_kv: None,
-            ..offline.newest_spooled_header.clone()
+            ..offline.start.header.clone()
         };
-        head.set_start_position(position_after(&offline.newest_spooled_header));
+        head.set_start_position(offline.start.position);
         let sums = rows.revision_sums();
 
         let recipients = trust::known_recipients(self.settings)?;
         let key = self.settings.signing_key()?;
         let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
         if spool.push(&segment, &sums) {
-            offline.reader.discard_until(offline.newest_spooled_header.last);
-            offline.newest_spooled_header = segment.head().clone();
+            offline.checkpoint.observe(offline.reader.records());
+            offline.reader.discard_until(offline.start.position.revision);
+            offline.start.position = position_after(segment.head());
+            offline.checkpoint.save(offline.start.position, offline.start.header.clone());
         }
         Ok(())
     }
@@ -171,11 +260,6 @@ impl<'a> Archiver<'a> {
         &self,
         has_spooled_changes: bool,
     ) -> Result<Repository, Error> {
-        let is_outage = |error: &Error| match error {
-            Error::Repository(error) => is_storage_outage(error),
-            _ => false,
-        };
-
         loop {
             match self.settings.open().await {
                 Err(error) if !error.is_permanent() || has_spooled_changes && is_outage(&error) => {
@@ -187,4 +271,8 @@ impl<'a> Archiver<'a> {
             }
         }
     }
+}
+
+fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Repository(error) if is_storage_outage(error))
 }
