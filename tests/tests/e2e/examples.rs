@@ -377,6 +377,27 @@ fn agent_unit_is_hardened_and_runs_a_valid_command() {
     assert_flags_exist(&BackupFixture::without_repository(), &command);
 }
 
+/// A target waits for each unit that it wants, unless that unit has no default dependencies.
+#[test]
+fn no_service_delays_the_boot() {
+    for entry in example_path("systemd").read_dir().unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        let text = read_example(&format!("systemd/{name}"));
+        let (sections, settings) = parse_unit(&text);
+        if !(sections.contains(&"Service") && sections.contains(&"Install")) {
+            continue;
+        }
+        for setting in [
+            ("DefaultDependencies", "no"),
+            ("Requires", "sysinit.target"),
+            ("Conflicts", "shutdown.target"),
+            ("Before", "shutdown.target"),
+        ] {
+            assert!(settings.contains(&setting), "{name} lacks {setting:?}");
+        }
+    }
+}
+
 /// etcd must be able to outlive etcdr, and stop timeouts must exceed both grace periods combined.
 #[test]
 fn services_let_the_supervisor_stop_etcd() {
