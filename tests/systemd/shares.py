@@ -1,6 +1,7 @@
 """The scenarios with a repository on a share. `make test-nfs` has the real NFS."""
 
 import atexit
+import json
 import re
 import signal
 import subprocess
@@ -21,6 +22,7 @@ from harness import (
     power_cycle,
     retry,
     run,
+    write,
 )
 from installation import HOST_STATE, PID, UPDATE
 
@@ -48,11 +50,28 @@ def await_same_view(host, path):
     print(f"TIME {time.monotonic() - began:.1f} s until the agent sees {path}", flush=True)
 
 
+def await_spool(*hosts):
+    """Writes a key, and waits until the agents have spooled it."""
+    write("/spooled/", 1)
+    revision = json.loads(run("e1", "etcdctl get / -w json").stdout)["header"]["revision"]
+    for host in hosts:
+        retry(host, f"grep -rq --exclude='*.json' '\"last\":{revision},' /var/lib/etcdr")
+
+
+def check_replaced_file(host, path):
+    """Only new contents restart the agent, even if they are written after the replacement."""
+    agent = retry(host, f"systemctl is-active --quiet etcdr-agent; {PID}")
+    run(host, f"sed -i '' {path}; sleep 8")
+    check(run(host, PID).stdout == agent, "an equal file has restarted the agent")
+    run(host, f"echo '# edited' >> {path}")
+    await_same_view(host, path)
+
+
 def share_is_mounted_again():
     """e1 has the strict sandbox, and e2 the plain one."""
     install, info = f"{INSTALL} /mnt/nas/etcd", "/mnt/nas/etcd/etcdr.json"
     for host in ALL:
-        run(host, "mkdir /mnt/nas; echo '/shared/nas /mnt/nas none bind' >> /etc/fstab")
+        run(host, "mkdir /mnt/nas; echo '/shared/nas /mnt/nas none bind,noauto' >> /etc/fstab")
     run("e1", "mkdir /shared/nas; chmod 640 /etc/default/etcd; rm /etc/resolv.conf")
     refuse("e1", install, 10)
 
@@ -71,12 +90,17 @@ def share_is_mounted_again():
     )
     run("e1", f"{IN_SANDBOX} test -e /proc/locks; touch /etc/resolv.conf")
     await_same_view("e1", "/etc/resolv.conf")
+    check_replaced_file("e1", "/etc/resolv.conf")
 
     hosts = ("e1", "e2")
+    await_archive()
+    for host in hosts:
+        retry(host, "find /var/lib/etcdr -name 'checkpoint-*.json' | grep .")
     for host in hosts:
         run(host, "umount /mnt/nas")
         await_same_view(host, info)
         retry(host, "systemctl is-active etcdr-agent && ! etcdr status")
+    await_spool(*hosts)
     run("e1", "cd /shared; mv nas old; cp -a old nas")
     for host in hosts:
         run(host, 'test -z "$(ls -A /mnt/nas)"; mount /mnt/nas')
@@ -84,11 +108,19 @@ def share_is_mounted_again():
     await_archive()
 
     # A move to a share leaves the old repository beneath the mount point.
-    run("e2", "unshare --mount sh -ec 'umount /mnt/nas; cp -a /shared/old/etcd /mnt/nas'; umount /mnt/nas")
-    retry("e2", "journalctl -u watch-etcdr-agent | grep '/mnt/nas is mounted'")
+    for host in hosts:
+        run(host, "unshare --mount sh -ec 'umount /mnt/nas; cp -a /shared/old/etcd /mnt/nas'")
+    run("e1", "umount /mnt/nas")
+    power_cycle("e2")
+    retry("e2", "systemctl is-system-running | grep -E 'running|degraded'")
+    run("e2", "! systemctl show -P After multi-user.target | grep etcdr")
+    for host in hosts:
+        retry(host, f"systemctl is-active etcdr-agent; {IN_SANDBOX} test ! -e {info}")
+    await_spool(*hosts)
+    for host in hosts:
+        run(host, "diff -r /shared/old /mnt/nas; mount /mnt/nas")
+        await_same_view(host, info)
     await_archive()
-    run("e2", f"test $({PID}) = 0; diff -r /shared/old /mnt/nas; mount /mnt/nas")
-    await_same_view("e2", info)
 
     # A new user gets the ID that owns the repository, although another would be next.
     agent = run("e1", PID).stdout
@@ -126,8 +158,10 @@ def share_squashes_users():
     agent = run("e2", PID).stdout
     server.send_signal(signal.SIGSTOP)
     time.sleep(10)
-    run("e1", "sed -i '' /etc/hosts")
+    run("e1", "sed -i '$a # edited' /etc/hosts")
     retry("e1", "journalctl -u watch-etcdr-agent | grep /etc/hosts")
+    retry("e1", f"{IN_SANDBOX} grep edited /etc/hosts")
+    await_spool("e1")
     server.send_signal(signal.SIGCONT)
     await_same_view("e1", "/etc/hosts")
     await_archive()

@@ -157,7 +157,7 @@ impl<'a> UnitFiles<'a> {
     }
 
     /// Returns the mount points in `/etc/fstab` and in the administrator's mount units.
-    pub(super) fn configured_mount_points(&self) -> Vec<PathBuf> {
+    pub(crate) fn configured_mount_points(&self) -> Vec<PathBuf> {
         let read = |path: &Path| self.read(path).ok().flatten().unwrap_or_default();
         let mut points = mount_points(&read(Path::new("/etc/fstab")));
 

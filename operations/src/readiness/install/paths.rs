@@ -21,6 +21,9 @@ pub(super) const COPIES: [(&str, &str); 5] = [
 pub(super) const STATE_DIR: &str = crate::setup::state::STATE_DIR;
 pub(super) const PRUNE_CONFIG_PATH: &str = "/etc/etcdr/prune.yaml";
 pub(super) const REPOSITORY_DROP_IN: &str = "etcdr-.service.d/repository.conf";
+/// The drop-in that exists while a share is hidden from the agent.
+pub(super) const HIDING_DROP_IN_PATH: &str =
+    "/run/systemd/system/etcdr-agent.service.d/zz-hidden-shares.conf";
 
 pub(super) fn access_drop_in_name(unit: &str) -> String {
     format!("{unit}.d/access.conf")

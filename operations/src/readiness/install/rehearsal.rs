@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
 
 use super::changes::{FileKind, Owner, PlannedFile, replace_path};
+use super::paths::HIDING_DROP_IN_PATH;
 use super::units::{AGENT_UNIT, PACKAGED_UNITS_DIR};
 use crate::backup::host_files::agent_config::CONFIG_PATH;
 use crate::systemd::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR, read_text, run_program};
@@ -55,7 +56,7 @@ pub(super) async fn check(
     Err(log.ok().map(|log| find_cause(&log)).filter(|it| !it.is_empty()).unwrap_or(reason))
 }
 
-/// Returns the agent's unit followed by its drop-ins, as they will be with `files`.
+/// Returns the agent's unit followed by its permanent drop-ins, as they will be with `files`.
 pub(super) fn read_agent_unit(files: &[PlannedFile]) -> String {
     let read = |path: &Path| match files.iter().find(|file| file.path == path) {
         Some(file) => Some(String::from_utf8_lossy(&file.content).into_owned()),
@@ -68,7 +69,9 @@ pub(super) fn read_agent_unit(files: &[PlannedFile]) -> String {
             let existing = fs::read_dir(&directory).into_iter().flatten().flatten();
             let paths = existing.map(|it| it.path()).chain(files.iter().map(|it| it.path.clone()));
             let is_drop_in = |it: &PathBuf| {
-                it.starts_with(&directory) && it.extension() == Some("conf".as_ref())
+                it.starts_with(&directory)
+                    && it.extension() == Some("conf".as_ref())
+                    && it != Path::new(HIDING_DROP_IN_PATH)
             };
             drop_ins.extend(
                 paths

@@ -5,76 +5,69 @@
 //! starts before the agent and restarts with it, so its first view is the one that the agent gets.
 
 use std::convert::Infallible;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
-use etcdr_schemas::file_watch::{self, Access};
-use tokio::time::sleep;
+use etcdr_repository::layout::REPOSITORY;
+use tokio::time::{Instant, sleep};
 
+use self::mounts::{MissingMount, MountTable};
+use self::target::{Binding, BoundPath, Target};
 use super::changes::PlannedFile;
 use super::paths::{HEADER, STATE_DIR};
 use super::rehearsal::read_agent_unit;
 use super::units::{AGENT_UNIT, unit_file};
-use crate::systemd::split_words;
-use crate::systemd::{missing_mount, run_program};
+use crate::systemd::{run_program, split_words};
+
+mod hiding;
+mod mounts;
+mod target;
 
 /// With the prefix `etcdr-`, the unit would get the drop-in that binds the repository.
 pub(super) const WATCH_UNIT: &str = "watch-etcdr-agent.service";
 pub(super) const WATCH_DROP_IN: &str = "etcdr-agent.service.d/watch.conf";
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-const BIND_DIRECTIVES: [&str; 5] =
-    ["BindPaths", "BindReadOnlyPaths", "ReadWritePaths", "ReadOnlyPaths", "InaccessiblePaths"];
+/// The time for which a change must last, because some programs delete a file and write it again.
+const SETTLE_DELAY: Duration = Duration::from_secs(1);
+/// The time between two attempts to mount an automount, far from systemd's start limit.
+const AUTOMOUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// Package upgrades replace these files, which needs no restart.
 const IGNORED_PATHS: [&str; 2] = ["/etc/ld.so.cache", "/run/systemd/notify"];
 
-/// The file that a path leads to. A bind mount keeps its numbers from being reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Target {
-    File { device: u64, inode: u64 },
-    Absent,
-    Unreadable,
-}
-
-impl Target {
-    fn read(path: &Path, mount_table: &str) -> Self {
-        // Calls that hang on an earlier mount must not delay those on the current one.
-        let place = format!("{} on {}", path.display(), mount_ids(mount_table, path).join(","));
-        let path = path.to_owned();
-        match file_watch::access(Access::Read, place.as_ref(), move |_| path.metadata()) {
-            Ok(file) => Self::File { device: file.dev(), inode: file.ino() },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::Absent,
-            Err(_) => Self::Unreadable,
-        }
-    }
-
-    /// An outage is no change: a running agent spools through it, whereas a new one cannot start.
-    fn replaces(self, earlier: Self) -> bool {
-        self != earlier && self != Self::Unreadable
-    }
-}
+/// The bound paths with the files that the agent sees there.
+type View = Vec<(BoundPath, Target)>;
 
 /// Runs `watch-etcdr-agent.service`, and calls `on_ready` once the agent may start.
 ///
-/// Call [`file_watch::enable`] first, so that a hung mount does not stop it.
+/// Call [`etcdr_schemas::file_watch::enable`] first, so that a hung mount does not stop it.
 pub async fn watch_sandbox(on_ready: &dyn Fn()) -> Infallible {
     let mut paths = bound_paths(&read_agent_unit(&[]));
-    paths.push(STATE_DIR.into());
-    wait_for_mounts(&paths).await;
-    let first = read_targets(&paths);
+    paths.push(BoundPath { path: STATE_DIR.into(), binding: Binding::Writable });
+    if let Ok(mounts) = MountTable::read() {
+        trigger_automounts(&read_view(&paths, &mounts), &mounts);
+    }
+    let mut view = loop {
+        match prepare_sandbox(&paths).await {
+            Ok(view) => break view,
+            Err(reason) => tracing::warn!("{reason}"),
+        }
+        sleep(POLL_INTERVAL).await;
+    };
     on_ready();
 
+    let mut triggered_at = Instant::now();
+    let mut has_changed = false;
     loop {
-        sleep(POLL_INTERVAL).await;
-        let mut views = read_targets(&paths).into_iter().zip(&first).zip(&paths);
-        let Some((_, path)) = views.find(|((now, first), _)| now.replaces(**first)) else {
-            continue;
-        };
-        tracing::warn!("restarting the agent, because {} has changed", path.display());
-        // This process ends with the agent.
-        if let Err(reason) = run_program("systemctl", &["try-restart", AGENT_UNIT]).await {
-            tracing::warn!("{reason}");
+        sleep(if has_changed { SETTLE_DELAY } else { POLL_INTERVAL }).await;
+        let Ok(mounts) = MountTable::read() else { continue };
+        let changed = find_change(&mut view, &mounts);
+        if let Some(bound) = changed.filter(|_| has_changed) {
+            restart_agent(bound).await;
+        }
+        has_changed = changed.is_some() && !has_changed;
+
+        if triggered_at.elapsed() >= AUTOMOUNT_INTERVAL {
+            trigger_automounts(&view, &mounts);
+            triggered_at = Instant::now();
         }
     }
 }
@@ -94,83 +87,85 @@ pub(super) fn plan_files(program: &str) -> [PlannedFile; 2] {
     [unit_file(WATCH_UNIT, unit), unit_file(WATCH_DROP_IN, format!("[Unit]\nWants={WATCH_UNIT}\n"))]
 }
 
-/// Waits while a repository lies beneath an unmounted mount point, as it does after a move to a
-/// share. The agent cannot tell it from the share's.
-async fn wait_for_mounts(paths: &[PathBuf]) {
-    let find_missing = |path: &PathBuf| {
-        let found = file_watch::access(Access::Read, path, |path| {
-            let is_repository = path.join(etcdr_repository::layout::REPOSITORY).exists();
-            Ok(is_repository.then(|| missing_mount([path].into_iter())).flatten())
-        });
-        found.ok().flatten()
-    };
-    let mut reported = None;
-    while let Some(point) = paths.iter().find_map(find_missing) {
-        if reported.as_ref() != Some(&point) {
-            tracing::warn!("the agent starts once {} is mounted", point.display());
+/// Returns the view with which the agent starts.
+async fn prepare_sandbox(paths: &[BoundPath]) -> Result<View, String> {
+    let mounts = MountTable::read().map_err(|it| format!("cannot read the mount table: {it}"))?;
+    let view = read_view(paths, &mounts);
+    hiding::hide_unusable_shares(&view, &mounts).await?;
+    Ok(view)
+}
+
+fn read_view(paths: &[BoundPath], mounts: &MountTable) -> View {
+    paths.iter().map(|bound| (bound.clone(), Target::read(bound, mounts))).collect()
+}
+
+fn find_change<'a>(view: &'a mut View, mounts: &MountTable) -> Option<&'a BoundPath> {
+    view.iter_mut().find_map(|(bound, seen)| {
+        let is_current = seen.follow(Target::read(bound, mounts));
+        (!is_current).then_some(&*bound)
+    })
+}
+
+/// Accesses each missing automount once. The agent cannot, because they are hidden from it.
+fn trigger_automounts(view: &View, mounts: &MountTable) {
+    let mut triggered = Vec::new();
+    for (bound, target) in view {
+        if let Target::Unmounted(MissingMount { point, is_automount: true }) = target
+            && !triggered.contains(&point)
+        {
+            // Only a path beneath the mount point triggers it. The mount table shows the result.
+            let _ = mounts.access(&bound.path.join(REPOSITORY), std::path::Path::try_exists);
+            triggered.push(point);
         }
-        reported = Some(point);
-        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn read_targets(paths: &[PathBuf]) -> Vec<Target> {
-    let mount_table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    paths.iter().map(|path| Target::read(path, &mount_table)).collect()
-}
-
-/// Returns the IDs of the mounts at and above `path`. See `proc_pid_mountinfo(5)`.
-fn mount_ids<'a>(mount_table: &'a str, path: &Path) -> Vec<&'a str> {
-    let mounts = mount_table.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        fields.next().zip(fields.nth(3))
-    });
-    let above = mounts.filter(|(_, point)| path.starts_with(point.replace("\\040", " ")));
-    above.map(|(id, _)| id).collect()
+async fn restart_agent(changed: &BoundPath) {
+    tracing::warn!("restarting the agent, because {} has changed", changed.path.display());
+    // This process ends with the agent.
+    if let Err(reason) = run_program("systemctl", &["try-restart", AGENT_UNIT]).await {
+        tracing::warn!("{reason}");
+    }
 }
 
 /// Returns the host's paths that the text of a unit binds or hides.
-fn bound_paths(unit: &str) -> Vec<PathBuf> {
-    let unit = unit.replace("\\\n", " ");
-    let assignments = unit.lines().filter_map(|line| line.split_once('='));
-    let mut words = Vec::new();
-    for (_, value) in assignments.filter(|(key, _)| BIND_DIRECTIVES.contains(&key.trim())) {
+fn bound_paths(unit: &str) -> Vec<BoundPath> {
+    let mut paths = Vec::new();
+    for (key, value) in unit.replace("\\\n", " ").lines().filter_map(|line| line.split_once('=')) {
+        let binding = match key.trim() {
+            "BindReadOnlyPaths" => Binding::ReadOnly,
+            "BindPaths" | "ReadWritePaths" => Binding::Writable,
+            "ReadOnlyPaths" | "InaccessiblePaths" => Binding::Restricted,
+            _ => continue,
+        };
         // systemd also ignores a line whose quotes do not match.
-        words.extend(split_words(value).unwrap_or_default());
+        for word in split_words(value).unwrap_or_default() {
+            let source = word.trim_start_matches(['-', '+']).split(':').next().unwrap_or_default();
+            let bound = BoundPath { path: source.replace("%%", "%").into(), binding };
+            if source.starts_with('/')
+                && !IGNORED_PATHS.contains(&source)
+                && !paths.contains(&bound)
+            {
+                paths.push(bound);
+            }
+        }
     }
-
-    let sources = words.iter().filter_map(|it| it.trim_start_matches(['-', '+']).split(':').next());
-    let sources = sources.filter(|path| path.starts_with('/') && !IGNORED_PATHS.contains(path));
-    sources.map(|path| path.replace("%%", "%").into()).collect()
+    paths
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Binding::{ReadOnly, Restricted, Writable};
     use super::*;
 
     #[test]
     fn paths_come_from_every_directive_that_mounts() {
         let unit = "ExecStart=/x\n#BindPaths=/x\nReadWritePaths=\"-/a b/100%%\"\n\
-                    BindReadOnlyPaths = /c -/etc/ld.so.cache \\\n /d:/x\nInaccessiblePaths=-/e\n";
-        assert_eq!(bound_paths(unit), ["/a b/100%", "/c", "/d", "/e"].map(PathBuf::from));
-
-        let mounts = "1 0 8:1 / / rw\n2 1 0:9 / /a\\040b rw\n3 1 0:7 / /a rw\n";
-        assert_eq!(mount_ids(mounts, "/a b/c".as_ref()), ["1", "2"]);
-    }
-
-    #[test]
-    fn another_file_restarts_the_agent_but_an_outage_does_not() {
-        let [old, new] = [1, 2].map(|device| Target::File { device, inode: 2 });
-        for (earlier, now, expected) in [
-            (old, old, false),
-            (old, new, true),
-            (old, Target::Absent, true),
-            (Target::Absent, new, true),
-            (Target::Absent, Target::Absent, false),
-            (old, Target::Unreadable, false),
-            (Target::Unreadable, new, true),
-        ] {
-            assert_eq!(now.replaces(earlier), expected, "{earlier:?} to {now:?}");
-        }
+                    BindReadOnlyPaths = /c -/etc/ld.so.cache \\\n /d:/x /c\n\
+                    InaccessiblePaths=-/e\n";
+        let expected =
+            [("/a b/100%", Writable), ("/c", ReadOnly), ("/d", ReadOnly), ("/e", Restricted)];
+        let expected = expected.map(|(path, binding)| BoundPath { path: path.into(), binding });
+        assert_eq!(bound_paths(unit), expected);
     }
 }

@@ -8,8 +8,8 @@ use etcdr_schemas::report::InstallReport;
 use super::changes::read_existing_text;
 use super::error::{failure, refusal};
 use super::paths::{
-    COPIES, CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, PRUNE_CONFIG_PATH, REPOSITORY_DROP_IN,
-    access_drop_in_name,
+    COPIES, CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, HIDING_DROP_IN_PATH, PRUNE_CONFIG_PATH,
+    REPOSITORY_DROP_IN, access_drop_in_name,
 };
 use super::sandbox_watch::{WATCH_DROP_IN, WATCH_UNIT};
 use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
@@ -35,7 +35,8 @@ pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<Ins
     }
 
     let mut units = vec!["etcdr-audit.timer", AUDIT_UNIT, AGENT_UNIT, WATCH_UNIT];
-    let mut paths: Vec<PathBuf> = vec![DRILL_KEY_PATH.into(), ENVIRONMENT_PATH.into()];
+    let mut paths: Vec<PathBuf> =
+        vec![DRILL_KEY_PATH.into(), ENVIRONMENT_PATH.into(), HIDING_DROP_IN_PATH.into()];
     paths.extend(COPIES.map(|(path, _)| path.into()));
     paths.extend(COPIED_FILES.map(|(_, name)| Path::new(CREDENTIALS_PATH).with_file_name(name)));
     for unit in [AGENT_UNIT, AUDIT_UNIT] {
