@@ -574,7 +574,11 @@ fn classify_response(response: &StoreErrorResponse) -> Option<StoreFault> {
 
     match fault_by_code {
         // The header can be malformed for other reasons, such as a space in the access key.
-        Some(Region) if code == "AuthorizationHeaderMalformed" && !mentions(&["region"]) => {
+        // Garage reports a wrong region as an unexpected scope of the signature.
+        Some(Region)
+            if code == "AuthorizationHeaderMalformed"
+                && !mentions(&["region", "unexpected scope"]) =>
+        {
             Some(Credentials)
         }
         Some(Denied) if describes_object_lock(&message) => Some(Locked),
@@ -681,8 +685,8 @@ const CLOCK_SKEW_FAULT: StoreFaultInfo = permanent_fault(
 );
 const WRONG_REGION_FAULT: StoreFaultInfo = permanent_fault(
     "the bucket is in another region",
-    "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL is set, change it to that \
-     region's endpoint.",
+    "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL names another region, change it \
+     too.",
 );
 const OBJECT_ARCHIVED_FAULT: StoreFaultInfo = permanent_fault(
     "the object is in an archive storage class",
@@ -882,6 +886,7 @@ mod tests {
             (403, "RequestTimeTooSkewed", "", Clock, false, "clock"),
             (301, "PermanentRedirect", "", Region, false, "AWS_REGION"),
             (400, "AuthorizationHeaderMalformed", "the region 'a' is wrong", Region, false, "AWS_"),
+            (400, "AuthorizationHeaderMalformed", "unexpected scope", Region, false, "AWS_REGION"),
             (400, "AuthorizationHeaderMalformed", "no Credential", Credentials, false, "secret"),
             (400, "IllegalLocationConstraintException", "", Region, false, "AWS_REGION"),
             (400, "ExpiredToken", "", Expired, false, "Renew"),
