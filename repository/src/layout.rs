@@ -41,6 +41,11 @@ pub fn manifests(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/manifests"))
 }
 
+/// Returns the key after which a listing must start to include the manifests from `time` on.
+pub(crate) fn start_of_manifests_at(cluster: &ClusterName, time: DateTime<Utc>) -> Path {
+    Path::from(format!("{cluster}/manifests/{}", time.format(KEY_TIMESTAMP_FORMAT)))
+}
+
 /// The directory under a cluster's prefix that contains the snapshot data.
 pub(crate) const IMAGES_DIRECTORY: &str = "images";
 
