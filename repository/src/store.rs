@@ -6,6 +6,7 @@ pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;
 mod identity;
+mod listing_page;
 mod local;
 pub(crate) mod location;
 pub(crate) mod objects;

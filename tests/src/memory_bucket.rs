@@ -450,7 +450,9 @@ impl Contents {
         if count >= limit {
             rows.push(format!("<NextContinuationToken>{after}</NextContinuationToken>"));
         }
-        reply(200, format!("<ListBucketResult>{directories}{}</ListBucketResult>", rows.concat()))
+        let flag = format!("<IsTruncated>{}</IsTruncated>", count >= limit);
+        let rows = rows.concat();
+        reply(200, format!("<ListBucketResult>{flag}{directories}{rows}</ListBucketResult>"))
     }
 
     /// Stores a part of a multipart upload, or completes or aborts the upload.

@@ -41,6 +41,12 @@ pub struct Quirks {
     pub rejects_condition: AtomicBool,
     /// Omits snapshot manifests from listings, to simulate eventual consistency.
     pub hides_manifests: AtomicBool,
+    /// The key before which listings silently end, unless they start with it.
+    pub listings_end_before: Mutex<Option<String>>,
+    /// The number of listings that `listings_end_before` has shortened.
+    pub shortened_listings: AtomicU64,
+    /// Marks listings as truncated, without a continuation token.
+    pub omits_continuation_token: AtomicBool,
     /// Accepts requests but never responds, like a suspended process.
     pub is_frozen: AtomicBool,
     /// Blocks uploads of snapshot data until cleared. All other requests are served.
@@ -105,15 +111,23 @@ impl Quirks {
         }
     }
 
-    /// Applies the clock lag to a listing, and removes the manifests if they are hidden.
+    /// Applies the clock lag to a listing, and removes the objects that are hidden.
     pub(crate) fn rewrite_listing(&self, listing: &str) -> String {
         const TAG: &str = "<LastModified>";
 
-        let listing = if self.hides_manifests.load(Ordering::Relaxed) {
+        let mut listing = if self.hides_manifests.load(Ordering::Relaxed) {
             without_manifests(listing)
         } else {
             listing.to_owned()
         };
+
+        if let Some(shortened) = self.shorten_listing(&listing) {
+            self.shortened_listings.fetch_add(1, Ordering::Relaxed);
+            listing = shortened;
+        }
+        if self.omits_continuation_token.load(Ordering::Relaxed) {
+            listing = listing.replace("<IsTruncated>false", "<IsTruncated>true");
+        }
 
         let lag = TimeDelta::seconds(self.clock_lag_seconds.load(Ordering::Relaxed));
         let mut parts = listing.split(TAG);
@@ -124,6 +138,14 @@ impl Quirks {
             let time = (time - lag).to_rfc3339_opts(SecondsFormat::Millis, true);
             format!("{text}{TAG}{time}<{rest}")
         })
+    }
+
+    fn shorten_listing(&self, listing: &str) -> Option<String> {
+        let key = self.listings_end_before.lock().ok()?.clone()?;
+        let (before_key, _) = listing.split_once(&format!("<Key>{key}</Key>"))?;
+        let (earlier_objects, _) = before_key.rsplit_once("</Contents>")?;
+        let (_, end) = listing.rsplit_once("</Contents>")?;
+        Some(format!("{earlier_objects}</Contents>{end}"))
     }
 
     /// Returns `true` if the response to a completed request should be replaced with an error.

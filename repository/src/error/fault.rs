@@ -82,6 +82,8 @@ pub enum StoreFault {
     IdentityRefused,
     /// An identity service failed to issue credentials, but a retry may succeed.
     IdentityUnavailable,
+    /// A page of an object listing is marked as truncated, but has no continuation token.
+    TruncatedListing,
 }
 
 /// A failure to get credentials, with its cause.
@@ -401,6 +403,7 @@ const ERROR_CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
         ],
     ),
     (NoCredentials, &["NoCredentials"]),
+    (TruncatedListing, &["TruncatedListing"]),
     (
         Denied,
         &[
@@ -711,6 +714,11 @@ const ENDLESS_LISTING_FAULT: StoreFaultInfo = permanent_fault(
     "Check the storage backend and any gateways in front of it. etcdr cannot determine what the \
      repository contains until the backend lists objects correctly.",
 );
+const TRUNCATED_LISTING_FAULT: StoreFaultInfo = permanent_fault(
+    "the storage backend returned only a part of an object listing",
+    "Use a storage backend or gateway that supports the pagination of ListObjectsV2. To restore \
+     now, copy the repository to a directory with another tool, and pass it with --repository.",
+);
 const WRITE_CONFLICT_FAULT: StoreFaultInfo =
     transient_fault("another request for this object is in progress", "Run the command again.");
 const THROTTLED_FAULT: StoreFaultInfo = transient_fault(
@@ -811,6 +819,7 @@ impl StoreFault {
             Self::Exists => OBJECT_EXISTS_FAULT,
             Self::NotAsWritten => WRITE_NOT_APPLIED_FAULT,
             Self::Endless => ENDLESS_LISTING_FAULT,
+            Self::TruncatedListing => TRUNCATED_LISTING_FAULT,
             Self::Conflict => WRITE_CONFLICT_FAULT,
             Self::Slow => THROTTLED_FAULT,
             Self::Full => STORAGE_FULL_FAULT,

@@ -27,8 +27,8 @@ use object_store::{
     MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload,
     PutResult, Result,
 };
-use quick_xml::events::Event;
 
+use super::listing_page::{PageDefect, find_defect};
 use super::proxy::bypasses_proxy;
 use super::retry::RetryPolicy;
 use super::s3_listing::{AcceptsExtractedObjects, extract_objects};
@@ -322,8 +322,7 @@ fn listing_root_element(uri: &Uri) -> Option<&'static str> {
     })
 }
 
-/// Returns a 503 if a successful response is not a listing. object_store ignores the name of the
-/// root element, so it takes a proxy's HTML page for a listing without objects.
+/// Returns an error response in place of a successful one that has a [`PageDefect`].
 async fn require_listing(response: HttpResponse, root: &str) -> Result<HttpResponse, HttpError> {
     if !response.status().is_success() {
         return Ok(response);
@@ -331,24 +330,20 @@ async fn require_listing(response: HttpResponse, root: &str) -> Result<HttpRespo
 
     let (parts, body) = response.into_parts();
     let bytes = body.bytes().await?;
-    if root_element_starts_with(&bytes, root) {
-        return Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(bytes)));
-    }
-    let message = "the response is not an object listing, and may come from a proxy".to_owned();
-    Ok(error_response(http::StatusCode::SERVICE_UNAVAILABLE, "NotAListing", message))
-}
-
-fn root_element_starts_with(xml: &[u8], prefix: &str) -> bool {
-    let mut reader = quick_xml::Reader::from_reader(xml);
-    loop {
-        match reader.read_event() {
-            Ok(Event::Start(root) | Event::Empty(root)) => {
-                return root.local_name().as_ref().starts_with(prefix.as_bytes());
-            }
-            Ok(Event::Eof) | Err(_) => return false,
-            Ok(_) => {}
-        }
-    }
+    let (status, code, message) = match find_defect(&bytes, root) {
+        None => return Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(bytes))),
+        Some(PageDefect::NotAListing) => (
+            http::StatusCode::SERVICE_UNAVAILABLE,
+            "NotAListing",
+            "the response is not an object listing, and may come from a proxy",
+        ),
+        Some(PageDefect::NoContinuationToken) => (
+            http::StatusCode::BAD_REQUEST,
+            "TruncatedListing",
+            "the response has IsTruncated=true, but no NextContinuationToken",
+        ),
+    };
+    Ok(error_response(status, code, message.to_owned()))
 }
 
 /// Returns `true` if `uri` belongs to a metadata service that provides credentials to a host or

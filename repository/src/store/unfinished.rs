@@ -272,8 +272,12 @@ impl S3MultipartClient {
                 key: page.next_key_marker,
                 upload_id: page.next_upload_id_marker,
             };
-            // Stop if the server repeats a marker, because the listing would never advance.
-            if !page.is_truncated || next == marker {
+            if !page.is_truncated {
+                break;
+            }
+            // The listing would never advance. An upload that it lacks only stays for longer.
+            if next == marker || next == UploadListMarker::default() {
+                tracing::warn!(%prefix, "the listing of incomplete uploads is truncated");
                 break;
             }
             marker = next;

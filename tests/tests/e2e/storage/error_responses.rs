@@ -118,6 +118,20 @@ fn error_cases() -> Vec<ErrorCase> {
 }
 
 #[test]
+fn truncated_listing_without_a_token_is_an_error() {
+    let s3 = S3Server::start();
+    let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    s3.quirks.omits_continuation_token.store(true, Ordering::Relaxed);
+
+    for line in ["snapshot list", "prune --keep-last 100", "status --all-clusters"] {
+        let output = backup.run(&line.split(' ').collect::<Vec<_>>());
+        assert!(!matches!(output.code, 0 | 3), "{line}: {output:?}");
+        let text = output.stdout_text() + &output.stderr;
+        assert!(text.contains("TruncatedListing"), "{line}: {text}");
+    }
+}
+
+#[test]
 fn storage_error_codes_map_to_message_and_advice() {
     let s3 = S3Server::start();
     let backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
