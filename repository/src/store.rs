@@ -2,6 +2,7 @@
 
 mod activity;
 mod azure;
+pub(crate) mod confirmed_listing;
 pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
+use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SweptKind, SweptObject, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
@@ -22,6 +23,7 @@ use crate::inventory::{
     Certainty, ClusterObjects, DeletionsByDataKey, Grace, Inventory, OrphanImage, StoredObject,
 };
 use crate::layout;
+use crate::records::none_if_missing;
 use crate::repository::Repository;
 use crate::store;
 use crate::store::retry::with_retries;
@@ -224,12 +226,16 @@ impl Repository {
         Ok(kept)
     }
 
-    /// Deletes one object, unless a manifest for its snapshot was written after the listing.
+    /// Deletes one object, unless its snapshot has a manifest that the listing lacks.
     async fn delete_if_unreferenced(
         &self,
         cluster: &ClusterName,
         item: &GarbageObject,
     ) -> Result<PruneOutcome> {
+        if self.is_staged_data_in_use(cluster, &item.key).await? {
+            return Ok(PruneOutcome::Held);
+        }
+
         let snapshot_id = match item.kind {
             SweptKind::Image => layout::parse_image_id(item.key.as_ref()),
             SweptKind::Pieces => layout::parse_pieces(cluster, &item.key),
@@ -242,6 +248,19 @@ impl Repository {
             _ if item.kind == SweptKind::Image => self.delete_and_verify_gone(&item.key).await,
             _ => self.try_delete_object(&item.key).await,
         }
+    }
+
+    /// Returns `true` if `key` is a staging key to which a manifest may refer.
+    async fn is_staged_data_in_use(&self, cluster: &ClusterName, key: &Path) -> Result<bool> {
+        let Some(staging_id) = layout::parse_staging_id(key.as_ref()) else { return Ok(false) };
+        let Some(id) = self.find_staged_snapshot(cluster, staging_id).await? else {
+            return Ok(false);
+        };
+
+        // A save can copy its data to the final key, and then fail to delete the original.
+        let bytes = none_if_missing(self.read_manifest_bytes(cluster, &id).await)?;
+        let manifest = bytes.and_then(|bytes| Manifest::from_json(&bytes).ok());
+        Ok(manifest.is_none_or(|manifest| manifest.image.key == key.as_ref()))
     }
 }
 

@@ -159,6 +159,7 @@ async fn apply_policy(
         return Err(Error::NoRule);
     }
 
+    let repository = &repository.with_confirmed_listings();
     let dry_run = matches!(mode, Mode::DryRun);
     let PruneInput { inventory, mut holds, candidates, hosts, mut warnings } =
         read_prune_input(repository, cluster, now).await?;
@@ -299,6 +300,7 @@ pub async fn delete(
     force: bool,
     now: DateTime<Utc>,
 ) -> Result<DeleteReport, Error> {
+    let repository = &repository.with_confirmed_listings();
     let PruneInput { inventory, holds, candidates, hosts, mut warnings } =
         read_prune_input(repository, cluster, now).await?;
 

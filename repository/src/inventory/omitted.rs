@@ -4,6 +4,7 @@
 //! that an object exists, but only a request for its key proves that it does not.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -14,11 +15,56 @@ use super::{ClusterObjects, ExaminedManifest, Inventory, listing};
 use crate::error::Result;
 use crate::layout;
 use crate::repository::Repository;
+use crate::scan::KeyPosition;
+use crate::store::confirmed_listing::ConfirmedListingStore;
+use crate::store::location::StoreKind;
+use crate::store::retry::with_retries;
 
 /// The number of concurrent requests for single keys.
 const LOOKUP_CONCURRENCY: usize = 16;
 
 impl Repository {
+    /// Returns a handle that continues a listing that silently ends early, at the cost of one more
+    /// request for each listing. Use it to decide what to delete.
+    #[must_use]
+    pub fn with_confirmed_listings(&self) -> Self {
+        let mut repository = self.clone();
+        // A directory has neither pages nor an order in which to continue.
+        if !matches!(self.location.kind(), StoreKind::File(_)) {
+            repository.store = Arc::new(ConfirmedListingStore(Arc::clone(&self.store)));
+        }
+        repository
+    }
+
+    /// Returns the snapshot whose data was uploaded under a staging key, if it has a manifest.
+    ///
+    /// A staging key lacks the revision, so only a listing can name the manifest. This one starts
+    /// at the time in the key, which puts the manifest on the first page.
+    pub(crate) async fn find_staged_snapshot(
+        &self,
+        cluster: &ClusterName,
+        staging_id: AuditId,
+    ) -> Result<Option<SnapshotId>> {
+        let prefix = layout::manifests(cluster);
+        let start = layout::start_of_manifests_at(cluster, staging_id.time());
+
+        with_retries(&self.retry_policy, || async {
+            let mut found = None;
+            let visit = |entry: ObjectMeta| {
+                let key = &entry.location;
+                let manifest = layout::parse_manifest(cluster, key);
+                found = found.or(manifest.filter(|id| staging_id_of(id) == staging_id));
+
+                let id = manifest.or_else(|| layout::parse_signature(cluster, key));
+                let is_later = id.is_some_and(|id| id.time() > staging_id.time());
+                Ok(if is_later { KeyPosition::Beyond } else { KeyPosition::Within })
+            };
+            self.scan(&prefix, Some(start.clone()), visit).await?;
+            Ok(found)
+        })
+        .await
+    }
+
     /// Requests keys that a listing lacks, and returns the objects that exist nevertheless.
     pub(crate) async fn look_up_unlisted(&self, keys: Vec<Path>) -> Result<Vec<ObjectMeta>> {
         let look_up = |location: Path| async move {
@@ -46,10 +92,10 @@ impl Inventory {
     ) -> Result<()> {
         let listed: BTreeSet<_> = self.objects.ids.iter().copied().collect();
         let mut named = named_snapshots(&self.objects);
-        // A staging key lacks the revision, so only another listing can name its manifest.
-        if has_unnamed_staging_data(&self.objects, &named) {
-            named.extend(repository.list(cluster).await?.ids);
-        }
+        let staged = stream::iter(unnamed_staging_ids(&self.objects, &named))
+            .map(|staging_id| repository.find_staged_snapshot(cluster, staging_id));
+        let staged: Vec<_> = staged.buffered(LOOKUP_CONCURRENCY).try_collect().await?;
+        named.extend(staged.into_iter().flatten());
 
         let mut keys = Vec::new();
         for id in named.difference(&listed) {
@@ -105,9 +151,13 @@ fn named_snapshots(objects: &ClusterObjects) -> BTreeSet<SnapshotId> {
     ids
 }
 
-/// Returns `true` if data under a staging key belongs to none of the `named` snapshots.
-fn has_unnamed_staging_data(objects: &ClusterObjects, named: &BTreeSet<SnapshotId>) -> bool {
-    let owners: BTreeSet<_> = named.iter().map(|id| AuditId::new(id.time(), id.nonce())).collect();
-    let mut staged = objects.images.keys().filter_map(|key| layout::parse_staging_id(key));
-    staged.any(|staging_id| !owners.contains(&staging_id))
+/// Returns the IDs in the staging keys that belong to none of the `named` snapshots.
+fn unnamed_staging_ids(objects: &ClusterObjects, named: &BTreeSet<SnapshotId>) -> Vec<AuditId> {
+    let owners: BTreeSet<_> = named.iter().map(staging_id_of).collect();
+    let staged = objects.images.keys().filter_map(|key| layout::parse_staging_id(key));
+    staged.filter(|staging_id| !owners.contains(staging_id)).collect()
+}
+
+fn staging_id_of(id: &SnapshotId) -> AuditId {
+    AuditId::new(id.time(), id.nonce())
 }

@@ -448,6 +448,24 @@ async fn manifest_committed_after_the_inventory_protects_its_image() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn staged_data_is_deleted_only_if_its_stored_manifest_names_another_key() {
+    let keys = AgeKeys::new();
+    let backend = init_on_all_backends(&keys).await.pop().unwrap();
+    let TestStore { repository, storage, server, _dir } = backend;
+    let renamed = save_snapshots(&repository, &keys, 0..1).await[0].id;
+    server.as_ref().unwrap().interceptor.reject("CopyObject", "AccessDenied", usize::MAX);
+    let staged = save_snapshots(&repository, &keys, 1..2).await[0].id;
+    let expected = storage.keys().await;
+    storage.put(layout::staging(&cluster(), renamed.time(), renamed.nonce()).as_ref(), b"x").await;
+
+    // The sweep plans to delete both, as it would if a manifest appeared after its listing.
+    let mut inventory = repository.inventory(&cluster()).await.unwrap();
+    inventory.entries.get_mut(&staged).unwrap().image = "default/images/other".into();
+    repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
+    assert_eq!(storage.keys().await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn grace_period_applies_to_an_image_under_its_staging_key() {
     let keys = AgeKeys::new();
     let backend = init_on_all_backends(&keys).await.pop().unwrap();

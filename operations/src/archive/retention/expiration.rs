@@ -143,6 +143,7 @@ pub(crate) async fn delete_timelines(
     cluster_id: ClusterId,
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
+    let repository = &repository.with_confirmed_listings();
     let mut histories = repository.forks(cluster).await?;
     histories.extend(repository.histories(cluster).await?);
     histories.retain(|history| history.cluster_id == cluster_id);

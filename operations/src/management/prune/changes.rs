@@ -22,7 +22,7 @@ pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
 
 async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
     let Config { cluster, stream, .. } = &settings.config;
-    let repository = settings.open().await?;
+    let repository = settings.open().await?.with_confirmed_listings();
 
     // An agent's policy often denies deletions, and deciding what to delete takes many requests.
     if !repository.may_delete_segments(cluster, SegmentKind::Pack).await? {

@@ -23,6 +23,7 @@ pub async fn archive_retention(
     cluster: &ClusterName,
     now: DateTime<Utc>,
 ) -> Result<Span, RepositoryError> {
+    let repository = &repository.with_confirmed_listings();
     let agent_retention = archive::infer_agent_retention(repository, cluster, now).await?;
     Ok(settings.config.stream.keep.max(agent_retention))
 }

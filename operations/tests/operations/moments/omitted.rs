@@ -1,4 +1,4 @@
-//! Tests that a prune deletes nothing more if its listings omit an object.
+//! Tests that a prune deletes nothing more if its listings omit an object, or end early.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use etcdr_schemas::{Hold, Revision};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 
-use super::world::Step::{BeginTimeline, Delete, KeepStagingKeys, Save};
-use super::world::{Omission, Step, TestRepository, after, at_second, now};
+use super::world::Step::{Archive, BeginTimeline, Delete, KeepStagingKeys, Save};
+use super::world::{Omission, Step, TestRepository, after, at_second, live, now};
 use super::{OLD, OLDER_DISK, one_timeline};
 use crate::support::{list_object_keys, test_hold};
 
@@ -128,9 +128,44 @@ fn cases() -> Vec<Case> {
 
 #[tokio::test]
 async fn an_object_that_a_listing_omits_causes_no_deletion() {
+    check_each_key(cases()).await;
+}
+
+#[tokio::test]
+async fn a_listing_that_ends_early_causes_no_deletion() {
+    // Only the segment after the gap shows that the snapshot before it is needed.
+    let gap = vec![
+        Save(OLD, 3000, 10, 0),
+        BeginTimeline(OLD, 0, None),
+        Archive(live(OLD, 0, 11..=15, 3001)),
+        Save(OLD, 3100, 20, 0),
+        Archive(live(OLD, 0, 21..=40, 3101)),
+        Save(OLD, 3200, 40, 0),
+        Save(OLD, 3300, 41, 0),
+    ];
+    let omission = Omission::EndOfPage;
+    let gap = Case { name: "changes after a gap", steps: gap, events: &[], omission };
+    check_each_key(cases().into_iter().map(|case| Case { omission, ..case }).chain([gap])).await;
+}
+
+#[tokio::test]
+async fn a_listing_that_cannot_be_continued_deletes_no_staged_data() {
+    // The second snapshot ends the grace period, and no other key names the third.
+    let steps = vec![
+        KeepStagingKeys,
+        Save(OLD, 0, 20, 0),
+        Save(OLD, 3000, 30, 0),
+        Save(OLD, 3100, 40, 0),
+        Delete("/pieces/", 0),
+    ];
+    let omission = Omission::EndOfListing;
+    check_each_key([Case { name: "staged data", steps, events: &[], omission }]).await;
+}
+
+async fn check_each_key(cases: impl IntoIterator<Item = Case>) {
     let signer = sign::generate().unwrap().secret_file;
     let mut failures = Vec::new();
-    for case in cases() {
+    for case in cases {
         let expected = deleted_keys(&case, &signer, None).await;
         let keys = list_object_keys(build(&case, &signer).await.store.as_ref()).await;
         for (index, key) in keys.iter().enumerate() {

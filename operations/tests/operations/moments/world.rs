@@ -26,8 +26,8 @@ use etcdr_schemas::stream::{
 use etcdr_schemas::{
     ClusterId, ClusterName, MemberId, RaftIndex, Revision, RunningSha256, Sha256Digest, SnapshotId,
 };
-use futures_util::StreamExt as _;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt as _, StreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
@@ -46,6 +46,10 @@ pub(crate) enum Omission {
     All,
     /// Only the listings of the whole cluster, as if the object were at the end of a page.
     WholeCluster,
+    /// Each listing silently ends before the object, unless it starts there.
+    EndOfPage,
+    /// Each listing silently ends before the object, unless its offset is a prefix of the key.
+    EndOfListing,
 }
 
 /// An in-memory storage backend that records read requests and reports preset modification times.
@@ -77,6 +81,18 @@ impl RecordingStore {
 
     pub(crate) fn omit_from_listings(&self, omitted: Option<(Path, Omission)>) {
         *self.omitted.lock().unwrap() = omitted;
+    }
+
+    fn apply_omission(&self, objects: &mut Vec<ObjectMeta>, offset: &str) {
+        let Some((key, omission)) = self.omitted.lock().unwrap().clone() else { return };
+        let Some(index) = objects.iter().position(|object| object.location == key) else { return };
+        match omission {
+            Omission::WholeCluster if !self.is_listing_cluster.swap(false, Ordering::SeqCst) => {}
+            Omission::All | Omission::WholeCluster => drop(objects.remove(index)),
+            Omission::EndOfPage if index == 0 => {}
+            Omission::EndOfListing if !offset.is_empty() && key.as_ref().starts_with(offset) => {}
+            Omission::EndOfPage | Omission::EndOfListing => objects.truncate(index),
+        }
     }
 
     /// Returns and clears the requests recorded since the last call.
@@ -142,28 +158,25 @@ impl ObjectStore for RecordingStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, StoreResult<ObjectMeta>> {
+        self.list_with_offset(prefix, &Path::default())
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, StoreResult<ObjectMeta>> {
         self.record_request("list", &prefix.cloned().unwrap_or_default());
-        let stored_at = self.stored_at.lock().unwrap().clone();
-        let set_modified_time = move |object: StoreResult<ObjectMeta>| {
-            object.map(|object| {
-                let last_modified =
-                    stored_at.get(&object.location).copied().unwrap_or(object.last_modified);
-                ObjectMeta { last_modified, ..object }
-            })
-        };
-        let omitted = self.omitted.lock().unwrap().clone();
-        let omitted = omitted.filter(|(key, omission)| match omission {
-            Omission::All => true,
-            Omission::WholeCluster => {
-                prefix.is_some_and(|prefix| key.prefix_matches(prefix))
-                    && self.is_listing_cluster.swap(false, Ordering::SeqCst)
-            }
-        });
-        let is_listed = move |object: &StoreResult<ObjectMeta>| {
-            let both = object.as_ref().ok().zip(omitted.as_ref());
-            std::future::ready(both.is_none_or(|(object, (key, _))| object.location != *key))
-        };
-        self.inner.list(prefix).filter(is_listed).map(set_modified_time).boxed()
+        let listing = self.inner.list_with_offset(prefix, offset).map(Result::unwrap);
+        let mut objects: Vec<_> = listing.collect().now_or_never().unwrap();
+        self.apply_omission(&mut objects, offset.as_ref());
+
+        let stored_at = self.stored_at.lock().unwrap();
+        for object in &mut objects {
+            let preset = stored_at.get(&object.location).copied();
+            object.last_modified = preset.unwrap_or(object.last_modified);
+        }
+        stream::iter(objects).map(Ok).boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> StoreResult<ListResult> {
