@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use etcdr_tests::process::{command, run_to_exit};
@@ -50,8 +51,32 @@ impl Bucket {
         }));
     }
 
+    /// Makes listings silently end before an object.
+    pub(super) fn end_listings_before(&self, key: &str) {
+        *self.server.quirks.listings_end_before.lock().unwrap() = Some(key.to_owned());
+        self.server.quirks.shortened_listings.store(0, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_shortened_a_listing(&self) -> bool {
+        self.server.quirks.shortened_listings.load(Ordering::Relaxed) > 0
+    }
+
     pub(super) fn allow_all(&self) {
         self.server.quirks.set_rejection(None);
+        *self.server.quirks.listings_end_before.lock().unwrap() = None;
+    }
+
+    /// Runs `client` on a copy of `repository` in a versioned bucket.
+    pub(super) fn run_versioned(&self, repository: &Path, client: &mut Command) {
+        self.serve(repository, client);
+        *self.server.quirks.version_id.lock().unwrap() = "1";
+        run_to_exit(client, &[]).assert_ok();
+        *self.server.quirks.version_id.lock().unwrap() = "";
+    }
+
+    /// Returns the directory with the bucket's copy of the repository.
+    pub(super) fn repository_dir(&self) -> PathBuf {
+        self.server.bucket_dir().join("repository")
     }
 
     /// Returns the objects that were requested since the last call, and the prefixes of those that

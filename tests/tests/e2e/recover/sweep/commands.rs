@@ -60,6 +60,7 @@ pub(super) const STORAGES: &[Case] = &[
     case(Kind::Diagnose, "--data-dir $PWD/new", Archived, BACKUPS).on(Storage::LaggingReplica),
     Case { code: 3, ..case(Kind::Restore, "now", BeforeDeletion, SPOOLED).on(Storage::Spool) },
     case(Kind::Upload, "stream upload", Archived, &[Spool]).on(Storage::Spool),
+    case(Kind::Prune, "prune --keep-last 2 --grace 0s", Archived, REPOSITORY).on(Storage::Staged),
 ];
 
 /// Where the backups are.
@@ -67,6 +68,8 @@ pub(super) const STORAGES: &[Case] = &[
 pub(super) enum Storage {
     Directory,
     Bucket,
+    /// A bucket with one more snapshot, whose data has kept its staging key.
+    Staged,
     /// A directory, and a second one that lacks the newest snapshot and changes.
     LaggingReplica,
     /// A directory, whose last segment is still in this host's spool.
@@ -183,6 +186,9 @@ impl Case {
         if self.is_new_host {
             scene.shell("rm -r etcd/member .local");
         }
+        if self.storage == Storage::Staged {
+            scene.add_staged_snapshot();
+        }
         if self.storage == Storage::Spool {
             let last = segment_keys(&scene.host.backup, "live").pop().unwrap();
             scene.shell(&format!("rm -rf .local repository/{last}"));
@@ -202,9 +208,13 @@ impl Case {
         let mut command =
             scene.script(&format!("export LD_PRELOAD=$LD_PRELOAD:{}; {line}", scene.clock_library));
         command.env("MANIFESTS", scene.path("kubernetes/manifests"));
+        let mut stored = scene.path("repository");
         match self.storage {
             Storage::Directory => {}
-            Storage::Bucket => scene.bucket.serve(&scene.path("repository"), &mut command),
+            Storage::Bucket | Storage::Staged => {
+                scene.bucket.serve(&stored, &mut command);
+                stored = scene.bucket.repository_dir();
+            }
             Storage::LaggingReplica => {
                 command
                     .env("ETCDR_CONFIG", scene.path("lagging.yaml"))
@@ -219,7 +229,7 @@ impl Case {
         opened.extend(scene.bucket.take_requested().iter().map(|key| scene.path("").join(key)));
         let report = serde_json::from_slice(&output.stdout).unwrap_or_default();
         scene.host.power_off();
-        deleted.retain(|key| !scene.host.backup.object_path(key).exists());
+        deleted.retain(|key| !stored.join(key).exists());
         let copied = files_under(&scene.path("replica")).into_iter();
         let copied = copied.filter(|key| key.contains("/holds/") || key.contains("/manifests/"));
         // A re-encrypted snapshot has another suffix.

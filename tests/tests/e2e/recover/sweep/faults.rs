@@ -23,6 +23,8 @@ pub(super) enum Fault {
     OtherRecipient,
     Missing,
     ReadOnly,
+    /// Listings silently end before the object.
+    EndOfListing,
     /// The directory is a file system of this many KiB.
     Size(u32),
     /// This host's clock is ahead by this many hours.
@@ -79,6 +81,10 @@ pub(super) struct Target {
 /// Returns the faults for the files that a command has `opened`, newest file first.
 pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Vec<(Target, Fault)> {
     case.prepare(scene);
+    if case.storage == Storage::Staged {
+        return plan_listing_ends(scene);
+    }
+
     let mut paths = scene.paths();
     paths.retain(|path| opened.contains(&scene.path(path)) && scene.path(path).exists());
     paths.retain(|it| !(case.is_new_host && (it.starts_with("etcd") || it.starts_with(".local"))));
@@ -120,6 +126,16 @@ pub(super) fn plan(scene: &Scene, case: &Case, opened: &BTreeSet<PathBuf>) -> Ve
         }
     }
     trials
+}
+
+/// Ends the listings before each object of the cluster but the first, which starts them all.
+fn plan_listing_ends(scene: &Scene) -> Vec<(Target, Fault)> {
+    let mut keys = scene.host.backup.object_keys();
+    keys.retain(|key| key.starts_with("default/") && !key.ends_with(".minisig"));
+    keys.sort();
+
+    let paths = keys.iter().skip(1).rev().map(|key| format!("repository/{key}"));
+    paths.map(|path| (Target::new(scene, path), Fault::EndOfListing)).collect()
 }
 
 impl Target {
@@ -195,6 +211,7 @@ impl Fault {
                 scene.faults.make_unreadable(&scene.path(path));
                 scene.bucket.deny(path, scene.path(path).is_dir());
             }
+            Self::EndOfListing => scene.bucket.end_listings_before(path),
             Self::FailingStat => scene.faults.make_stale(&scene.path(path)),
             Self::Clock(hours) => {
                 (_, scene.clock_library) = shifted_clock_env(&scene.path(""), hours * 3600);
@@ -222,7 +239,7 @@ impl Fault {
     /// Ends the fault. Returns `false` if it has changed the data, which no repair brings back.
     pub(super) fn remove(self, scene: &mut Scene, Target { path, .. }: &Target) -> bool {
         match self {
-            Self::Unreadable | Self::FailingStat => {
+            Self::Unreadable | Self::FailingStat | Self::EndOfListing => {
                 scene.faults.end();
                 scene.bucket.allow_all();
             }

@@ -51,6 +51,7 @@ impl Trial<'_> {
             (Fault::OtherRecipient, _) => {
                 run.opened.iter().any(|it| it.to_str().unwrap().contains(&name))
             }
+            (Fault::EndOfListing, _) => scene.bucket.has_shortened_a_listing(),
             // The loader reports a library that it cannot preload.
             (Fault::Clock(_), _) => !text.contains("LD_PRELOAD"),
             (_, Role::Space) => {

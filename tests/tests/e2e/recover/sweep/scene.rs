@@ -268,6 +268,20 @@ impl Scene {
         self.shell(&format!("rm -rf {STATE} .cache etcd.* .etcd*; cd pristine; cp -a {STATE} .."));
     }
 
+    /// Adds a snapshot whose data stays under its staging key. It is the same one after each reset.
+    pub(super) fn add_staged_snapshot(&self) {
+        if !self.path("staged").exists() {
+            let mut import = self.script(
+                "etcdr snapshot import files/snapshot.db --warnings-ok
+                 cp -a $BUCKET staged; ls staged/default/images/*.part",
+            );
+            import.env("BUCKET", self.bucket.repository_dir());
+            self.bucket.run_versioned(&self.path("repository"), &mut import);
+            self.reset();
+        }
+        self.shell("rm -r repository; cp -a staged repository");
+    }
+
     /// Returns the paths of all files and directories that a run starts with.
     pub(super) fn paths(&self) -> Vec<String> {
         let files = files_under(&self.path("pristine"));
