@@ -252,12 +252,15 @@ pub async fn open_image(
     let source =
         spawn_blocking(move || RestoreSource::inspect(label, reader, Some(expected), false))
             .await??;
+
+    // A sequential read downloads ahead as soon as it starts, and a dry run never consumes it.
+    let chunks = std::iter::once_with(move || image.chunks()).flatten();
     Ok(OpenedSource {
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
             ImageKind::Imported => manifest.taken_at,
         },
-        ..OpenedSource::new(source, SourceBytes::Chunks(Box::new(image.chunks())))
+        ..OpenedSource::new(source, SourceBytes::Chunks(Box::new(chunks)))
     })
 }
 
