@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 8] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 9] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -89,6 +89,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 8] = [
     WITH_POSITIONS,
     COMMIT_4C0D6582,
     COMMIT_78A751FE,
+    COMMIT_A8672EA4,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -172,6 +173,21 @@ const COMMIT_78A751FE: ArchivedRepository = ArchivedRepository {
     snapshot_count: 4,
     pruned_count: 1,
     held_id: "20270102T141727Z-r00000000000000000003-2135b8f6",
+};
+
+/// Like [`COMMIT_78A751FE`], from the next release.
+const COMMIT_A8672EA4: ArchivedRepository = ArchivedRepository {
+    dir_name: "a8672ea4",
+    recovery_points: &[
+        ("20270103T151916Z-r00000000000000000003-c0ee5b7e", 2_144_530_912),
+        ("@r4", 886_758_154),
+        ("@r6", 1_510_381_689),
+        ("latest", 522_399_476),
+        ("now", 3_594_288_638),
+    ],
+    snapshot_count: 4,
+    pruned_count: 1,
+    held_id: "20270103T151916Z-r00000000000000000003-c0ee5b7e",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.
