@@ -31,13 +31,16 @@ pub struct Activity {
     pub at: DateTime<Utc>,
     /// The time at which the data was stored, by the storage backend's clock.
     pub stored_at: DateTime<Utc>,
+    /// The time between the first and the last change of a short segment, and otherwise zero. For a
+    /// busy cluster, this is about the interval between its uploads.
+    pub span: TimeDelta,
 }
 
 impl Activity {
     /// Describes data that was read `at` one time, and stored at another.
     #[must_use]
     pub const fn new(at: DateTime<Utc>, stored_at: DateTime<Utc>) -> Self {
-        Self { at, stored_at }
+        Self { at, stored_at, span: TimeDelta::zero() }
     }
 
     /// Returns the times of a listed snapshot.
@@ -124,7 +127,9 @@ impl Repository {
         for segment in segments.iter().rev().take(MAX_SEARCHED_SEGMENTS) {
             match self.segment_head(segment).await {
                 Ok(head) if !head.late => {
-                    return Ok(Some(Activity::new(head.to, segment.modified)));
+                    let is_short = segment.kind == SegmentKind::Live;
+                    let span = if is_short { head.to - head.from } else { TimeDelta::zero() };
+                    return Ok(Some(Activity { span, ..Activity::new(head.to, segment.modified) }));
                 }
                 Err(error) if error.store_fault().is_some_and(|it| it != StoreFault::Missing) => {
                     return Err(error);

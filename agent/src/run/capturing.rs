@@ -492,7 +492,8 @@ async fn save_snapshot(
         trigger: Some(trigger),
         ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
     };
-    let check = AncestorCheck::new(&settings, initiator);
+    let failures = shared.upkeep.failed_ancestor_checks.clone();
+    let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
     let save =
         capture::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
     let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::Error as OperationError;
-use etcdr_operations::ancestor::{Initiator, LivingAncestor};
+use etcdr_operations::ancestor::{AncestorCheck, Initiator, LivingAncestor};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -47,7 +47,7 @@ pub(super) async fn watch_for_takeover(shared: Arc<SharedState>, mut stop: watch
         let poll = async {
             sleep(TAKEOVER_POLL_INTERVAL).await;
             // The repository monitor reports storage failures.
-            if is_wait_over(&shared).await.unwrap_or(false) {
+            if try_end_wait(&shared).await.unwrap_or(false) {
                 shared.upkeep.living_ancestor.send_replace(None);
                 shared.repository_changed.notify_one();
             }
@@ -59,12 +59,19 @@ pub(super) async fn watch_for_takeover(shared: Arc<SharedState>, mut stop: watch
     }
 }
 
-async fn is_wait_over(shared: &SharedState) -> Result<bool, Error> {
+/// Returns `true` if the wait is over. Deletes its record if the copy has a snapshot.
+async fn try_end_wait(shared: &SharedState) -> Result<bool, Error> {
     let Some(found) = shared.living_ancestor() else { return Ok(false) };
     let own = shared.cluster_identity();
     if own.name != found.cluster || own.cluster_id.is_some_and(|id| id != found.copy) {
         return Ok(true);
     }
-    let repository = shared.settings().open().await?;
-    Ok(found.is_taken_over(&repository, (shared.clock)()).await?)
+
+    let settings = shared.settings();
+    let repository = settings.open().await?;
+    let is_taken_over = found.is_taken_over(&repository, (shared.clock)()).await?;
+    if is_taken_over {
+        AncestorCheck::new(&settings, Initiator::Automatic).end_wait(found.copy);
+    }
+    Ok(is_taken_over)
 }

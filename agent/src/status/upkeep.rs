@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::ancestor::LivingAncestor;
+use etcdr_operations::ancestor::{FailedChecks, LivingAncestor};
 use etcdr_operations::archive::ForkedChanges;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep;
@@ -39,6 +39,7 @@ pub(crate) struct KnownUpkeep {
     pub(crate) forks: watch::Sender<Vec<ForkedChanges>>,
     /// The cluster of which this one is a restored copy, while the agent waits for an operator.
     pub(crate) living_ancestor: watch::Sender<Option<LivingAncestor>>,
+    pub(crate) failed_ancestor_checks: FailedChecks,
 }
 
 impl KnownUpkeep {

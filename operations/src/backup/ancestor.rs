@@ -4,24 +4,29 @@
 //! record the time of a restore, but two events are known to follow it: the start of the member's
 //! process, and any upload that this check sees arrive.
 
+mod watch;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, ConnectOptions, Metrics, Status};
 use etcdr_repository::{Activity, Listing, RecentSnapshots, Repository};
+use etcdr_schemas::file_watch::Access;
 use etcdr_schemas::{
-    ClusterId, ClusterName, Diagnose as _, Message, Notice, NoticeKind, RaftIndex, Revision,
-    SnapshotId, Subcommand, message,
+    ClusterId, ClusterName, Message, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
+    Subcommand, message,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::setup::settings::Settings;
-use crate::setup::state::{read_json, write_json};
+use crate::setup::state::{access_file, read_json, write_json};
+use watch::{POLL_INTERVAL, UploadWatch};
 
 /// The guide to which messages about a restored copy lead.
 pub(crate) const REHEARSAL_GUIDE: &str = "docs/how-to/rehearse.md";
@@ -30,11 +35,9 @@ pub(crate) const REHEARSAL_GUIDE: &str = "docs/how-to/rehearse.md";
 const STATE_FILE: &str = "ancestor.json";
 /// The maximum number of manifests that are searched for a snapshot of the copy.
 const MAX_SEARCHED_MANIFESTS: usize = 1_000;
-/// The maximum time for which a silent change archive is watched.
-const MAX_SILENCE: Duration = Duration::from_secs(30);
-/// The maximum time for which a change archive is watched while late uploads arrive.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which an automatic save proceeds although the check keeps failing, so that a
+/// cluster that has really replaced its ancestor gets backups.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An etcd cluster that has stored new backups since a copy of it was restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,12 +77,21 @@ impl LivingAncestor {
         repository: &Repository,
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
-        let listing = repository.list(&self.cluster).await?;
-        let recent = RecentSnapshots::new(repository, &self.cluster, &listing, now);
-        has_snapshot(&recent, self.copy, self.first_revision).await
+        lists_snapshot(repository, &self.cluster, (self.copy, self.first_revision), now).await
     }
 
-    pub(super) fn takeover_warning(&self) -> Notice {
+    /// Returns this finding, unless the copy is seen to have a snapshot.
+    async fn unless_taken_over(self, repository: &Repository, now: DateTime<Utc>) -> Option<Self> {
+        match self.is_taken_over(repository, now).await {
+            Ok(is_taken_over) => (!is_taken_over).then_some(self),
+            Err(error) => {
+                tracing::warn!(%error, "cannot check whether this cluster has a snapshot");
+                Some(self)
+            }
+        }
+    }
+
+    fn takeover_warning(&self) -> Notice {
         NoticeKind::ClusterInterleaved.with(message![
             format!("{self}. Both are now backed up under that name, so "),
             Message::code("latest"),
@@ -109,6 +121,28 @@ pub enum Initiator {
     Automatic,
 }
 
+/// The start of a series of failed checks. Clones share it, so that it outlasts an attempt to save.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct FailedChecks(Arc<Mutex<Option<(ClusterId, Instant)>>>);
+
+impl FailedChecks {
+    /// Records a failure, and returns the time for which the check of `copy` has been failing.
+    fn record(&self, copy: ClusterId) -> Duration {
+        let mut first = self.lock();
+        first.take_if(|(cluster_id, _)| *cluster_id != copy);
+        first.get_or_insert((copy, Instant::now())).1.elapsed()
+    }
+
+    fn clear(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(ClusterId, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// The search for the living ancestor of a restored cluster.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -117,8 +151,8 @@ pub struct AncestorCheck {
     initiator: Initiator,
     state_file: Option<PathBuf>,
     metrics_url: Option<String>,
-    /// The time without an upload after which a change archive counts as silent.
-    silence: Duration,
+    upload_interval: Duration,
+    failures: FailedChecks,
 }
 
 impl AncestorCheck {
@@ -126,36 +160,84 @@ impl AncestorCheck {
     #[must_use]
     pub fn new(settings: &Settings, initiator: Initiator) -> Self {
         let config = &settings.config;
-        let two_uploads = config.stream.interval.0.saturating_mul(2);
         Self {
             cluster: config.cluster.clone(),
             initiator,
             state_file: settings.state().ok().flatten().map(|state| state.path_of(STATE_FILE)),
             metrics_url: config.etcd.metrics_url.clone(),
-            silence: two_uploads.saturating_add(POLL_INTERVAL).min(MAX_SILENCE),
+            upload_interval: config.stream.interval.0,
+            failures: FailedChecks::default(),
         }
     }
 
-    /// Decides whether a snapshot of `member` may be saved. Returns the ancestor from which an
-    /// operator's snapshot takes over.
+    /// Continues the failures of earlier checks. An automatic save fails until they have lasted for
+    /// five minutes, so a caller that retries with a new check must pass the same value each time.
+    #[must_use]
+    pub fn with_failures(self, failures: FailedChecks) -> Self {
+        Self { failures, ..self }
+    }
+
+    /// Deletes the record of a wait, once `copy` has been seen to have a snapshot.
+    pub fn end_wait(&self, copy: ClusterId) {
+        self.failures.clear();
+        if let Some(file) = &self.state_file
+            && matches!(self.recall(Some(copy)), Ok(Some(_)))
+            && let Err(error) = access_file(Access::Write, file, |it| std::fs::remove_file(it))
+        {
+            tracing::warn!(%error, "cannot delete {STATE_FILE}");
+        }
+    }
+
+    /// Decides whether a snapshot of `member` may be saved. Returns the warning for that snapshot.
     pub(super) async fn admit(
         &self,
         repository: &Repository,
-        member: (&ConnectOptions, &Status),
+        (member, status): (&ConnectOptions, Option<&Status>),
         now: DateTime<Utc>,
-    ) -> Result<Option<LivingAncestor>, Error> {
+    ) -> Result<Option<Notice>, Error> {
+        if let Some(status) = status {
+            let found = self.find(repository, (member, status), now).await;
+            return self.decide(status.cluster_id, found);
+        }
+
+        // Without a status, only a record shows that the cluster was restored at all.
+        let Ok(Some(earlier)) = self.recall(None) else { return Ok(None) };
+        let copy = earlier.copy;
+        self.decide(copy, Ok(earlier.unless_taken_over(repository, now).await))
+    }
+
+    fn decide(
+        &self,
+        copy: ClusterId,
+        found: Result<Option<LivingAncestor>, Error>,
+    ) -> Result<Option<Notice>, Error> {
+        if found.is_ok() {
+            self.failures.clear();
+        }
+
         let is_automatic = self.initiator == Initiator::Automatic;
-        match self.find(repository, member, now).await {
+        match found {
             Ok(Some(found)) if is_automatic => Err(Error::AncestorRunning(Box::new(found))),
-            // The file exists only if an ancestor was found, and only an operator ends that wait.
-            Err(error @ Error::HostFile { .. }) if is_automatic => Err(error),
-            // An error that no retry fixes must not leave a recovered cluster without backups.
-            Err(error) if !is_automatic || error.is_permanent() => {
+            Ok(found) => Ok(found.as_ref().map(LivingAncestor::takeover_warning)),
+            Err(error) if !is_automatic => {
                 tracing::warn!(%error, "cannot check whether another cluster uses this name");
                 Ok(None)
             }
-            result => result,
+            // The file exists only if an ancestor was found, and only an operator ends that wait.
+            Err(error @ Error::HostFile { .. }) => Err(error),
+            // Even a denial can be brief, as while a change of permissions spreads.
+            Err(error) if self.failures.record(copy) < RETRY_TIMEOUT => Err(error),
+            Err(error) => Ok(Some(unchecked_warning(&error))),
         }
+    }
+
+    /// Like [`Self::find_at`], but reads only this host's record of a wait.
+    pub(crate) async fn recall_at(
+        &self,
+        member: &ConnectOptions,
+    ) -> Result<Option<LivingAncestor>, Error> {
+        let status = Client::connect(member).await?.status().await?;
+        self.recall(Some(status.cluster_id))
     }
 
     /// Connects to a member, and returns the living ancestor of its cluster.
@@ -176,23 +258,31 @@ impl AncestorCheck {
         now: DateTime<Utc>,
     ) -> Result<Option<LivingAncestor>, Error> {
         let copy = status.cluster_id;
+        // The record comes first, because a copy stops looking restored as its Raft log grows.
+        let recalled = self.recall(Some(copy));
+        if let Ok(Some(earlier)) = recalled {
+            return Ok(earlier.unless_taken_over(repository, now).await);
+        }
         let Some(first_revision) = restored_revision(status.revision, status.raft_index) else {
             return Ok(None);
         };
+        if let Err(unreadable) = recalled {
+            let is_saved = lists_snapshot(repository, &self.cluster, (copy, first_revision), now);
+            return if matches!(is_saved.await, Ok(true)) { Ok(None) } else { Err(unreadable) };
+        }
+
         let listing = repository.list(&self.cluster).await?;
         let mut recent = RecentSnapshots::new(repository, &self.cluster, &listing, now);
         recent.load_until_usable().await?;
         if has_snapshot(&recent, copy, first_revision).await? {
             return Ok(None);
         }
-        if let Some(earlier) = self.recall(copy)? {
-            return Ok(Some(earlier));
-        }
 
         let oldest_first = recent.candidates().into_iter().rev().filter(|it| !it.imported);
         let newest: BTreeMap<_, _> =
             oldest_first.filter_map(|it| Some((it.cluster_id?, it.id))).collect();
         if newest.is_empty() {
+            self.require_readable_manifest(repository, &listing).await?;
             return Ok(None);
         }
 
@@ -205,6 +295,19 @@ impl AncestorCheck {
         let found = LivingAncestor { cluster, ancestor, copy, seen_at: now, first_revision };
         self.remember(&found);
         Ok(Some(found))
+    }
+
+    /// Fails if the storage backend withholds the newest manifest, which may name an ancestor.
+    async fn require_readable_manifest(
+        &self,
+        repository: &Repository,
+        listing: &Listing,
+    ) -> Result<(), Error> {
+        let Some(id) = listing.ids.first() else { return Ok(()) };
+        match repository.listed_manifest(&self.cluster, listing, id).await {
+            Err(error) if error.store_fault().is_some() => Err(error.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a cluster that has stored a backup since the restore, given the newest snapshot of
@@ -228,7 +331,7 @@ impl AncestorCheck {
 
             let is_archived = timelines.iter().any(|timeline| timeline.cluster_id == cluster_id);
             let age = (now - last.stored_at).to_std().unwrap_or_default();
-            let mut watch = UploadWatch::new(change, age, self.silence);
+            let mut watch = UploadWatch::new(change, age, self.upload_interval);
             let start = Instant::now();
             while is_archived && start.elapsed() < watch.until {
                 sleep(POLL_INTERVAL).await;
@@ -241,12 +344,14 @@ impl AncestorCheck {
     }
 
     /// Returns an earlier finding, which stays valid when the ancestor falls silent. Otherwise, a
-    /// forgotten rehearsal would take over on the day that production fails.
-    fn recall(&self, copy: ClusterId) -> Result<Option<LivingAncestor>, Error> {
+    /// forgotten rehearsal would take over on the day that production fails. A cluster whose ID is
+    /// unknown may be the recorded copy.
+    fn recall(&self, copy: Option<ClusterId>) -> Result<Option<LivingAncestor>, Error> {
         let Some(path) = &self.state_file else { return Ok(None) };
         let earlier = read_json::<LivingAncestor>(path)
             .map_err(|source| Error::HostFile { path: path.clone(), source })?;
-        Ok(earlier.filter(|earlier| earlier.copy == copy && earlier.cluster == self.cluster))
+        Ok(earlier
+            .filter(|it| copy.is_none_or(|copy| it.copy == copy) && it.cluster == self.cluster))
     }
 
     fn remember(&self, found: &LivingAncestor) {
@@ -259,32 +364,11 @@ impl AncestorCheck {
     }
 }
 
-/// The uploads that have arrived in a change archive while it was watched.
-struct UploadWatch {
-    last: Option<Activity>,
-    /// The first upload that arrived. It was stored after the restore, but may have older changes.
-    first_arrival: Option<Activity>,
-    silence: Duration,
-    /// The time since the start of the watch at which it ends.
-    until: Duration,
-}
-
-impl UploadWatch {
-    /// Starts a watch on an archive whose `last` upload has this `age`.
-    const fn new(last: Option<Activity>, age: Duration, silence: Duration) -> Self {
-        Self { last, first_arrival: None, silence, until: silence.saturating_sub(age) }
-    }
-
-    /// Records the archive's last change. Returns `true` if it was made during the watch.
-    fn observe(&mut self, change: Option<Activity>, elapsed: Duration) -> bool {
-        let Some(change) = change.filter(|change| Some(*change) != self.last) else { return false };
-        self.last = Some(change);
-        self.until = elapsed.saturating_add(self.silence).min(WATCH_TIMEOUT);
-
-        // Spooled changes can be minutes apart, so only the time of the arrival is a bound.
-        let arrived_at = self.first_arrival.get_or_insert(change).stored_at;
-        change.follows(&Activity::new(arrived_at, arrived_at))
-    }
+fn unchecked_warning(error: &Error) -> Notice {
+    NoticeKind::ClusterAncestorUnchecked.with(format!(
+        "this cluster was restored, and is now backed up although the check for a running original \
+         kept failing: {error}. If the original still uses this name, see {REHEARSAL_GUIDE}."
+    ))
 }
 
 /// Returns a lower bound for the revision at which a cluster started, or `None` if it may have
@@ -298,6 +382,18 @@ fn restored_revision(revision: Revision, index: RaftIndex) -> Option<Revision> {
 /// shows that this host's clock is behind, and so proves nothing.
 fn follows_start(backup: Activity, started_at: DateTime<Utc>, now: DateTime<Utc>) -> bool {
     backup.clearly_follows(started_at) && !backup.clearly_follows(now)
+}
+
+/// Like [`has_snapshot`], with a new listing.
+async fn lists_snapshot(
+    repository: &Repository,
+    cluster: &ClusterName,
+    (cluster_id, first_revision): (ClusterId, Revision),
+    now: DateTime<Utc>,
+) -> Result<bool, Error> {
+    let listing = repository.list(cluster).await?;
+    let recent = RecentSnapshots::new(repository, cluster, &listing, now);
+    has_snapshot(&recent, cluster_id, first_revision).await
 }
 
 /// Returns `true` if an etcd cluster that started at `first_revision` has a snapshot, however old.
@@ -327,35 +423,36 @@ mod tests {
         DateTime::UNIX_EPOCH + TimeDelta::seconds(second)
     }
 
-    #[test]
-    fn watch_ends_with_a_new_change_or_with_silence() {
-        // The seconds at which changes were received and stored, from the start of the watch. Then
-        // whether the ancestor is running, and the second at which the watch ends.
-        type Case = (&'static str, &'static [(i64, i64)], (bool, u64));
-        let cases: [Case; 6] = [
-            ("it ended long ago", &[(-99, -98)], (false, 0)),
-            ("it has just ended", &[(-5, -4)], (false, 7)),
-            ("its last upload arrives", &[(-5, -4), (-1, 1)], (false, 12)),
-            ("a spool arrives", &[(-900, -1), (-600, 1), (-300, 2), (-3, 3)], (false, 14)),
-            ("it goes on", &[(-5, -4), (-1, 1), (4, 6)], (true, 6)),
-            ("it goes on after a spool", &[(-900, -1), (-600, 1), (-3, 3), (7, 8)], (true, 8)),
+    #[tokio::test(start_paused = true)]
+    async fn failing_check_holds_back_automatic_saves_for_five_minutes() {
+        let failed = || Err(Error::NoResponse);
+        let source = std::io::ErrorKind::PermissionDenied.into();
+        let unreadable_record = Err(Error::HostFile { path: STATE_FILE.into(), source });
+        // The seconds since the last attempt, the etcd cluster, the result and the decision.
+        let attempts = [
+            (0, 1, failed(), "fail"),
+            (299, 1, failed(), "fail"),
+            (1, 1, failed(), "warn"),
+            (0, 1, unreadable_record, "fail"),
+            (0, 2, failed(), "fail"),
+            (300, 2, Ok(None), "save"),
+            (0, 2, failed(), "fail"),
         ];
-        for (name, uploads, expected) in cases {
-            let last_at = |elapsed: Duration| {
-                let now = elapsed.as_secs().cast_signed();
-                let last = uploads.iter().rfind(|(_, stored_at)| *stored_at <= now);
-                last.map(|(at, stored_at)| Activity::new(time(*at), time(*stored_at)))
+
+        let failures = FailedChecks::default();
+        let check = |initiator| {
+            AncestorCheck::new(&Settings::default(), initiator).with_failures(failures.clone())
+        };
+        for (index, (seconds, copy, found, expected)) in attempts.into_iter().enumerate() {
+            sleep(Duration::from_secs(seconds)).await;
+            let decision = match check(Initiator::Automatic).decide(ClusterId(copy), found) {
+                Ok(Some(notice)) if notice.is(NoticeKind::ClusterAncestorUnchecked) => "warn",
+                Ok(_) => "save",
+                Err(_) => "fail",
             };
-            let age = Duration::from_secs(uploads[0].1.unsigned_abs());
-            let mut elapsed = Duration::ZERO;
-            let mut watch = UploadWatch::new(last_at(elapsed), age, Duration::from_secs(11));
-            let mut is_running = false;
-            while !is_running && elapsed < watch.until {
-                elapsed += POLL_INTERVAL;
-                is_running = watch.observe(last_at(elapsed), elapsed);
-            }
-            assert_eq!((is_running, elapsed.as_secs()), expected, "{name}");
+            assert_eq!(decision, expected, "attempt {index}");
         }
+        assert_eq!(check(Initiator::Operator).decide(ClusterId(2), failed()).unwrap(), None);
     }
 
     #[test]
@@ -389,9 +486,9 @@ mod tests {
         let path = directory.path().join(STATE_FILE);
         let mut check = AncestorCheck::new(&Settings::default(), Initiator::Automatic);
         check.state_file = Some(path.clone());
-        assert_eq!(check.recall(ClusterId(1)).unwrap(), None);
+        assert_eq!(check.recall(None).unwrap(), None);
 
         std::fs::create_dir(path).unwrap();
-        assert!(matches!(check.recall(ClusterId(1)), Err(Error::HostFile { .. })));
+        assert!(matches!(check.recall(None), Err(Error::HostFile { .. })));
     }
 }

@@ -28,7 +28,7 @@ use etcdr_schemas::{
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::backup::ancestor::{AncestorCheck, LivingAncestor};
+use crate::backup::ancestor::AncestorCheck;
 use crate::backup::host_files;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
@@ -235,9 +235,10 @@ pub async fn save_with_check<G: Gate>(
     // include all of them unless the history broke.
     let recent = lineage::read_recent_manifests(repository, &request.cluster, clock()).await;
     let is_first = recent.iter().all(|manifest| manifest.cluster_id != cluster_id);
-    let mut ancestor = None;
-    if let Some((check, status)) = check.zip(source.status()).filter(|_| is_first) {
-        ancestor = Box::pin(check.admit(repository, (&source.options, status), clock())).await?;
+    let mut ancestor_warning = None;
+    if let Some(check) = check.filter(|_| is_first || cluster_id.is_none()) {
+        let member = (&source.options, source.status());
+        ancestor_warning = Box::pin(check.admit(repository, member, clock())).await?;
     }
 
     let health = health::query_health(&source).await;
@@ -269,7 +270,10 @@ pub async fn save_with_check<G: Gate>(
         snapshots.push(context.write_manifest(image, &source, comparison, gate).await?);
     }
     if let Some(first) = snapshots.first_mut() {
-        first.add_notices(ancestor.as_ref().map(LivingAncestor::takeover_warning));
+        first.add_notices(ancestor_warning);
+    }
+    if let Some((check, cluster_id)) = check.zip(cluster_id) {
+        check.end_wait(cluster_id);
     }
     Ok(snapshots)
 }

@@ -58,6 +58,8 @@ notice_kinds! {
     ArchiveSegmentSkipped = "archive.segment_skipped", Warning;
     /// A corrupt base snapshot was skipped.
     ArchiveSnapshotSkipped = "archive.snapshot_skipped", Warning;
+    /// A restored cluster was backed up, although the check for a running original kept failing.
+    ClusterAncestorUnchecked = "cluster.ancestor_unchecked", Warning;
     /// More than one etcd cluster is saving snapshots under the same name.
     ClusterInterleaved = "cluster.interleaved", Warning;
     /// The etcd cluster was not restored from its predecessor.

@@ -1,5 +1,6 @@
 //! Tests that call the library crates directly, most of them against real etcd.
 
+mod ancestor;
 mod hashkv;
 mod listings;
 mod node;

@@ -1,8 +1,8 @@
 //! Offers a choice if this host serves a restored copy of a cluster that is still running.
 
 use etcdr_node::ConnectOptions;
-use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
+use etcdr_schemas::{Diagnose as _, Subcommand};
 
 use super::context::Context;
 use super::probe::connect_options;
@@ -20,9 +20,14 @@ pub(super) async fn find_living_ancestor(
     context: &Context<'_>,
     member: &ConnectOptions,
 ) -> Result<Option<LivingAncestor>, Error> {
-    let repository = open_optional(context.settings).await?;
     // Unlike an agent's search, this one records nothing on the host.
     let check = AncestorCheck::new(context.settings, Initiator::Operator);
+    let repository = match open_optional(context.settings).await {
+        // The agent may have credentials that this process lacks.
+        Err(error) if error.is_permanent() => return check.recall_at(member).await,
+        opened => opened?,
+    };
+
     let search = Box::pin(check.find_at(&repository, member, (context.clock)()));
     let waiting_for = "new changes in the archive, in case the original cluster is running";
     PollTimer::start(context.on_event).run_attempt(waiting_for, search).await

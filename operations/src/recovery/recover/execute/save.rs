@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
-use etcdr_schemas::{Diagnose as _, NoProgress, Notice, NoticeKind, Progress};
+use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
 
 use crate::Error;
 use crate::backup::ancestor::REHEARSAL_GUIDE;
@@ -42,11 +42,10 @@ pub(crate) async fn save_snapshot(
     }
     match Box::pin(find_living_ancestor(context, connect)).await {
         Ok(Some(found)) => return Err(Unsaved::NameInUse(found.to_string())),
-        Err(Error::Repository(error)) if !error.is_permanent() => {
+        // This save would count as an operator's, and take over the name. An agent checks again.
+        Err(error @ (Error::Repository(_) | Error::HostFile { .. })) => {
             return Err(Unsaved::Failed(error.to_string()));
         }
-        Err(error @ Error::HostFile { .. }) => return Err(Unsaved::Failed(error.to_string())),
-        // The agent may have credentials that this process lacks.
         Ok(None) | Err(_) => {}
     }
 
