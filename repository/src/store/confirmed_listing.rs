@@ -15,6 +15,7 @@ use object_store::{
 };
 
 use super::Store;
+use crate::error::StoreFault;
 
 type Entries = BoxStream<'static, Result<ObjectMeta>>;
 
@@ -72,8 +73,13 @@ impl<F: Fn(Option<&Path>) -> Entries> ConfirmedListing<F> {
         if next.is_none() && self.may_have_ended_early() {
             self.previous_len = Some(std::mem::take(&mut self.part_len));
             self.resumed_after.clone_from(&self.greatest_key);
-            self.part = (self.start_part)(self.resumed_after.as_ref());
-            next = self.part.try_next().await?;
+            next = match self.resume().await {
+                // The caller's retry would repeat the whole listing.
+                Err(error) if StoreFault::from_error(&error).is_transient() => {
+                    self.resume().await?
+                }
+                first => first?,
+            };
         }
 
         // A backend that ignores the offset would only repeat itself.
@@ -85,6 +91,12 @@ impl<F: Fn(Option<&Path>) -> Entries> ConfirmedListing<F> {
             self.greatest_key = Some(entry.location.clone());
         }
         Ok(Some(entry))
+    }
+
+    /// Starts a part, and returns its first entry.
+    async fn resume(&mut self) -> Result<Option<ObjectMeta>> {
+        self.part = (self.start_part)(self.resumed_after.as_ref());
+        self.part.try_next().await
     }
 
     /// A part that is shorter than the previous one has not reached a limit of the backend. On a
