@@ -2,10 +2,12 @@
 
 mod activity;
 mod azure;
+pub(crate) mod confirmed_listing;
 pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;
 mod identity;
+mod listing_page;
 mod local;
 pub(crate) mod location;
 pub(crate) mod objects;

@@ -82,6 +82,8 @@ pub enum StoreFault {
     IdentityRefused,
     /// An identity service failed to issue credentials, but a retry may succeed.
     IdentityUnavailable,
+    /// A page of an object listing is marked as truncated, but has no continuation token.
+    TruncatedListing,
 }
 
 /// A failure to get credentials, with its cause.
@@ -401,6 +403,7 @@ const ERROR_CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
         ],
     ),
     (NoCredentials, &["NoCredentials"]),
+    (TruncatedListing, &["TruncatedListing"]),
     (
         Denied,
         &[
@@ -574,7 +577,11 @@ fn classify_response(response: &StoreErrorResponse) -> Option<StoreFault> {
 
     match fault_by_code {
         // The header can be malformed for other reasons, such as a space in the access key.
-        Some(Region) if code == "AuthorizationHeaderMalformed" && !mentions(&["region"]) => {
+        // Garage reports a wrong region as an unexpected scope of the signature.
+        Some(Region)
+            if code == "AuthorizationHeaderMalformed"
+                && !mentions(&["region", "unexpected scope"]) =>
+        {
             Some(Credentials)
         }
         Some(Denied) if describes_object_lock(&message) => Some(Locked),
@@ -681,8 +688,8 @@ const CLOCK_SKEW_FAULT: StoreFaultInfo = permanent_fault(
 );
 const WRONG_REGION_FAULT: StoreFaultInfo = permanent_fault(
     "the bucket is in another region",
-    "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL is set, change it to that \
-     region's endpoint.",
+    "Set AWS_REGION to the bucket's region. If AWS_ENDPOINT_URL names another region, change it \
+     too.",
 );
 const OBJECT_ARCHIVED_FAULT: StoreFaultInfo = permanent_fault(
     "the object is in an archive storage class",
@@ -706,6 +713,11 @@ const ENDLESS_LISTING_FAULT: StoreFaultInfo = permanent_fault(
     "the storage backend returned an object listing that does not end",
     "Check the storage backend and any gateways in front of it. etcdr cannot determine what the \
      repository contains until the backend lists objects correctly.",
+);
+const TRUNCATED_LISTING_FAULT: StoreFaultInfo = permanent_fault(
+    "the storage backend returned only a part of an object listing",
+    "Use a storage backend or gateway that supports the pagination of ListObjectsV2. To restore \
+     now, copy the repository to a directory with another tool, and pass it with --repository.",
 );
 const WRITE_CONFLICT_FAULT: StoreFaultInfo =
     transient_fault("another request for this object is in progress", "Run the command again.");
@@ -807,6 +819,7 @@ impl StoreFault {
             Self::Exists => OBJECT_EXISTS_FAULT,
             Self::NotAsWritten => WRITE_NOT_APPLIED_FAULT,
             Self::Endless => ENDLESS_LISTING_FAULT,
+            Self::TruncatedListing => TRUNCATED_LISTING_FAULT,
             Self::Conflict => WRITE_CONFLICT_FAULT,
             Self::Slow => THROTTLED_FAULT,
             Self::Full => STORAGE_FULL_FAULT,
@@ -882,6 +895,7 @@ mod tests {
             (403, "RequestTimeTooSkewed", "", Clock, false, "clock"),
             (301, "PermanentRedirect", "", Region, false, "AWS_REGION"),
             (400, "AuthorizationHeaderMalformed", "the region 'a' is wrong", Region, false, "AWS_"),
+            (400, "AuthorizationHeaderMalformed", "unexpected scope", Region, false, "AWS_REGION"),
             (400, "AuthorizationHeaderMalformed", "no Credential", Credentials, false, "secret"),
             (400, "IllegalLocationConstraintException", "", Region, false, "AWS_REGION"),
             (400, "ExpiredToken", "", Expired, false, "Renew"),
