@@ -59,7 +59,8 @@ fn storage_that_never_had_conditional_writes_gets_only_a_note() {
 
     cluster.ctl(&["put", "/a", "archived"]);
     wait_for_archive(&cluster, &agents);
-    assert!(backup.run(&["snapshot", "get", "now", "/a"]).assert_ok().stdout.contains("archived"));
+    let value = backup.run(&["snapshot", "get", "now", "/a"]).assert_ok().stdout.clone();
+    assert_eq!(value.trim_ascii(), b"archived");
 
     let file = backup.path("check.yaml");
     std::fs::write(&file, agent.config.to_string()).unwrap();
