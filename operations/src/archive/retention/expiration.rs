@@ -368,16 +368,53 @@ fn held_segment_ranges(
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Range<usize>> {
     let held_range = |(id, state): (&SnapshotId, &HoldState)| {
-        let HoldState::Holds(hold) = state else { return None };
-        let moments = hold.stream?.moments.filter(|moments| moments.history == history)?;
-        Some(coverage::candidate_segments(segments, id.revision(), moments.last))
+        let last = match state {
+            HoldState::Holds(hold) => {
+                hold.moments().filter(|it| it.history == history).map(|it| it.last).max()?
+            }
+            // It may protect any later change.
+            HoldState::Unreadable(_) => Revision(i64::MAX),
+            HoldState::Expired(_) | HoldState::Vanished | HoldState::Needed => return None,
+        };
+        Some(coverage::candidate_segments(segments, id.revision(), last))
     };
     holds.iter().filter_map(held_range).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use etcdr_repository::holds::holders::merge_holds;
+    use etcdr_schemas::hold::{HeldMoments, Hold, StreamHold};
+
     use super::*;
+
+    #[test]
+    fn every_change_that_a_hold_may_protect_is_kept() {
+        let time = DateTime::UNIX_EPOCH;
+        let id = SnapshotId::new(time, Revision(15), 0);
+        let timeline = |number| HistoryId { cluster_id: ClusterId(1), number };
+        let segments = [1, 11, 21, 31].map(|first| {
+            let cluster = ClusterName::default();
+            ListedSegment::new(&cluster, timeline(0), SegmentKind::Pack, Revision(first), time)
+        });
+        let hold = |number, last| {
+            let moments = Some(HeldMoments { history: timeline(number), last: Revision(last) });
+            let stream = Some(StreamHold { moments, needed_until: None });
+            Hold { stream, of_archive: Some(false), ..new_archive_hold(id, None, time, time) }
+        };
+
+        for (state, expected) in [
+            (HoldState::Holds(hold(0, 25)), Some(1..3)),
+            (HoldState::Holds(hold(1, 25)), None),
+            (HoldState::Expired(hold(0, 25)), None),
+            (HoldState::Holds(merge_holds(hold(0, 25), hold(1, 35))), Some(1..3)),
+            (HoldState::Unreadable(String::new()), Some(1..4)),
+        ] {
+            let holds = BTreeMap::from([(id, state)]);
+            let held = held_segment_ranges(&segments, timeline(0), &holds);
+            assert_eq!(held, Vec::from_iter(expected), "{holds:?}");
+        }
+    }
 
     #[test]
     fn oldest_recovery_point_always_has_a_held_base_snapshot() {
