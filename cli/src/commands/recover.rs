@@ -145,6 +145,8 @@ pub(super) struct Args {
 
     /// Proceed even if the diagnosis recommends something else
     ///
+    /// `--force` is another name for this flag.
+    ///
     /// After a reset, a rollback or a split brain, the diagnosis counts the changes on each side:
     ///
     /// - The counts exclude revision bumps. After a compaction, they are estimates, because the
