@@ -158,8 +158,10 @@ pub(in crate::archive) fn sort_chronologically<T>(
         }
     }
 
+    // The time in a snapshot ID has whole seconds, so the record's own time breaks a tie.
     items.sort_by_key(|item| {
-        (sort_keys.get(&get_record(item).history).copied(), get_record(item).history)
+        let record = get_record(item);
+        (sort_keys.get(&record.history).copied(), record.begun_at, record.history)
     });
 }
 
@@ -192,7 +194,20 @@ mod tests {
             }),
             by: String::new(),
         };
+        let delayed = |mut record: HistoryRecord| {
+            record.begun_at += TimeDelta::milliseconds(300);
+            record
+        };
         let cases = [
+            // Two clusters start a timeline in the same second, the lower ID last.
+            (
+                vec![
+                    record((3, 0), 7, None),
+                    record((5, 0), 8, Some((3, 0))),
+                    delayed(record((3, 1), 8, Some((3, 0)))),
+                ],
+                vec![(3, 0), (5, 0), (3, 1)],
+            ),
             // The last timeline of cluster 1 started while the clock was behind.
             (
                 vec![
