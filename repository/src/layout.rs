@@ -9,11 +9,12 @@ use std::str::FromStr;
 use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
 use etcdr_schemas::manifest::{Codec, Manifest};
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
-use etcdr_schemas::{AuditId, ClusterId, ClusterName, DrillId, MemberId, Revision, SnapshotId};
+use etcdr_schemas::{
+    AuditId, ClusterId, ClusterName, DrillId, MemberId, Revision, Sha256Digest, SnapshotId,
+};
 use object_store::path::Path;
 
 use crate::ballot::Vote;
-
 use crate::newest::Lineage;
 
 #[doc(hidden)]
@@ -746,8 +747,10 @@ pub(crate) fn votes(cluster: &ClusterName) -> Path {
 
 /// Returns the prefix of the votes on the contents of a segment or a timeline record.
 pub(crate) fn votes_for(cluster: &ClusterName, key: &Path) -> Path {
-    let within_archive: Vec<_> = key.as_ref().split('/').skip(2).collect();
-    votes(cluster).join(within_archive.join("_"))
+    // Some S3 servers encode a whole key in one file name, which leaves no room for `key` itself.
+    let mut name = Sha256Digest::of(key.as_ref().as_bytes()).to_string();
+    name.truncate(16);
+    votes(cluster).join(name)
 }
 
 /// Returns the key of a vote in a directory from [`votes_for`].
