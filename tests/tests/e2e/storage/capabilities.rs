@@ -125,9 +125,9 @@ fn upload_checksums_are_sent_if_required_and_omitted_if_rejected() {
         s3.quirks.rejects_condition.store(!has_conditional_writes, Ordering::Relaxed);
 
         let backup = uninitialized_fixture(&s3);
-        let code = if has_conditional_writes { 0 } else { 3 };
         let output = backup.run(&["init", "--recipient", &backup.recipient()]);
-        assert_eq!(output.code, code, "{name}: {output:?}");
+        let has_note = output.stderr.contains(wording("repository.unconditional"));
+        assert_eq!((output.code, has_note), (0, !has_conditional_writes), "{name}: {output:?}");
 
         import(&backup).assert_ok();
         import(&backup).assert_ok();

@@ -6,6 +6,7 @@ use std::path::Path;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::process::{command, run, run_to_exit};
 use etcdr_tests::skip;
+use etcdr_tests::wording::wording;
 
 use crate::one_member_cluster;
 
@@ -55,7 +56,9 @@ int linkat(int from_dir, const char *from, int to_dir, const char *to, int flags
 
 #[test]
 fn share_without_modes_or_hard_links_holds_restorable_snapshots() {
-    for (chmod_error, link_error, code) in [("EPERM", "0", 0), ("EOPNOTSUPP", "EOPNOTSUPP", 3)] {
+    for (chmod_error, link_error, has_note) in
+        [("EPERM", "0", false), ("EOPNOTSUPP", "EOPNOTSUPP", true)]
+    {
         let mut backup = BackupFixture::without_repository();
         let _cluster = one_member_cluster(&mut backup);
         let library = backup.path("share.so");
@@ -66,7 +69,8 @@ fn share_without_modes_or_hard_links_holds_restorable_snapshots() {
         run_to_exit(&mut compiler, SHARE_LIBRARY.as_bytes()).assert_ok();
         backup.set_env("LD_PRELOAD", &library);
 
-        backup.run(&["init", "--recipient", &backup.recipient()]).assert_code(code);
+        let init = backup.run(&["init", "--recipient", &backup.recipient()]).assert_ok();
+        assert_eq!(init.stderr.contains(wording("repository.unconditional")), has_note);
         backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
         backup.run(&["restore", "latest", "--data-dir", &backup.path("restored")]).assert_ok();
     }
