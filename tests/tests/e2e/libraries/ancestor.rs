@@ -83,6 +83,7 @@ async fn save_snapshot(
     let options = StoreOptions { variables: variables.collect(), ..StoreOptions::default() };
     let repository = Repository::open(&s3.url().parse().unwrap(), &options).await.unwrap();
 
+    #[expect(clippy::disallowed_methods, reason = "the binary saved with the real clock")]
     let clock = || std::time::SystemTime::now().into();
     let recipients = Recipients::parse(&[backup.recipient()]).unwrap();
     let request = SaveRequest::new(settings, Some(recipients), 1, "test", clock()).unwrap();
