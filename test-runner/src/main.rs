@@ -80,7 +80,8 @@ fn run_tier(tier: Tier, filters: &[String]) -> Result<ExitCode> {
         Tier::Kube | Tier::Systemd => Vec::new(),
         _ => workspace.suites_for(filters),
     };
-    let build = workspace.build(&suites)?;
+    let may_run_scenarios = suites.is_empty() || tier == Tier::Stale;
+    let build = workspace.build(&suites, may_run_scenarios)?;
     let build_time = started.elapsed();
 
     let inventory = Inventory {

@@ -66,15 +66,19 @@ impl Workspace {
         self.suites.iter().filter(is_needed).collect()
     }
 
-    /// Builds the suites, and the binary unless only the tests of product crates run.
-    pub(crate) fn build<'a>(&self, suites: &'a [&'a Suite]) -> Result<Build<'a>> {
+    /// Builds the suites, and the binary unless only the tests of product crates can run.
+    pub(crate) fn build<'a>(
+        &self,
+        suites: &'a [&'a Suite],
+        may_run_scenarios: bool,
+    ) -> Result<Build<'a>> {
         let (dir, _lock) = self.lock_run_dir()?;
         let build = Build { dir, _lock, suites };
 
         for selection in self.cargo_selections(suites) {
             build.run_cargo(&format!("test --no-run {selection}"))?;
         }
-        if suites.is_empty() || suites.iter().any(|suite| suite.target.name == END_TO_END) {
+        if may_run_scenarios || suites.iter().any(|suite| suite.target.name == END_TO_END) {
             build.run_cargo("build --profile test --workspace --bin etcdr")?;
         }
         Ok(build)
