@@ -49,8 +49,8 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
         let on_failure = |error: &Error| {
             shared.emit_event(&Event::Stream(ArchiveUpdate::Failed(error.to_string())));
         };
-        let may_begin = || may_start_timeline(&shared, &election, &pace).boxed();
-        let take_base = || pace.take(take_base_snapshot(&shared)).boxed();
+        let may_begin = || may_start_timeline(&shared, &election).boxed();
+        let take_base = || take_paced_base_snapshot(&shared, &pace).boxed();
         let prune = || prune::delete_expired_changes(&settings, (shared.clock)()).boxed();
         let fallback = || fallback_members(&shared);
 
@@ -90,16 +90,8 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
     }
 }
 
-async fn may_start_timeline(
-    shared: &SharedState,
-    election: &ArchiveWriterElection,
-    pace: &BaseSnapshotThrottle,
-) -> bool {
-    if shared.living_ancestor().is_some() {
-        pace.reset().await;
-        return false;
-    }
-    election.should_start_timeline(shared).await
+async fn may_start_timeline(shared: &SharedState, election: &ArchiveWriterElection) -> bool {
+    shared.living_ancestor().is_none() && election.should_start_timeline(shared).await
 }
 
 fn report_archive_progress(shared: &SharedState, archived: ArchiveProgress) {
@@ -145,6 +137,19 @@ async fn wait_for_local_member_recovery(shared: &SharedState) {
     if recovery.await.is_err() {
         std::future::pending::<()>().await;
     }
+}
+
+/// Takes a base snapshot if `pace` allows it. The refusal of a restored copy puts no load on etcd,
+/// however long the check took, so it does not delay the archive after a takeover.
+async fn take_paced_base_snapshot(
+    shared: &Arc<SharedState>,
+    pace: &BaseSnapshotThrottle,
+) -> Result<SnapshotId, String> {
+    let result = pace.take(take_base_snapshot(shared)).await;
+    if shared.living_ancestor().is_some() {
+        pace.reset().await;
+    }
+    result
 }
 
 /// Takes the snapshot from which a new timeline starts.
