@@ -14,13 +14,12 @@
 //! |---|---|---|
 //! | `support` | Schedules, the stop signal, webhooks | [`schedule`] |
 //! | `backup_cache` | Reads the objects that a pure decision asks for | |
-//! | `kubernetes` | kubeadm hosts and encryption at rest | [`kubeadm`] |
 //! | `setup` | Opens a repository and decides whether to trust it | [`settings`] |
+//! | `platform` | Detects and controls what runs etcd on this host | [`LocalControlPlane`] |
 //! | `backup` | Adds snapshots to a repository | [`capture::save`] |
 //! | `archive` | The change archive for point-in-time recovery | [`archive`] |
 //! | `snapshots` | Finds and reads individual snapshots | [`resolve`] |
 //! | `management` | Lists, audits, prunes and copies a repository | [`prune`] |
-//! | `platform` | Detects and controls what runs etcd on this host | [`LocalControlPlane`] |
 //! | `recovery` | Restores data and repairs clusters | [`restore`] |
 //! | `readiness` | Installation, checks and drills | [`drill`] |
 //!
@@ -88,7 +87,6 @@ mod backup_cache;
 mod deprecated;
 mod error;
 pub mod exit_code;
-mod kubernetes;
 mod management;
 mod platform;
 mod readiness;
@@ -96,15 +94,15 @@ mod recovery;
 mod setup;
 mod snapshots;
 mod support;
-pub mod systemd;
 
 pub use backup::{ancestor, capture, host_files, import};
 pub use error::{Error, OperationKind};
-pub use kubernetes::kubeadm;
 pub use management::{
     audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline, upkeep,
 };
 pub use platform::LocalControlPlane;
+pub use platform::kubeadm::host as kubeadm;
+pub use platform::systemd::units as systemd;
 pub use readiness::{doctor, drill, install};
 pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};
 pub use setup::{alias, key_pairs, settings, state, trust, write_condition};

@@ -4,13 +4,23 @@
 //! [`member::LocalMember`]. Its [`profile::Profile`] is data, and its [`control::Platform`] has the
 //! phases of a recovery. Neither has defaults, so the compiler lists what a new platform lacks.
 
+use etcdr_repository::HostFile;
+use etcdr_schemas::SnapshotId;
+
+use self::kubeadm::host::Host;
+
 // What the rest of the crate uses.
+pub(crate) mod agent_config;
+pub(crate) mod collection;
 pub(crate) mod control;
 pub(crate) mod detect;
 pub(crate) mod etcd_log;
 pub(crate) mod health;
+pub(crate) mod host_file;
 pub(crate) mod layout;
 pub(crate) mod member;
+pub(crate) mod peer_urls;
+pub(crate) mod pki;
 pub(crate) mod profile;
 pub(crate) mod readdress;
 pub(crate) mod relocation;
@@ -24,7 +34,7 @@ pub(crate) mod swap;
 // The platforms. Only tests and the wrappers of the public API may name one.
 mod k3s;
 pub(crate) mod kubeadm;
-mod systemd;
+pub(crate) mod systemd;
 
 // The hosts on which etcdr only prints the steps.
 pub(crate) mod manual;
@@ -32,3 +42,18 @@ pub(crate) mod server_commands;
 pub(crate) mod unmanaged;
 
 pub use detect::LocalControlPlane;
+
+/// The host files from a snapshot that apply to this host.
+#[derive(Debug, Clone)]
+pub struct SavedFiles {
+    /// The snapshot that the files were saved with.
+    pub snapshot: SnapshotId,
+    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
+    pub host: Option<Host>,
+    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
+    pub files: Vec<HostFile>,
+    /// `true` if another kubeadm host saved the files.
+    pub is_from_other_host: bool,
+    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
+    pub etcd_credentials: Option<[HostFile; 3]>,
+}

@@ -38,7 +38,6 @@ const SYSTEMD_FILES: &[&str] = &[
     "examples/systemd",
     "scripts/dist-deb",
     "scripts/dist-root",
-    "operations/src/systemd*",
     "operations/src/platform*",
     "operations/src/recovery/recover/host*",
 ];

@@ -9,9 +9,9 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
 
+use super::SavedFiles;
 use super::health::HostHealth;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
-use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
 use crate::support::steps::StepRecorder;

@@ -5,16 +5,17 @@ use std::path::{Path, PathBuf};
 use etcdr_node::ConnectOptions;
 use etcdr_repository::HostFile;
 
+use super::SavedFiles;
+use super::kubeadm::host::MANIFESTS;
 use super::kubeadm::pods::StaticPods;
 use super::member::LocalMember;
-use super::saved::{HostView, SavedFiles};
+use super::saved::HostView;
 use super::systemd::search::{find_unit, saved_unit};
+use super::systemd::units::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 use super::unmanaged::{default_data_dir, guess_server};
 use super::{k3s, kubeadm, systemd};
 use crate::Error;
-use crate::kubernetes::kubeadm::MANIFESTS;
 use crate::setup::settings::Settings;
-use crate::systemd::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 
 /// The places in which to look for a member.
 #[derive(Clone, Copy)]

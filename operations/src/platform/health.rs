@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::certificate_expires;
 
+use super::pki::is_shared_across_hosts;
 use super::server_token::is_k3s_or_rke2_token;
-use crate::kubernetes::kubeadm::is_shared_across_hosts;
 
 /// The free space in bytes below which a disk is considered full.
 pub const MIN_FREE_BYTES: u64 = 64 << 20;

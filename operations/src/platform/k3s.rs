@@ -19,28 +19,30 @@ use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
+use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::manifest::Member;
 
 use self::server::{NAME_FILE, Server};
+use super::SavedFiles;
 use super::control::{Admission, Platform, Recovered};
 use super::health::HostHealth;
+use super::layout::DATABASE;
 use super::layout::HostLayout;
 use super::member::LocalMember;
 use super::profile::{ControlPlane, Phrases, Profile, Runner};
 use super::readdress::replacement_command;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
-use super::saved::{HostView, SavedFiles};
+use super::saved::HostView;
 use super::server_token::{BootstrapKeys, TokenStore};
 use super::status::{ServiceCommands, ServiceStatus};
 use super::systemd::control::{UnitControl, write_synced};
 use super::systemd::status;
+use super::systemd::units::{UnitFiles, UnitProblem, UnitSearch, serves_endpoint};
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::DATABASE;
 use crate::support::instructions::instruction_without_host;
 use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
-use crate::systemd::{UnitFiles, UnitProblem, UnitSearch, serves_endpoint};
 
 const CAVEAT: &str = "Recovery on k3s is experimental: it is tested with a stand-in around a real \
     etcd. The alternative is k3s's own cluster reset, in docs/how-to/k3s.md.";
@@ -269,8 +271,9 @@ impl Platform for K3s {
     async fn start_restored(&self) -> Result<(), Error> {
         let server = &self.server;
         if self.is_held() {
-            let database = KeySource::file(&server.unit.settings.data_dir().join(DATABASE))?;
-            if let Some(token) = self.tokens.find(&BootstrapKeys::of_database(database).await?)? {
+            let database = LocalFile::open(&server.unit.settings.data_dir().join(DATABASE))?;
+            let keys = BootstrapKeys::of_database(move || Rows::open(database, None, 1)).await?;
+            if let Some(token) = self.tokens.find(&keys)? {
                 self.tokens.install(&token)?;
             }
             first_start::prepare_files(server, &self.control.journal_dir())?;

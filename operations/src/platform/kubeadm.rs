@@ -7,6 +7,7 @@ pub(crate) mod checklist;
 mod components;
 pub(crate) mod control_plane;
 pub(crate) mod health;
+pub mod host;
 mod issuer;
 mod node_role;
 pub(crate) mod pods;
@@ -21,17 +22,17 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
 
+use self::host::{API_SERVER, ETCD, Host, StaticPod};
 use self::pods::{StaticPods, pod_for_existing_cluster};
 use self::status::POD_LOGS_DIR;
+use super::SavedFiles;
 use super::control::{Admission, Learner, Platform, Recovered};
 use super::health::HostHealth;
 use super::member::LocalMember;
 use super::profile::{ControlPlane, Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
-use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
 use crate::support::wait::EventCallback;
 
 const KUBEADM_FILES: [&str; 6] = [

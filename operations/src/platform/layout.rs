@@ -6,10 +6,15 @@ use std::{fs, io};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::outfile;
 
+use super::host_file;
 use crate::Error;
-use crate::backup::host_files;
-use crate::kubernetes::kubeadm::{API_SERVER, ETCD};
 
+/// The path of the database within a data directory.
+pub const DATABASE: &str = "member/snap/db";
+/// The file name of etcd's static pod manifest.
+pub const ETCD: &str = "etcd.yaml";
+/// The file name of the API server's static pod manifest.
+pub const API_SERVER: &str = "kube-apiserver.yaml";
 /// The maximum number of entries per directory that are searched.
 const MAX_DIR_ENTRIES: usize = 1000;
 
@@ -68,7 +73,7 @@ impl HostLayout {
             outfile::replace(&self.restored_manifests_marker(), b"").map_err(Error::HostWrite)?;
         }
         for file in &missing {
-            let result = host_files::write(file, &self.destination(&file.path));
+            let result = host_file::write(file, &self.destination(&file.path));
             result.map_err(host_file_error(&file.path))?;
         }
         Ok(missing.len())

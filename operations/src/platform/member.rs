@@ -10,10 +10,10 @@ use etcdr_restore_engine::plan::Target;
 use etcdr_schemas::manifest::Member;
 
 use super::control::Platform;
-use super::profile::Profile;
-use crate::kubernetes::kubeadm::{
+use super::peer_urls::{
     format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
 };
+use super::profile::Profile;
 use crate::support::process_settings::is_true;
 use crate::support::this_host;
 

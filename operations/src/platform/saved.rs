@@ -5,25 +5,10 @@ use std::path::{Path, PathBuf};
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{FileContent, HostFile};
-use etcdr_schemas::SnapshotId;
 
+use super::SavedFiles;
+use super::pki::is_authority;
 use super::server_token::{Token, is_k3s_or_rke2_token};
-use crate::kubernetes::kubeadm::{Host, is_authority};
-
-/// The host files from a snapshot that apply to this host.
-#[derive(Debug, Clone)]
-pub struct SavedFiles {
-    /// The snapshot that the files were saved with.
-    pub snapshot: SnapshotId,
-    /// The kubeadm configuration from the saved static pod manifests, if this host saved them.
-    pub host: Option<Host>,
-    /// All saved files if this host saved them, and otherwise only the files that all hosts share.
-    pub files: Vec<HostFile>,
-    /// `true` if another kubeadm host saved the files.
-    pub is_from_other_host: bool,
-    /// The CA certificate, client certificate and key with which the saving host connected to etcd.
-    pub etcd_credentials: Option<[HostFile; 3]>,
-}
 
 /// The files that describe a host.
 pub(crate) enum HostView<'a> {

@@ -6,17 +6,15 @@ use std::path::PathBuf;
 use etcdr_repository::{Error as RepositoryError, HostFile, Identities, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
+use super::SavedFiles;
+use super::agent_config;
 use super::detect::saved_member;
+use super::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
 use super::kubeadm::saved_host;
 use super::member::LocalMember;
-use super::saved::{
-    SavedFiles, find_saved_tls_files, regular_file_content, resolve_saved_symlinks,
-};
+use super::pki::{is_authority, is_shared_across_hosts};
+use super::saved::{find_saved_tls_files, regular_file_content, resolve_saved_symlinks};
 use super::server_token::is_k3s_or_rke2_token;
-use crate::backup::host_files::agent_config;
-use crate::kubernetes::kubeadm::{
-    API_SERVER, ETCD, Host, StaticPod, is_authority, is_shared_across_hosts,
-};
 use crate::support::this_host;
 
 /// A host that a new machine can take over.

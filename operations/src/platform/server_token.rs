@@ -11,15 +11,15 @@ use etcdr_node::Client;
 use etcdr_repository::{FileContent, Identities, Repository};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::outfile;
+use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::pb::etcd::RangeRequest;
-use etcdr_schemas::{ClusterName, Diagnose as _, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ClusterName, Diagnose as _, ReadAt, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::layout::{host_file_error, list_paths_with_prefix};
 use crate::Error;
-use crate::snapshots::get::KeySource;
 use crate::support::instructions::quote_paths;
-use crate::systemd::read_text;
+use crate::support::text_file::read_text;
 
 const KEY_PREFIX: &str = "/bootstrap/";
 const KEY_PREFIX_END: &str = "/bootstrap0";
@@ -102,14 +102,17 @@ fn parse_bootstrap_key(key: &[u8]) -> Option<String> {
 }
 
 impl BootstrapKeys {
-    pub(crate) async fn of_database(source: KeySource) -> Result<Self, Error> {
+    /// Scans the records that `open` returns. That function may block.
+    pub(crate) async fn of_database<R: ReadAt>(
+        open: impl FnOnce() -> etcdr_restore_engine::Result<Rows<R>> + Send + 'static,
+    ) -> Result<Self, Error> {
         let scan = move || {
             let select = |row: RowKey, record: &KeyValue<'_>| {
                 Some(((parse_bootstrap_key(record.key)?, row.tombstone), record.key.len()))
             };
             // Records arrive in revision order, so the last one of each key decides.
             let mut keys = BTreeSet::new();
-            source.open_mvcc_records()?.select(&select, &mut |(key, is_deleted)| {
+            open()?.select(&select, &mut |(key, is_deleted)| {
                 if is_deleted {
                     keys.remove(&key);
                 } else if keys.len() < MAX_KEYS.into() {

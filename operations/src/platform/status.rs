@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use etcdr_node::ProcessStatus;
 
+use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
-use crate::systemd::run_program;
 
 /// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,11 +12,11 @@ use etcdr_repository::{FileContent, HostFile};
 use etcdr_restore_engine::{durable, outfile};
 use serde::{Deserialize, Serialize};
 
+use super::host_file;
 use super::layout::{HostLayout, host_file_error};
 use super::relocation::read_host_file;
 use super::saved::regular_file_content;
 use crate::Error;
-use crate::backup::host_files;
 use crate::setup::state;
 
 const MAX_RECORD_BYTES: u64 = 64 << 20;
@@ -148,7 +148,7 @@ fn replace(path: &Path, file: Option<&HostFile>) -> Result<(), Error> {
     let temporary = path.with_file_name(".etcdr-swap");
     let result = remove(&temporary).and_then(|()| match file {
         Some(file) => {
-            host_files::write(file, &temporary).and_then(|()| durable::rename(&temporary, path))
+            host_file::write(file, &temporary).and_then(|()| durable::rename(&temporary, path))
         }
         None => remove(path),
     });

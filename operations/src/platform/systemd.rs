@@ -6,6 +6,7 @@ mod obstacles;
 mod relocation;
 pub(super) mod search;
 pub(super) mod status;
+pub mod units;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,18 +18,18 @@ use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
 
 use self::control::UnitControl;
+use self::units::{Unit, serves_endpoint};
+use super::SavedFiles;
 use super::control::{Admission, Learner, Platform, Recovered};
 use super::health::HostHealth;
+use super::layout::DATABASE;
 use super::layout::HostLayout;
 use super::member::LocalMember;
 use super::profile::{Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
-use super::saved::SavedFiles;
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::snapshots::resolve::DATABASE;
 use crate::support::wait::EventCallback;
-use crate::systemd::{Unit, serves_endpoint};
 
 const KUBERNETES_ADVICE: &str = "Start the API servers. Then restart every controller manager, \
     scheduler and kubelet, because their caches are newer than the restored data";

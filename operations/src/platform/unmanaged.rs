@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::saved::SavedFiles;
+use super::SavedFiles;
 use super::server_commands::ServerCommands;
 use super::server_token::is_k3s_or_rke2_token;
 

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use crate::kubernetes::kubeadm::MANIFESTS;
+use crate::kubeadm::MANIFESTS;
 use crate::platform::detect::{Detection, MemberSearch, detect};
 use crate::platform::saved::HostView;
-use crate::systemd::{UnitProblem, is_systemd_running, run_program};
+use crate::support::program::run_program;
+use crate::systemd::{UnitProblem, is_systemd_running};
 
 pub(super) async fn is_in_use(unit: &str) -> bool {
     run_program("systemctl", &["is-active", unit]).await.is_ok()

@@ -15,7 +15,7 @@ use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ClusterName, Notice};
 use futures_util::future::LocalBoxFuture;
 
-use crate::backup::host_files::agent_config::CONFIG_PATH;
+use crate::platform::agent_config::CONFIG_PATH;
 use crate::recovery::recover::Event;
 use crate::{Clock, Error};
 

@@ -10,14 +10,14 @@
 use etcdr_schemas::report::{Instead, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
-use crate::backup::host_files::agent_config;
 use crate::exit_code::with_warnings;
+use crate::platform::agent_config;
 use crate::support::steps::StepRecorder;
 
 pub use crate::Error;
 pub use crate::error::recover::RecoverError;
+pub use crate::platform::SavedFiles;
 pub use crate::platform::health::MIN_FREE_BYTES;
-pub use crate::platform::saved::SavedFiles;
 pub use crate::snapshots::resolve::DATABASE;
 pub use crate::support::wait::Event;
 

@@ -26,7 +26,7 @@ pub use crate::Error;
 use crate::archive::{Finder, FoundMoment};
 use crate::support::file_stamp::FileStamp;
 
-pub use crate::kubernetes::at_rest::EncryptionConfig;
+pub use crate::support::at_rest::EncryptionConfig;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

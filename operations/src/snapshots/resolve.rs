@@ -31,11 +31,11 @@ mod lookup;
 mod query;
 mod selection;
 
+pub use crate::platform::layout::DATABASE;
 pub use access::encrypted;
 use depth::Depth;
 pub use depth::{BuildOptions, Locate};
 pub use keys::{FoundKeys, Keys};
-pub use local::DATABASE;
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub use lookup::{LeftBehind, Lookup};
 pub(crate) use query::base_snapshot_warnings;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use chrono::{DateTime, Utc};
 
 use super::server::{GENERATED_CONFIG, NAME_FILE, NODE_PASSWORD, SQLITE_FILE, Server};
+use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
-use crate::platform::saved::SavedFiles;
 use crate::platform::server_token::TokenStore;
 use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
 use crate::support::instructions::quote_paths;

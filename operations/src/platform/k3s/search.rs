@@ -3,8 +3,8 @@
 use etcdr_repository::HostFile;
 
 use super::server::Server;
-use crate::platform::saved::SavedFiles;
-use crate::systemd::{UnitFiles, UnitProblem, UnitSearch};
+use crate::platform::SavedFiles;
+use crate::platform::systemd::units::{UnitFiles, UnitProblem, UnitSearch};
 
 const SQLITE_REASON: &str =
     "it keeps its data in SQLite. k3s migrates that to etcd if you add --cluster-init";

@@ -11,9 +11,9 @@ use super::settings::ServerSettings;
 use crate::platform::readdress::first_address;
 use crate::platform::server_commands::ServerCommands;
 use crate::platform::server_token::Token;
+use crate::platform::systemd::units::{Service, Unit, UnitError, UnitFiles};
 use crate::support::process_settings::ProcessSettings;
 use crate::support::this_host::default_address;
-use crate::systemd::{Service, Unit, UnitError, UnitFiles};
 
 /// The files in which a server records its member's name and settings.
 pub(super) const NAME_FILE: &str = "db/etcd/name";

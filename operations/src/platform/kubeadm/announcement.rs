@@ -9,7 +9,7 @@ use etcdr_schemas::report::RecoverInstruction;
 use serde_json::{Value, json};
 
 use super::api_server::ApiServerClient;
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::kubeadm::host::Host;
 use crate::platform::readdress::{contains_address, replace_addresses, replacement_command};
 use crate::platform::relocation::{MoveChecklist, Moved};
 use crate::support::wait::PollTimer;

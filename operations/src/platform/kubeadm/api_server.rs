@@ -12,7 +12,7 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Certificate, Client, Identity, StatusCode, Url};
 use serde_json::Value;
 
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::kubeadm::host::Host;
 use crate::support::go_yaml;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use etcdr_repository::HostFile;
 use serde_json::Value;
 
 use super::pods::StaticPods;
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::kubeadm::host::Host;
 use crate::platform::relocation::{Move, MoveObstacle, text_of};
 use crate::support::go_yaml;
 

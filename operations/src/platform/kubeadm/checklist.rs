@@ -6,7 +6,7 @@ use etcdr_repository::BoxError;
 use serde_json::Value;
 
 use super::api_server::ApiServerClient;
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::kubeadm::host::Host;
 use crate::support::instructions::format_abbreviated_list;
 
 /// The maximum number of objects of each kind to check.

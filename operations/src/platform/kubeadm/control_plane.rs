@@ -12,8 +12,8 @@ use super::node_role::restore_role;
 use super::pods::StaticPods;
 use crate::Error;
 use crate::error::recover::unconfirmed_recovery_error;
-use crate::kubernetes::kubeadm::Host;
 use crate::platform::control::Recovered;
+use crate::platform::kubeadm::host::Host;
 use crate::platform::startup::wait_while_starting;
 use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::ProcessFilter;
 
-use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host, StaticPod};
+use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
+use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
 use crate::platform::layout::list_paths_with_prefix;
-use crate::platform::saved::SavedFiles;
 
 /// Completes the findings about this host's files and the `saved` ones.
 pub(super) fn examine_files(

@@ -15,11 +15,12 @@ use serde_json::json;
 use super::certificates::{DueCertificate, KUBECONFIGS, embedded, find_due, first_user, pki_dir};
 use super::pods::StaticPods;
 use crate::Error;
-use crate::kubernetes::kubeadm::Host;
+use crate::platform::kubeadm::host::Host;
 use crate::platform::layout::host_file_error;
 use crate::platform::readdress::replace_addresses;
 use crate::platform::relocation::{Move, MoveObstacle, text_of, with_text};
-use crate::systemd::{read_text, run_program};
+use crate::support::program::run_program;
+use crate::support::text_file::read_text;
 
 /// The first minor version of kubeadm that reads `v1beta4`.
 const FIRST_V1BETA4_MINOR: u32 = 31;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::certificates::{KUBECONFIGS, find_due};
 use super::pods::StaticPods;
 use super::status::{KUBELET_CONFIG, KUBELET_FLAGS};
-use crate::kubernetes::kubeadm::{API_SERVER, ETCD, Host};
+use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host};
 use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
 
 const MANIFESTS: [&str; 4] =

@@ -8,12 +8,12 @@ use etcdr_node::{ProcessFilter, ProcessStatus};
 use serde_json::Value;
 use tokio::net::UnixStream;
 
-use crate::kubernetes::kubeadm::{ETCD, Host};
 use crate::platform::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
+use crate::platform::kubeadm::host::{ETCD, Host};
 use crate::platform::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
 use crate::support::go_yaml;
 use crate::support::response_timeout::response_timeout;
-use crate::systemd::read_text;
+use crate::support::text_file::read_text;
 
 pub(super) const POD_LOGS_DIR: &str = "/var/log/pods";
 pub(super) const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";

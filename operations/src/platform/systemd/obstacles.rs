@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 use etcdr_schemas::message::quote;
 
 use crate::platform::status::{QUERY_TIMEOUT, StartObstacle, query};
+use crate::platform::systemd::units::Unit;
 use crate::support::instructions::quote_paths;
+use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
-use crate::systemd::{Unit, run_program};
 
 const PROPERTIES: &str = "--property=LoadState,ActiveState,Result,Requires,Requisite,BindsTo,\
     ExecMainStatus,ExecStartPre,ConditionResult,ConditionTimestampMonotonic";

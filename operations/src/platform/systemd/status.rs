@@ -8,12 +8,13 @@ use etcdr_schemas::message::quote;
 
 use super::obstacles::find_start_obstacle;
 use crate::platform::etcd_log::last_error_in_journal;
+use crate::platform::layout::DATABASE;
 use crate::platform::status::{
     ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceCommands, ServiceStatus, query,
 };
-use crate::snapshots::resolve::DATABASE;
+use crate::platform::systemd::units::Unit;
+use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
-use crate::systemd::{Unit, run_program};
 
 /// The time before a restart within which an error counts as that of the previous attempt.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(120);

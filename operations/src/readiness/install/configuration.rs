@@ -16,7 +16,7 @@ use super::paths::{
 };
 use super::probe::HostFacts;
 use crate::Error;
-use crate::backup::host_files::agent_config::CONFIG_PATH;
+use crate::platform::agent_config::CONFIG_PATH;
 use crate::setup::settings::Settings;
 use crate::support::yaml_edit::{self, scalar};
 

@@ -16,7 +16,8 @@ use super::error::{failure, refusal};
 use super::user::{self, USER};
 use crate::Error;
 use crate::recovery::recover::Event;
-use crate::systemd::{missing_mount, run_program};
+use crate::support::program::run_program;
+use crate::systemd::missing_mount;
 
 /// Reads the file `$0` if it exists, and prints the owner of a new file.
 const TEST_SCRIPT: &str = r#"[ ! -e "$0" ] || cat "$0" >/dev/null

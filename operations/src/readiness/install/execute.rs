@@ -14,9 +14,9 @@ use super::storage::ENVIRONMENT_PATH;
 use super::units::AGENT_UNIT;
 use super::{Context, Request, confirm, rehearsal};
 use crate::Error;
-use crate::backup::host_files::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
+use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
 use crate::setup::settings::Settings;
-use crate::systemd::run_program;
+use crate::support::program::run_program;
 
 /// An installation whose checks have passed.
 pub(super) struct Installation<'a> {

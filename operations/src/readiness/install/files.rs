@@ -11,7 +11,7 @@ use super::storage::plan_environment;
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_file, unit_word};
 use super::{Request, Sandbox, sandbox_watch};
 use crate::Error;
-use crate::backup::host_files::agent_config::CONFIG_PATH;
+use crate::platform::agent_config::CONFIG_PATH;
 
 /// Returns the files in the order of writing, in which each follows those that it names.
 pub(super) fn plan_files(

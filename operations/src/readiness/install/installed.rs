@@ -10,7 +10,7 @@ use super::changes::read_existing_text;
 use super::error::refusal;
 use super::{EtcdAccess, Request};
 use crate::Error;
-use crate::backup::host_files::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
+use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
 use crate::support::yaml_edit;
 
 /// The configuration of an earlier installation.

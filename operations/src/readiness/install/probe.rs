@@ -19,10 +19,11 @@ use super::storage::{Credentials, installed_variables, read_secret};
 use super::units::{AGENT_UNIT, Program, unit_path};
 use super::{Context, Request, Sandbox};
 use crate::Error;
-use crate::backup::host_files::agent_config::CONFIG_PATH;
+use crate::platform::agent_config::CONFIG_PATH;
 use crate::platform::member::LocalMember;
 use crate::setup::settings::Settings;
-use crate::systemd::{run_program, unit_using_port};
+use crate::support::program::run_program;
+use crate::systemd::unit_using_port;
 
 /// The facts about this host, and the contents of the files that the request names.
 pub(super) struct HostFacts {

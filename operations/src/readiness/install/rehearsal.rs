@@ -9,8 +9,10 @@ use etcdr_schemas::report::{Checked, ConfigCheckReport};
 use super::changes::{FileKind, Owner, PlannedFile, replace_path};
 use super::paths::HIDING_DROP_IN_PATH;
 use super::units::{AGENT_UNIT, PACKAGED_UNITS_DIR};
-use crate::backup::host_files::agent_config::CONFIG_PATH;
-use crate::systemd::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR, read_text, run_program};
+use crate::platform::agent_config::CONFIG_PATH;
+use crate::support::program::run_program;
+use crate::support::text_file::read_text;
+use crate::systemd::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR};
 
 /// Turns the agent's unit into one that runs once, and leaves a running agent's socket alone.
 const OVERRIDES: &str = "[Service]\nType=oneshot\nRestart=no\nWatchdogSec=0\nTimeoutStartSec=150\n\

@@ -7,7 +7,7 @@ use super::Context;
 use super::changes::{previous_path, read_existing, remove_if_present};
 use super::units::{PACKAGED_UNITS_DIR, unit_path};
 use crate::recovery::recover::Event;
-use crate::systemd::run_program;
+use crate::support::program::run_program;
 
 /// Returns those of `paths` that exist, with the previous versions that an update kept.
 pub(super) fn select_existing(paths: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {

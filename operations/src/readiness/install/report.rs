@@ -9,7 +9,7 @@ use super::configuration::RETENTION;
 use super::paths::DRILL_KEY_PATH;
 use super::probe::HostFacts;
 use super::{Context, Request, Sandbox};
-use crate::backup::host_files::agent_config::RESTORED_CONFIG_PATH;
+use crate::platform::agent_config::RESTORED_CONFIG_PATH;
 
 pub(super) fn describe_plan(
     request: &Request,

@@ -16,7 +16,8 @@ use super::changes::PlannedFile;
 use super::paths::{HEADER, STATE_DIR};
 use super::rehearsal::read_agent_unit;
 use super::units::{AGENT_UNIT, unit_file};
-use crate::systemd::{run_program, split_words};
+use crate::support::program::run_program;
+use crate::systemd::split_words;
 
 mod hiding;
 mod mounts;

@@ -11,7 +11,7 @@ use super::error::refusal;
 use super::units::unit_file;
 use crate::Error;
 use crate::setup::settings::Settings;
-use crate::systemd::read_text;
+use crate::support::text_file::read_text;
 
 /// The variables of a shell that change how the storage backend is reached.
 pub const NETWORK_VARIABLES: [&str; 10] = [

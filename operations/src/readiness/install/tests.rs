@@ -17,7 +17,7 @@ use super::paths::{DRILL_KEY_PATH, HEARTBEAT_PATH, PUBLIC_KEY_PATH, SIGNING_KEY_
 use super::probe::HostFacts;
 use super::storage::Credentials;
 use super::{EtcdAccess, Request, Sandbox};
-use crate::kubernetes::kubeadm::{Host, StaticPod};
+use crate::kubeadm::{Host, StaticPod};
 use crate::platform::kubeadm;
 
 fn host() -> HostFacts {

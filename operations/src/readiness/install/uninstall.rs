@@ -16,7 +16,7 @@ use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_path};
 use super::{Context, probe, removal};
 use crate::Error;
-use crate::backup::host_files::agent_config::CONFIG_PATH;
+use crate::platform::agent_config::CONFIG_PATH;
 
 pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<InstallReport, Error> {
     probe::check_host(context).await?;

@@ -1,7 +1,7 @@
 //! Finds or creates the user that runs the services.
 
 use super::changes::Owner;
-use crate::systemd::run_program;
+use crate::support::program::run_program;
 
 pub(super) const USER: &str = "etcdr";
 

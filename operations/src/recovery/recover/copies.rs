@@ -10,7 +10,7 @@ use super::probe::facts::RecoveryFacts;
 use super::request::RecoveryRequest;
 use crate::Error;
 use crate::backup::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
-use crate::backup::host_files::agent_config;
+use crate::platform::agent_config;
 use crate::setup::settings::secondaries::open_optional;
 use crate::support::instructions::instruction_without_host;
 use crate::support::wait::PollTimer;

@@ -29,7 +29,7 @@ use super::report::findings;
 use super::request::RecoveryRequest;
 use super::{Outcome, confirm};
 use crate::Error;
-use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::platform::health::HostHealth;
 use crate::platform::kubeadm::api_server::ApiServerClient;
 use crate::platform::kubeadm::pods::StaticPods;

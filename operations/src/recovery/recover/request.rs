@@ -9,7 +9,7 @@ use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
-use crate::kubernetes::kubeadm::MANIFESTS;
+use crate::kubeadm::MANIFESTS;
 use crate::support::skipped::SkippedData;
 
 /// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.

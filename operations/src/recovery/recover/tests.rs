@@ -28,10 +28,10 @@ use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
-use crate::kubernetes::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::kubeadm::{Host, MANIFESTS, StaticPod};
+use crate::platform::SavedFiles;
 use crate::platform::kubeadm;
 use crate::platform::member::LocalMember;
-use crate::platform::saved::SavedFiles;
 use crate::recovery::records::RecordEvidence;
 
 mod causes;

@@ -14,9 +14,7 @@ use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::MakeFile;
-
-/// The path of the database within a data directory.
-pub const DATABASE: &str = "member/snap/db";
+use crate::platform::layout::DATABASE;
 
 /// A database file that supports random access: either the original or a temporary unpacked copy.
 pub(super) enum PlainDatabaseFile {

@@ -12,7 +12,8 @@ use super::target::{Binding, BoundPath, Target};
 use crate::readiness::install::changes::{FileKind, PlannedFile, remove_if_present};
 use crate::readiness::install::paths::{HIDING_DROP_IN_PATH, STATE_DIR};
 use crate::readiness::install::units::{AGENT_UNIT, unit_word};
-use crate::systemd::{read_text, run_program};
+use crate::support::program::run_program;
+use crate::support::text_file::read_text;
 
 /// Makes the next start of the agent hide the unusable shares in `view`, and no others.
 pub(super) async fn hide_unusable_shares(

@@ -17,7 +17,8 @@ use crate::readiness::install::error::failure_with;
 use crate::readiness::install::store::keep_local_state;
 use crate::recovery::recover::Event;
 use crate::setup::settings::Settings;
-use crate::systemd::{RUNTIME_UNITS_DIR, run_program};
+use crate::support::program::run_program;
+use crate::systemd::RUNTIME_UNITS_DIR;
 
 const RETRY_ADVICE: &str = "Fix the cause, and run the same command again.";
 const MAX_SHOWN_LINES: &str = "--lines=16";

@@ -17,8 +17,8 @@ use crate::management::timeline::read_latest;
 use crate::readiness::install::changes::read_existing_text;
 use crate::readiness::install::error::{during, failure_with, refusal};
 use crate::setup::settings::Settings;
+use crate::support::text_file::read_text;
 use crate::support::webhook;
-use crate::systemd::read_text;
 
 /// The default of `--max-age`, which allows for one snapshot a day.
 const DEFAULT_MAX_AGE: Span = Span(Duration::from_secs(26 * 3600));

@@ -9,8 +9,9 @@ use etcdr_schemas::{ClusterId, Revision};
 
 use super::RecoveryRun;
 use crate::Error;
-use crate::backup::host_files::{self, agent_config};
+use crate::backup::host_files;
 use crate::error::recover::unconfirmed_recovery_error;
+use crate::platform::agent_config;
 use crate::platform::detect::detect;
 use crate::platform::member::LocalMember;
 use crate::platform::readdress::{

@@ -10,7 +10,7 @@ use etcdr_restore_engine::{durable, outfile};
 
 use super::journal::{Journal, RecoveryPhase};
 use crate::Error;
-use crate::kubernetes::kubeadm::{ETCD, Host};
+use crate::kubeadm::{ETCD, Host};
 use crate::platform::kubeadm::pods::StaticPods;
 use crate::platform::layout::{HostLayout, host_file_error};
 use crate::platform::member::LocalMember;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
 use super::relocation::MoveRecord;
-use crate::kubernetes::kubeadm::Host;
+use crate::kubeadm::Host;
 use crate::recovery::recover::request::JoinOptions;
 use crate::setup::settings::Settings;
 use crate::setup::state;

@@ -9,8 +9,8 @@ use etcdr_schemas::message::quote;
 
 use super::admission::{cannot_join_error, query_membership};
 use crate::Error;
-use crate::kubernetes::kubeadm::has_any_peer_url;
 use crate::platform::member::LocalMember;
+use crate::platform::peer_urls::has_any_peer_url;
 use crate::recovery::recover::probe::members::query_member_state;
 use crate::support::wait::{EventCallback, PollTimer};
 

@@ -286,7 +286,8 @@ async fn check_keys(
 ) -> Result<Option<Token>, Error> {
     // With its token, such a server takes the keys of the Secrets from the data itself.
     if let Some(tokens) = facts.tokens() {
-        let keys = BootstrapKeys::of_database(data.await?).await?;
+        let data = data.await?;
+        let keys = BootstrapKeys::of_database(move || data.open_mvcc_records()).await?;
         return find_token(context, facts, tokens, &keys).await.map(Some);
     }
     if facts.control_plane().is_some_and(|it| it.has_api_server) {

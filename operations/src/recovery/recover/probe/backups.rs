@@ -19,11 +19,12 @@ use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
     forked_changes, last_mass_deletion, read_loss_before,
 };
-use crate::kubernetes::kubeadm::{Host, has_any_peer_url};
+use crate::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
+use crate::platform::SavedFiles;
 use crate::platform::member::LocalMember;
-use crate::platform::saved::SavedFiles;
+use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{cluster_uid, members_of};

@@ -6,7 +6,7 @@ use etcdr_schemas::Revision;
 
 use super::facts::RecoveryFacts;
 use super::replay::try_wal_replay;
-use crate::kubernetes::kubeadm::has_any_peer_url;
+use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::unmanaged::DEFAULT_DATA_DIRS;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplayState};

@@ -7,11 +7,11 @@ use etcdr_node::verifies_etcd_certificates;
 use etcdr_restore_engine::restore::free_space;
 
 use super::writable::refuses_writes;
-use crate::backup::host_files::agent_config;
+use crate::platform::SavedFiles;
+use crate::platform::agent_config;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::layout::HostLayout;
 use crate::platform::member::LocalMember;
-use crate::platform::saved::SavedFiles;
 use crate::systemd::missing_mount;
 
 /// Examines this host, and compares its files with the `saved` files from a snapshot.

@@ -7,8 +7,8 @@ use etcdr_schemas::manifest::Member;
 
 use super::facts::RecoveryFacts;
 use super::members::{MemberState, MemberStatus, Peer, is_same_host};
-use crate::kubernetes::kubeadm::has_any_peer_url;
 use crate::platform::member::LocalMember;
+use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::readdress::first_address;
 use crate::platform::saved_search::is_same_host_name;
 use crate::recovery::recover::host::relocation::{Proposal, peer_address};

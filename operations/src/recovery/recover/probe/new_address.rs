@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use crate::platform::relocation::MoveObstacle;
+use crate::support::program::run_program;
 use crate::support::this_host;
-use crate::systemd::run_program;
 
 /// The starts of the names of the interfaces that container networks create.
 const CONTAINER_INTERFACES: [&str; 13] = [

@@ -4,7 +4,7 @@ use etcdr_schemas::Subcommand;
 use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::report::RecoverInstruction;
 
-use crate::kubernetes::kubeadm::has_any_peer_url;
+use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::relocation::MoveObstacle;
 use crate::recovery::recover::host::relocation::{MoveRecord, Proposal, Relocation};
 use crate::recovery::recover::probe::facts::RecoveryFacts;

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use etcdr_node::ProcessFilter;
 use etcdr_schemas::config::Config;
 
-use super::files::{UnitFiles, read_text};
+use super::files::UnitFiles;
 use super::unit::{Unit, real};
 use crate::support::process_settings::ProcessSettings;
+use crate::support::text_file::read_text;
 use crate::support::this_host;
 
 /// The units that are assumed to run etcd, even if their command does not show it.

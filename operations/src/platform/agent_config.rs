@@ -5,8 +5,8 @@ use std::path::Path;
 use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
+use crate::support::text_file::read_text;
 use crate::support::yaml_edit;
-use crate::systemd::read_text;
 
 const CONFIG_DIR: &str = "/etc/etcdr";
 pub(crate) const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
@@ -23,7 +23,7 @@ fn find_alone(files: &mut [HostFile]) -> Option<&mut HostFile> {
 }
 
 /// Removes the secrets from the configuration, or all of its text if it cannot be edited.
-pub(super) fn remove_secrets(files: &mut [HostFile]) {
+pub(crate) fn remove_secrets(files: &mut [HostFile]) {
     let Some(HostFile { content: FileContent::Bytes(bytes), .. }) = find_alone(files) else {
         return;
     };

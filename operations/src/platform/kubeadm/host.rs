@@ -5,26 +5,28 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use etcdr_node::{ConnectOptions, ProcessFilter};
-use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::EncryptionKey;
 
-use crate::kubernetes::at_rest::EncryptionConfig;
+use crate::platform::peer_urls::{
+    format_initial_cluster, parse_initial_cluster, parse_listen_address,
+};
+use crate::platform::pki::is_shared_across_hosts;
+use crate::support::at_rest::EncryptionConfig;
 
 mod static_pod;
 
 pub use static_pod::StaticPod;
 
+pub use crate::platform::layout::{API_SERVER, ETCD};
+pub use crate::platform::pki::is_authority;
+
 /// kubeadm's directory of static pod manifests.
 pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
-/// The file name of etcd's static pod manifest.
-pub const ETCD: &str = "etcd.yaml";
-/// The file name of the API server's static pod manifest.
-pub const API_SERVER: &str = "kube-apiserver.yaml";
 
 /// The configuration of a control-plane host, according to its static pod manifests.
 #[derive(Debug, Clone)]
@@ -230,38 +232,6 @@ impl Host {
     }
 }
 
-/// Returns the value of `--initial-cluster` for one member with comma-separated `peer_urls`.
-pub(crate) fn format_initial_cluster(name: &str, peer_urls: &str) -> String {
-    peer_urls.split(',').map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
-}
-
-/// Returns `true` if `member` has one of the comma-separated `peer_urls`.
-pub(crate) fn has_any_peer_url(member: &Member, peer_urls: &str) -> bool {
-    peer_urls.split(',').any(|wanted| member.peer_urls.iter().any(|url| url == wanted))
-}
-
-/// Returns the members in a value of `--initial-cluster`, with the client port of `endpoint`.
-pub(crate) fn parse_initial_cluster(pairs: &str, endpoint: &str) -> Vec<Member> {
-    let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
-    let parse_member = |pair: &str| {
-        let (name, url) = pair.split_once('=')?;
-        Some(Member {
-            id: MemberId(0),
-            name: name.to_owned(),
-            peer_urls: vec![url.to_owned()],
-            client_urls: vec![format!("{}:{port}", url.rsplit_once(':')?.0)],
-            learner: false,
-        })
-    };
-    pairs.split(',').filter_map(parse_member).collect()
-}
-
-/// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.
-pub(crate) fn parse_listen_address(url: &str) -> Option<SocketAddr> {
-    let (_, address) = url.trim_end_matches('/').split_once("://")?;
-    address.replace("localhost", &Ipv4Addr::LOCALHOST.to_string()).parse().ok()
-}
-
 /// Returns the keys in `needed` whose names are not in an `EncryptionConfiguration` file.
 #[must_use]
 #[deprecated(note = "a name proves little; decrypt a value with `EncryptionConfig::open`")]
@@ -269,21 +239,6 @@ pub fn unknown_keys(config: Option<&Path>, needed: &[EncryptionKey]) -> Vec<Stri
     let config = config.and_then(|file| EncryptionConfig::read(file).ok()).unwrap_or_default();
     let unknown = needed.iter().filter(|needed| !config.has_key_named(&needed.key));
     unknown.map(|key| format!("{} {} ({} values)", key.provider, key.key, key.values)).collect()
-}
-
-/// Returns `true` if `file` is the certificate or key of a CA, or part of the service account
-/// signing key pair.
-#[must_use]
-pub fn is_authority(file: &Path) -> bool {
-    let name = file.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
-    name == "sa" || name == "ca" || name.ends_with("-ca")
-}
-
-/// Returns `true` if `file` must be identical on every control-plane host. kubeadm cannot
-/// regenerate such files, unlike a host's own certificates.
-pub(crate) fn is_shared_across_hosts(file: &Path) -> bool {
-    is_authority(file)
-        || !file.extension().is_some_and(|extension| extension == "crt" || extension == "key")
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! The unit's files are parsed here, because `systemctl show` does not expand environment files and
 //! cannot read the files that were saved with a snapshot.
 
-mod command;
 mod files;
 mod notes;
 mod ports;
@@ -16,8 +15,7 @@ mod unit;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use command::run_program;
-pub(crate) use files::{LOCAL_UNITS_DIR, UnitError, read_text};
+pub(crate) use files::{LOCAL_UNITS_DIR, UnitError};
 pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;

@@ -1,13 +1,13 @@
 //! Locates and reads the files that define a unit, on this host or among saved host files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use etcdr_repository::{FileContent, HostFile};
 
 use super::syntax::{parse_environment_file, parse_unit_file};
+use crate::support::text_file::read_text;
 
 /// The directory of the administrator's units and drop-ins.
 pub(crate) const LOCAL_UNITS_DIR: &str = "/etc/systemd/system";
@@ -31,7 +31,6 @@ const UNIT_DIRS: [&str; 11] = [
     "/lib/systemd/system",
     "/run/systemd/generator.late",
 ];
-const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_DIR_ENTRIES: usize = 10_000;
 
 /// The reason why the etcd settings of a unit cannot be determined.
@@ -189,16 +188,4 @@ pub(crate) fn replaces_template(saved: &HostFile) -> bool {
 fn saved_text(file: &HostFile) -> Option<String> {
     let FileContent::Bytes(bytes) = &file.content else { return None };
     Some(String::from_utf8_lossy(bytes).into_owned())
-}
-
-/// Reads a regular file. Any other file, such as the `/dev/null` of a masked unit, is empty.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    if fs::metadata(path)?.is_file() {
-        File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-    }
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other("the file is larger than 1 MiB"));
-    }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

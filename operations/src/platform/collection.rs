@@ -1,0 +1,340 @@
+//! Reads the listed host files, and those that their manifests and units name.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use etcdr_repository::{FileContent, HostFile};
+use etcdr_schemas::file_watch::{self, Access};
+use etcdr_schemas::{Message, Notice, NoticeKind, Sha256Digest, message};
+
+use super::kubeadm::host::{API_SERVER, StaticPod};
+use super::systemd::units::{Service, Unit, UnitError, UnitFiles};
+
+/// The maximum total size of all host files. A control-plane host has about 100 KiB.
+const MAX_TOTAL_BYTES: u64 = 4 << 20;
+/// The maximum number of files and directories to visit.
+const MAX_VISITED_PATHS: usize = 1000;
+
+/// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
+/// and `instance-config.yaml` only in recent versions. The chart guesses the name of k3s's unit.
+const OPTIONAL_FILES: [&str; 3] = ["super-admin.conf", "instance-config.yaml", "k3s.service"];
+const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
+
+/// The host files that were read, and a warning for each file that was skipped.
+#[derive(Debug, Default)]
+pub(crate) struct CollectedHostFiles {
+    pub(crate) files: BTreeMap<PathBuf, HostFile>,
+    pub(crate) warnings: Vec<Notice>,
+    /// The inode number and change time of each file, taken before it was read.
+    inodes_and_ctimes: BTreeMap<PathBuf, (u64, i64, i64)>,
+    total_bytes: u64,
+    entry_count: usize,
+}
+
+/// Reads the given files, and the given directories recursively.
+///
+/// If they include the API server's static pod manifest, the files named in its flags are read too,
+/// because the encryption configuration has no fixed path. If they include etcd's systemd unit, so
+/// are its drop-ins, settings and certificates.
+pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
+    let paths = paths.to_vec();
+    let read = move |_: &Path| Ok(read_all(&paths));
+    file_watch::access(Access::Read, "the host files".as_ref(), read).unwrap_or_else(|error| {
+        let warning =
+            NoticeKind::FilesNotSaved.with(format!("cannot save the host files: {error}"));
+        CollectedHostFiles { warnings: vec![warning], ..CollectedHostFiles::default() }
+    })
+}
+
+fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
+    let mut collected = CollectedHostFiles::default();
+    for path in paths {
+        collected.add_configured_path(&path.components().collect::<PathBuf>());
+    }
+
+    let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
+    let api_server = api_server.and_then(StaticPod::from_host_file);
+    for path in api_server.iter().flat_map(StaticPod::referenced_files) {
+        collected.add_path_or_warn(&path, fs::metadata(&path));
+    }
+
+    let host_name = host_name().unwrap_or_default();
+    let names = collected.files.keys().filter_map(|path| path.file_name()?.to_str());
+    let units: Vec<_> = names.filter(|it| it.ends_with(".service")).map(str::to_owned).collect();
+    for name in units {
+        match files_of_unit(&name, &UnitFiles::on_disk(&host_name)) {
+            Ok(paths) => {
+                for path in paths {
+                    collected.add_path_or_warn(&path, fs::metadata(&path));
+                }
+            }
+            Err(reason @ UnitError::Unreadable { .. }) => collected
+                .warnings
+                .push(NoticeKind::FilesSkipped.with(format!(
+                    "cannot save the settings and certificates of {name}: {reason}"
+                ))),
+            // The unit does not run etcd itself, so only the listed files are saved.
+            Err(UnitError::Unsupported(_)) => {}
+        }
+    }
+
+    collected.resolve_symlinked_paths();
+    collected
+}
+
+fn files_of_unit(name: &str, files: &UnitFiles<'_>) -> Result<Vec<PathBuf>, UnitError> {
+    match Service::read(name, files)? {
+        Some(service) if service.distribution().is_some() => Ok(service.definition_files),
+        _ => Ok(Unit::read(name, files)?.iter().flat_map(Unit::files).collect()),
+    }
+}
+
+/// Returns the file or directory that a link points to, if both are in the same directory.
+fn sibling_link_target(link: &Path, target: &Path) -> Option<PathBuf> {
+    let sibling = link.with_file_name(target.file_name()?);
+    (link.with_file_name(target) == sibling && link.exists()).then_some(sibling)
+}
+
+impl CollectedHostFiles {
+    /// Returns a value that changes with the files and reveals nothing about their contents.
+    pub(crate) fn fingerprint(&self) -> Sha256Digest {
+        let mut text = Vec::new();
+        for (path, (inode, seconds, nanoseconds)) in &self.inodes_and_ctimes {
+            text.extend(path.as_os_str().as_encoded_bytes());
+            text.extend(format!("\0{inode} {seconds} {nanoseconds}\0").bytes());
+        }
+        Sha256Digest::of(&text)
+    }
+
+    /// Adds a path from the configuration. A missing optional file is skipped without a warning.
+    fn add_configured_path(&mut self, path: &Path) {
+        // A link to a file is followed, because its target would not be saved.
+        let metadata = if path.is_dir() { fs::symlink_metadata(path) } else { fs::metadata(path) };
+        let is_absent =
+            metadata.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if !is_absent || !OPTIONAL_FILES.iter().any(|name| path.ends_with(name)) {
+            self.add_path_or_warn(path, metadata);
+        }
+    }
+
+    /// Moves files whose path leads through a saved symlink to their real path. An archive with an
+    /// entry below a symlink would be rejected when it is read.
+    fn resolve_symlinked_paths(&mut self) {
+        let is_below_link = |path: &&PathBuf| {
+            path.ancestors().skip(1).any(|ancestor| self.files.contains_key(ancestor))
+        };
+        let below_links: Vec<_> = self.files.keys().filter(is_below_link).cloned().collect();
+
+        for path in below_links {
+            let Some(file) = self.files.remove(&path) else { continue };
+            let directory = path.parent().and_then(|parent| fs::canonicalize(parent).ok());
+            if let Some((directory, name)) = directory.zip(path.file_name()) {
+                let path = directory.join(name);
+                self.files.insert(path.clone(), HostFile { path, ..file });
+            }
+        }
+    }
+
+    /// Adds a file or directory, or records a warning if it cannot be read.
+    fn add_path_or_warn(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
+        self.entry_count += 1;
+        if let Err(error) = metadata.and_then(|metadata| self.read_path(path, &metadata)) {
+            self.warnings.push(NoticeKind::FilesSkipped.with(message![
+                format!("cannot save host file {} (listed in ", path.display()),
+                Message::code("files"),
+                format!("): {error}")
+            ]));
+        }
+    }
+
+    /// Reads a file, a symlink or a directory tree into this collection.
+    fn read_path(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<()> {
+        if path.components().any(|part| part == Component::ParentDir) {
+            return Err(io::Error::other("the path contains `..`"));
+        }
+        if self.files.contains_key(path) {
+            return Ok(());
+        }
+
+        if metadata.is_dir() {
+            for entry in fs::read_dir(path)? {
+                if self.entry_count >= MAX_VISITED_PATHS {
+                    return Err(io::Error::other(format!(
+                        "there are more than {MAX_VISITED_PATHS} files"
+                    )));
+                }
+                let entry = entry?;
+                self.add_path_or_warn(&entry.path(), entry.metadata());
+            }
+            return Ok(());
+        }
+
+        let mut linked_directory = None;
+        let content = if metadata.is_symlink() {
+            // Preserve links within a directory. The kubelet expects its certificate to be such a
+            // link and rejects a regular file, and kubespray links `pki` to `ssl`. Follow any other
+            // link, because its target would not be restored.
+            let target = fs::read_link(path)?;
+            let Some(sibling) = sibling_link_target(path, &target) else {
+                return self.read_path(path, &fs::metadata(path)?);
+            };
+            linked_directory = Some(sibling).filter(|sibling| sibling.is_dir());
+            FileContent::Link(target)
+        } else if metadata.is_file() {
+            // A bind mount of a single file keeps showing it after the file has been replaced.
+            if metadata.nlink() == 0 {
+                return Err(io::Error::other("the file was replaced; restart the agent to see it"));
+            }
+            let mut bytes = Vec::new();
+            let remaining = MAX_TOTAL_BYTES - self.total_bytes;
+            if File::open(path)?.take(remaining + 1).read_to_end(&mut bytes)? as u64 > remaining {
+                let limit_mib = MAX_TOTAL_BYTES >> 20;
+                return Err(io::Error::other(format!(
+                    "the host files exceed the total size limit of {limit_mib} MiB"
+                )));
+            }
+            self.total_bytes += bytes.len() as u64;
+            FileContent::Bytes(bytes)
+        } else {
+            return Err(io::Error::other("not a regular file or directory"));
+        };
+
+        let file = HostFile {
+            path: path.into(),
+            mode: metadata.mode() & 0o777,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            content,
+        };
+        self.files.insert(path.into(), file);
+        self.inodes_and_ctimes
+            .insert(path.into(), (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()));
+
+        if let Some(directory) = linked_directory {
+            self.add_path_or_warn(&directory, fs::symlink_metadata(&directory));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn host_name() -> Option<String> {
+    // The agent's unit hides the kernel's settings.
+    let text = fs::read_to_string(HOST_NAME_FILE).or_else(|_| fs::read_to_string("/etc/hostname"));
+    Some(text.ok()?.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn unreadable_paths_produce_warnings_and_other_files_are_saved() {
+        type CreateBadPath = fn(&Path);
+        let cases: [(CreateBadPath, &str); 5] = [
+            (|_| {}, "No such file"),
+            (|path| fs::write(path, vec![0; 5 << 20]).unwrap(), "limit of 4 MiB"),
+            (|path| drop(UnixListener::bind(path).unwrap()), "not a regular file"),
+            (|path| symlink(path, path).unwrap(), "symbolic links"),
+            (
+                |path| {
+                    fs::create_dir(path).unwrap();
+                    symlink(path, path.join("a")).unwrap();
+                    symlink(path, path.join("b")).unwrap();
+                },
+                "there are more than 1000 files",
+            ),
+        ];
+
+        for (create_bad_path, reason) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let [bad, good] = ["bad", "good"].map(|name| dir.path().join(name));
+            create_bad_path(&bad);
+            fs::write(&good, "key").unwrap();
+
+            let collected = collect(&[bad, good.clone()]);
+            assert!(
+                collected.warnings.iter().any(|warning| warning.text.contains(reason)),
+                "{reason}"
+            );
+            assert_eq!(collected.files.into_keys().collect::<Vec<_>>(), [good]);
+        }
+    }
+
+    #[test]
+    fn files_that_only_some_hosts_have_are_saved_or_skipped_silently() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["super-admin.conf", "instance-config.yaml", "admin.conf"]
+            .map(|name| dir.path().join(name));
+        let absent = collect(&paths);
+        assert_eq!(absent.warnings.len(), 1);
+        assert!(absent.warnings[0].text.contains("/admin.conf"));
+
+        paths.iter().for_each(|path| fs::write(path, "x").unwrap());
+        assert_eq!(collect(&paths).files.len(), 3);
+    }
+
+    #[test]
+    fn a_linked_directory_is_saved_once_with_its_link() {
+        let configurations: [&[&str]; 6] = [
+            &["pki"],
+            &["pki/"],
+            &["pki", "ssl"],
+            &["pki/etcd/ca.key", "pki"],
+            &["pki", "pki/etcd"],
+            &[""],
+        ];
+        for is_absolute in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().canonicalize().unwrap();
+            fs::create_dir_all(root.join("ssl/etcd")).unwrap();
+            fs::write(root.join("ssl/etcd/ca.key"), "key").unwrap();
+            let target = if is_absolute { root.join("ssl") } else { "ssl".into() };
+            symlink(&target, root.join("pki")).unwrap();
+
+            for names in configurations {
+                let collected =
+                    collect(&names.iter().map(|name| root.join(name)).collect::<Vec<_>>());
+                let saved: Vec<_> =
+                    collected.files.into_values().map(|file| (file.path, file.content)).collect();
+                let expected = [
+                    (root.join("pki"), FileContent::Link(target.clone())),
+                    (root.join("ssl/etcd/ca.key"), FileContent::Bytes("key".into())),
+                ];
+                assert_eq!(saved, expected, "{names:?}");
+                assert!(collected.warnings.is_empty(), "{names:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn fingerprint_changes_on_every_modification_even_with_equal_contents() {
+        type Change = fn(&Path) -> io::Result<()>;
+        let changes: [Change; 5] = [
+            |dir| fs::write(dir.join("a"), "2"),
+            // Restore the original contents.
+            |dir| fs::write(dir.join("a"), "1"),
+            |dir| fs::write(dir.join("b"), "1"),
+            |dir| fs::rename(dir.join("b"), dir.join("c")),
+            |dir| fs::remove_file(dir.join("a")),
+        ];
+        let dir = tempfile::tempdir().unwrap();
+        let fingerprint = || collect(&[dir.path().into()]).fingerprint();
+        fs::write(dir.path().join("a"), "1").unwrap();
+        let mut fingerprints = vec![fingerprint()];
+        assert_eq!(fingerprint(), fingerprints[0]);
+
+        for change in changes {
+            // The ctime has the resolution of the kernel's timer tick.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            change(dir.path()).unwrap();
+            assert!(!fingerprints.contains(&fingerprint()));
+            fingerprints.push(fingerprint());
+        }
+    }
+}
