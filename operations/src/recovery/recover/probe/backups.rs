@@ -142,6 +142,11 @@ impl AvailableBackups {
         backups
     }
 
+    pub(super) fn with_note(mut self, note: String) -> Self {
+        self.notes.push(note);
+        self
+    }
+
     /// Returns the recovery points under their pinned names.
     pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
         let mut points = self.recovery_points.clone();
@@ -497,8 +502,8 @@ impl AvailableBackups {
         }
     }
 
-    /// Searches for a recent mass deletion, if that has been put off.
-    pub(super) async fn finish_deletion_search(&mut self, context: &Context<'_>) {
+    /// Returns the backups with any recent mass deletion, if the search for that has been put off.
+    pub(super) async fn with_deferred_deletion_search(mut self, context: &Context<'_>) -> Self {
         let settings = context.settings;
         if std::mem::take(&mut self.has_deferred_deletion_search)
             && let Ok(repository) = settings.open().await
@@ -509,6 +514,7 @@ impl AvailableBackups {
                 .with_memory(Memory::from_settings(settings));
             self.read_recent_mass_deletion(&finder).await;
         }
+        self
     }
 
     /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.

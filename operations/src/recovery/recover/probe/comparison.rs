@@ -38,23 +38,26 @@ impl<'a> RecordReader<'a> {
         Self { context, connect, backup: OnceCell::new(), own: OnceCell::new() }
     }
 
-    /// Looks up samples of the backups in every member that responds.
-    pub(crate) async fn sample_members(&self, facts: &mut RecoveryFacts) {
+    /// Returns the states of this host's member and of its peers, after looking up samples of the
+    /// backups in every one that responds.
+    pub(crate) async fn sample_members(&self, facts: &RecoveryFacts) -> (MemberState, Vec<Peer>) {
+        let (mut own, mut peers) = (facts.own_member_state.clone(), facts.peers.clone());
         if facts.member_states().all(|state| state.status().is_none()) {
-            return;
+            return (own, peers);
         }
-        let Some(saved) = self.backup_records(facts).await else { return };
+        let Some(saved) = self.backup_records(facts).await else { return (own, peers) };
 
-        let peers = facts.peers.iter_mut();
-        let peers =
-            peers.map(|peer| (self.connect.with_endpoint(peer.client_url()), &mut peer.state));
-        for (connect, state) in peers.chain([(self.connect.clone(), &mut facts.own_member_state)]) {
+        let others = peers
+            .iter_mut()
+            .map(|peer| (self.connect.with_endpoint(peer.client_url()), &mut peer.state));
+        for (connect, state) in others.chain([(self.connect.clone(), &mut own)]) {
             if let MemberState::Serving(status) | MemberState::NoQuorum(status) = state
                 && let Ok(client) = Client::connect(&connect).await
             {
                 status.records = saved.compare_with_cluster(&client, status.revision).await;
             }
         }
+        (own, peers)
     }
 
     /// Compares this host's data with a member of another lineage, if there is one.

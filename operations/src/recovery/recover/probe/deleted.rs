@@ -6,29 +6,28 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use tokio::task::spawn_blocking;
 
 use super::facts::RecoveryFacts;
+use crate::archive::MassDeletion;
 use crate::recovery::recover::context::Context;
 use crate::snapshots::get::KeySource;
 
 /// The maximum number of keys in one response.
 const MAX_KEYS_PER_PAGE: i64 = 1000;
 
-/// Removes the keys that exist again from the recent mass deletion, and forgets the deletion if too
-/// few remain. If the newest data cannot be read, the deletion stays as the backups show it.
-pub(super) async fn forget_undeleted_objects(
+/// Returns the recent mass deletion without the keys that exist again, or `None` if too few remain.
+/// If the newest data cannot be read, the deletion stays as the backups show it.
+pub(super) async fn find_remaining_deletion(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &mut RecoveryFacts,
-) {
-    let Some(deletion) = &facts.backups.recent_mass_deletion else { return };
+    facts: &RecoveryFacts,
+) -> Option<MassDeletion> {
+    let deletion = facts.backups.recent_mass_deletion.as_ref()?;
     let keys = &deletion.keys;
     let missing = match facts.serving_peer() {
         _ if facts.own_status_if_serving().is_some() => missing_keys(connect, keys).await.ok(),
         Some((peer, _)) => missing_keys(&connect.with_endpoint(peer.client_url()), keys).await.ok(),
         None => missing_from_stored_data(context, facts, keys.clone()).await,
     };
-    if let Some(missing) = missing {
-        facts.backups.recent_mass_deletion = deletion.reduced_to(missing);
-    }
+    missing.map_or_else(|| Some(deletion.clone()), |missing| deletion.reduced_to(missing))
 }
 
 /// Returns those of the sorted `keys` that this host's database lacks, or the backups if they are

@@ -4,7 +4,6 @@
 //! `relate`. Data is *foreign* if its `kube-system` namespace has a different UID than the cluster
 //! to recover, which can be determined even without backups.
 
-use std::mem::take;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -285,22 +284,17 @@ impl RecoveryFacts {
         serving.is_some() && serving == ancestor && serving != self.backups.cluster_id
     }
 
-    /// Forgets the backups if they are another cluster's. Returns `true` if they are.
-    pub(crate) fn set_foreign_backups_aside(&mut self) -> bool {
-        let is_foreign = self.has_foreign_backups();
-        if is_foreign {
-            self.foreign_backups = Some(PeerAddresses::of(&self.backups.members));
-            // The files are this host's, whichever cluster they were saved with.
-            let AvailableBackups { host_files, highest_revision, live_clusters, .. } =
-                take(&mut self.backups);
-            self.backups = AvailableBackups {
-                host_files,
-                highest_revision,
-                live_clusters,
-                ..Default::default()
-            };
+    /// Returns the facts without the backups, if those are another cluster's.
+    pub(crate) fn without_foreign_backups(self) -> Self {
+        if !self.has_foreign_backups() {
+            return self;
         }
-        is_foreign
+        // The files are this host's, whichever cluster they were saved with.
+        let AvailableBackups { members, host_files, highest_revision, live_clusters, .. } =
+            self.backups;
+        let backups =
+            AvailableBackups { host_files, highest_revision, live_clusters, ..Default::default() };
+        Self { backups, foreign_backups: Some(PeerAddresses::of(&members)), ..self }
     }
 
     /// Returns the UID of the Kubernetes cluster to recover.
@@ -501,6 +495,11 @@ impl RecoveryFacts {
                 next.1.cluster_id != best.1.cluster_id && next.1.revision > best.1.revision;
             if is_newer_cluster { next } else { best }
         })
+    }
+
+    /// Returns `true` if this host's member or a peer serves the current data.
+    pub(crate) fn is_cluster_serving(&self) -> bool {
+        self.own_status_if_serving().is_some() || self.serving_peer().is_some()
     }
 
     /// Returns `true` if this host's member serves, but lacks data that was backed up.

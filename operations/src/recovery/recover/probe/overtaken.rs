@@ -5,12 +5,25 @@
 
 use etcdr_schemas::{Revision, Term};
 
-use super::facts::RecoveryFacts;
+use super::facts::{JournalState, RecoveryFacts};
 use crate::recovery::recover::host::journal::{Journal, Origin};
 use crate::recovery::recover::request::Action;
 
 /// The Raft term of restored data on which etcd has never run.
 const RESTORE_TERM: Term = Term(1);
+
+/// Determines whether an interrupted recovery would still replace the data, and whether it may.
+pub(super) fn find_journal_state(action: &Action, facts: &RecoveryFacts) -> JournalState {
+    let pending = facts.journal.as_ref().filter(|it| it.awaits_replacement(&facts.data_dir));
+    let Some(journal) = pending else { return JournalState::Settled };
+    let Some(reason) = find_overtaking(action, facts, journal) else {
+        return JournalState::Pending;
+    };
+
+    let holds_api_server =
+        facts.member.as_ref().is_some_and(|member| member.platform.is_api_server_held());
+    JournalState::Abandoned { reason, holds_api_server }
+}
 
 /// Returns the reason to abandon a `journal` that has not replaced the data yet, if there is one.
 pub(crate) fn find_overtaking(

@@ -12,10 +12,12 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use super::addresses::split_url;
 use super::backups::AvailableBackups;
+use super::connection::connect_options;
 use super::facts::RecoveryFacts;
+use super::host::read_host_facts;
 use super::identity::{former_address, propose_takeover};
 use super::new_address::LocalAddresses;
-use super::{connect_options, read_host_facts, read_members};
+use super::survey::read_members;
 use crate::Error;
 use crate::platform::SavedFiles;
 use crate::platform::agent_config;
@@ -73,13 +75,12 @@ impl HostReader<'_> {
             Some(host) => self.plan_move(&facts, host).await,
             None => self.plan_renewal(&facts).await,
         };
-        match planned {
-            Ok(Some(relocation)) => facts = self.read_moved(relocation)?,
-            Ok(None) => {}
-            Err(obstacle) => facts.move_obstacle = Some(obstacle),
-        }
-        facts.proposal = proposal;
-        Ok(facts)
+        let facts = match planned {
+            Ok(Some(relocation)) => self.read_moved(relocation)?,
+            Ok(None) => facts,
+            Err(obstacle) => RecoveryFacts { move_obstacle: Some(obstacle), ..facts },
+        };
+        Ok(RecoveryFacts { proposal, ..facts })
     }
 
     fn read_with(&self, staged: &[HostFile]) -> Result<RecoveryFacts, Error> {
@@ -107,10 +108,10 @@ impl HostReader<'_> {
         }
 
         // The package's member may have the name of a saved host, and is not that host.
-        let mut survey = RecoveryFacts { member: None, ..facts.clone() };
-        let (connect, _credentials) = connect_options(context, &survey)?;
-        read_members(request, context, &connect, &mut survey).await;
-        Ok(propose_takeover(&survey, &context.host_name))
+        let blank = RecoveryFacts { member: None, ..facts.clone() };
+        let (connect, _credentials) = connect_options(context, &blank)?;
+        let (blank, _) = read_members(request, context, &connect, &blank).await.add_to(blank);
+        Ok(propose_takeover(&blank, &context.host_name))
     }
 
     /// Treats the files of a saved host as this machine's. Returns `false` if there are none.
@@ -386,14 +387,13 @@ async fn check_names_lead_here(
     Ok(())
 }
 
-/// Records an obstacle if the member that is to move still runs on another machine.
-pub(super) fn check_old_machine(facts: &mut RecoveryFacts) {
-    let Some(record) = facts.moving().filter(|record| record.swap.is_none()) else { return };
+/// Returns an obstacle if the member that is to move still runs on another machine.
+pub(super) fn find_running_old_machine(facts: &RecoveryFacts) -> Option<MoveObstacle> {
+    let record = facts.moving().filter(|record| record.swap.is_none())?;
     let mut namesakes = facts.peers.iter().filter(|peer| peer.member.name == record.host);
-    if let Some(peer) = namesakes.find(|peer| peer.state.is_running()) {
-        facts.move_obstacle = Some(MoveObstacle::new(
-            format!("{} at {} {}", record.host, peer.client_url(), peer.state.describe()),
-            "Power that machine off first. For a rehearsal, see docs/how-to/rehearse.md.",
-        ));
-    }
+    let peer = namesakes.find(|peer| peer.state.is_running())?;
+    Some(MoveObstacle::new(
+        format!("{} at {} {}", record.host, peer.client_url(), peer.state.describe()),
+        "Power that machine off first. For a rehearsal, see docs/how-to/rehearse.md.",
+    ))
 }

@@ -9,6 +9,7 @@ use super::facts::RecoveryFacts;
 use super::members::{MemberState, query_member_state};
 use crate::platform::startup::wait_while_starting;
 use crate::recovery::recover::context::Context;
+use crate::recovery::recover::host::local::LocalDatabase;
 use crate::support::wait::PollTimer;
 
 /// The maximum wait for a leader: two rounds with an election timeout of 5 s, which Raft may
@@ -18,31 +19,30 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits for this host's member if it is starting on intact data, and a quorum is possible. Returns
-/// `true` if the members must be queried again.
+/// its database, which that may have checked, and after a wait, whether it is still starting.
 pub(crate) async fn wait_for_own_member(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &mut RecoveryFacts,
-) -> bool {
-    let Some(process) = facts.member.as_ref().map(|member| member.profile.process.clone()) else {
-        return false;
-    };
+    facts: &RecoveryFacts,
+) -> (Option<LocalDatabase>, Option<bool>) {
     let reachable = facts.peers.iter().filter(|it| it.state != MemberState::Unreachable).count();
     let may_serve = 2 * (reachable + 1) > facts.peers.len() + 1
         && !matches!(facts.own_member_state, MemberState::Serving(_) | MemberState::Unqueryable(_))
         && !facts.is_held
         && facts.moving().is_none()
         && facts.host_health.lost_address.is_none();
-    let Some(data) = facts.database.as_mut().filter(|_| may_serve) else { return false };
+    let (Some(member), Some(mut data), true) = (&facts.member, facts.database.clone(), may_serve)
+    else {
+        return (facts.database.clone(), None);
+    };
     data.check_integrity().await;
     if data.corruption.is_some() {
-        return false;
+        return (Some(data), None);
     }
 
     let is_serving = || async { query_member_state(connect).await.status_if_serving().is_some() };
-    let outcome = wait_while_starting(context.on_event, "etcd", &process, is_serving).await;
-    facts.is_own_member_starting = outcome == Some(true);
-    outcome.is_some()
+    let process = &member.profile.process;
+    (Some(data), wait_while_starting(context.on_event, "etcd", process, is_serving).await)
 }
 
 /// Waits for an election if a majority of the members is running. Returns `true` if the members

@@ -41,16 +41,15 @@ fn backups_of_another_cluster_are_set_aside() {
         (&[DISTANT_BACKUPS, DISTANT_PEER, NO_DATA, PLAIN_ETCD], false),
     ];
     for (row, (changes, expected)) in (0..).zip(cases) {
-        let mut facts = facts_with(changes);
-        assert_eq!(facts.set_foreign_backups_aside(), expected, "row {row}");
+        let facts = facts_with(changes).without_foreign_backups();
+        assert_eq!(facts.foreign_backups.is_some(), expected, "row {row}");
         assert_eq!(facts.backups.recovery_points.is_empty(), expected, "row {row}");
     }
 }
 
 #[test]
 fn backup_of_another_cluster_is_restored_only_by_choice() {
-    let mut facts = facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]);
-    facts.set_foreign_backups_aside();
+    let facts = facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]).without_foreign_backups();
     let findings = super::super::report::findings::describe_facts(&facts).concat();
     assert!(findings.contains("cp1:2382") && findings.contains("cp2:2380"), "{findings}");
 

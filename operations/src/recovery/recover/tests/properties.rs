@@ -51,7 +51,7 @@ fn generate(mut seed: usize, unshared: u64) -> Option<RecoveryFacts> {
         peer.state = peer_state(choose(PEER_STATES), number);
     }
     [|_: &mut RecoveryFacts| {}, PLAIN_ETCD][choose(2)](&mut facts);
-    facts.set_foreign_backups_aside();
+    let mut facts = facts.without_foreign_backups();
 
     let own_changes =
         if facts.own_state().is_some_and(|it| it.revision.0 > 1) { unshared } else { 0 };

@@ -1,0 +1,48 @@
+//! Finds the credentials with which a recovery connects to etcd.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use etcdr_node::ConnectOptions;
+use etcdr_restore_engine::outfile::OutFile;
+
+use super::facts::RecoveryFacts;
+use crate::Error;
+use crate::platform::saved::{find_saved_tls_files, regular_file_content};
+use crate::recovery::recover::context::Context;
+
+/// Returns the options for connecting to this host's member.
+///
+/// If the host has lost its certificates, the saved certificates are written to private temporary
+/// files. These files exist until the returned handles are dropped.
+pub(crate) fn connect_options(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
+    let mut connect = match &facts.member {
+        Some(host) => host.connect.clone(),
+        None => context.settings.own_member()?,
+    };
+
+    let of_member = facts
+        .member
+        .as_ref()
+        .and(facts.backups.host_files.as_ref())
+        .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
+    let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
+    let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
+    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
+    let replacements =
+        saved.or(of_member.as_ref()).filter(|_| !has_credentials).into_iter().flatten();
+
+    let mut handles = Vec::new();
+    for (path, file) in paths.into_iter().zip(replacements) {
+        let mut handle =
+            (context.new_file)(None).or_else(|_| (context.new_file)(facts.spare_dir.as_deref()))?;
+        handle.write_all(regular_file_content(file).unwrap_or_default())?;
+        handle.flush()?;
+        *path = Some(handle.current_path());
+        handles.push(handle);
+    }
+    Ok((connect, handles))
+}

@@ -1,0 +1,114 @@
+//! Reads this host's settings, data directory and journal.
+
+use etcdr_repository::HostFile;
+use etcdr_schemas::Revision;
+
+use super::backups::AvailableBackups;
+use super::facts::RecoveryFacts;
+use super::health::read_host_health;
+use crate::Error;
+use crate::platform::detect::{Detection, MemberSearch, detect};
+use crate::platform::member::LocalMember;
+use crate::platform::saved::HostView;
+use crate::platform::unmanaged::default_data_dir;
+use crate::recovery::recover::context::Context;
+use crate::recovery::recover::host::host_control::Recovery;
+use crate::recovery::recover::host::journal::Journal;
+use crate::recovery::recover::host::local::{self, LocalDatabase};
+use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::snapshots::resolve::snapshot_in_backup_directory;
+use crate::systemd::{UnitSearch, is_systemd_running};
+
+pub(crate) fn member_search<'a>(
+    request: &'a RecoveryRequest,
+    context: &'a Context<'_>,
+) -> MemberSearch<'a> {
+    let units = UnitSearch {
+        name: request.unit.as_deref(),
+        data_dir: request.data_dir.as_deref(),
+        endpoint: Some(&context.settings.config.etcd.endpoint),
+    };
+    MemberSearch {
+        host_name: &context.host_name,
+        manifests: Some(&request.manifests),
+        units: (!request.ignores_systemd && is_systemd_running()).then_some(units),
+        settings: Some(context.settings),
+    }
+}
+
+/// Builds the facts from this host's manifests, data directory and journal.
+pub(super) fn read_host_facts(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    mut backups: AvailableBackups,
+    staged: &[HostFile],
+) -> Result<RecoveryFacts, Error> {
+    let view = HostView::Restored {
+        saved: &mut backups.host_files,
+        staged,
+        has_backups: !backups.recovery_points.is_empty()
+            || matches!(request.action, Action::RestoreDirectory(_)),
+        keeps_unknown_files: request.action == Action::RestoreFiles,
+    };
+    let Detection { member: host, problem } = detect(member_search(request, context), view)?;
+    let saved_files = backups.host_files.as_ref();
+    let recovery = Recovery::of(host.as_ref(), &request.manifests);
+    let is_held = host.as_ref().is_some_and(|host| host.platform.is_held());
+    let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
+    let data_dir = match (&host, &request.data_dir) {
+        (Some(host), _) => host.data_dir.clone(),
+        (None, Some(directory)) => directory.clone(),
+        (None, None) => default_data_dir(saved_files),
+    };
+
+    let now = (context.clock)();
+    let health = read_host_health(&recovery.layout, host.as_ref(), &data_dir, saved_files, now);
+
+    let is_stub = |data: &LocalDatabase| {
+        let has_wal = data.wal_dir.is_some();
+        data.revision == Some(Revision::FIRST)
+            && host.as_ref().is_some_and(|it| it.platform.leaves_empty_database(has_wal, &health))
+    };
+    let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
+    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
+
+    let journal = recovery.journal()?;
+    let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
+    let is_untouched = match (unfinished, &host) {
+        (Some(journal), Some(host)) => journal.is_untouched_in(&host.data_dir),
+        _ => is_held,
+    };
+
+    Ok(RecoveryFacts {
+        is_stopped_with_original_data: is_untouched
+            && data.as_ref().is_some_and(|data| data.revision.is_some()),
+        is_held,
+        is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
+        requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
+        member: host,
+        unit_problem: problem.map(|problem| problem.to_string()),
+        host_health: health,
+        database: data,
+        backups,
+        journal,
+        ..RecoveryFacts::new(name, data_dir)
+    })
+}
+
+/// Opens the database that `--from` or `--undo` refers to.
+fn requested_database(
+    action: &Action,
+    journal: Option<&Journal>,
+    host: Option<&LocalMember>,
+) -> Option<LocalDatabase> {
+    match action {
+        Action::RestoreDirectory(path) => {
+            let file = snapshot_in_backup_directory(path).or_else(|| local::database_in(path));
+            let file = file.or(path.is_file().then(|| path.clone()));
+            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
+            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
+        }
+        Action::Undo => journal?.moved_aside_from(&host?.data_dir).map(LocalDatabase::open),
+        _ => None,
+    }
+}
