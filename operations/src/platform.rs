@@ -15,6 +15,7 @@ pub(crate) mod collection;
 pub(crate) mod control;
 pub(crate) mod detect;
 pub(crate) mod etcd_log;
+pub(crate) mod file_repairs;
 pub(crate) mod health;
 pub(crate) mod host_file;
 pub(crate) mod layout;
@@ -42,6 +43,7 @@ pub(crate) mod server_commands;
 pub(crate) mod unmanaged;
 
 pub use detect::LocalControlPlane;
+pub(crate) use systemd::units::missing_mount;
 
 /// The host files from a snapshot that apply to this host.
 #[derive(Debug, Clone)]

@@ -66,18 +66,14 @@ pub(crate) trait Platform: Debug + Send + Sync {
     /// Returns the commands with which an operator controls etcd in this state.
     fn commands(&self, status: Option<&ServiceStatus>, is_held: bool) -> ServiceCommands;
 
-    /// Checks that the settings can run a restored or a new member.
-    fn check_settings(
-        &self,
-        health: &HostHealth,
-        saved: Option<&SavedFiles>,
-        has_peers: bool,
-    ) -> Result<(), Error>;
+    /// Checks that the settings can run a restored or a new member, without side effects.
+    fn check_settings(&self, health: &HostHealth, has_peers: bool) -> Result<(), Error>;
 
     // The hold.
 
-    /// Stops etcd, and holds it down, also across reboots.
-    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error>;
+    /// Stops etcd, and holds it down, also across reboots. Returns what it has stopped, in a
+    /// sentence.
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error>;
 
     fn is_held(&self) -> bool;
 

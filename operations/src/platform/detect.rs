@@ -6,8 +6,9 @@ use etcdr_node::ConnectOptions;
 use etcdr_repository::HostFile;
 
 use super::SavedFiles;
-use super::kubeadm::host::MANIFESTS;
+pub(crate) use super::kubeadm::host::MANIFESTS;
 use super::kubeadm::pods::StaticPods;
+use super::layout::HostLayout;
 use super::member::LocalMember;
 use super::saved::HostView;
 use super::systemd::search::{find_unit, saved_unit};
@@ -29,6 +30,16 @@ pub(crate) struct MemberSearch<'a> {
     pub(crate) settings: Option<&'a Settings>,
 }
 
+/// What the operator has said about this host's member.
+#[derive(Clone, Copy)]
+pub(crate) struct MemberHints<'a> {
+    pub(crate) manifests: &'a Path,
+    pub(crate) unit: Option<&'a str>,
+    pub(crate) data_dir: Option<&'a Path>,
+    /// `true` to treat this host as one without systemd.
+    pub(crate) is_offline: bool,
+}
+
 /// The result of a search.
 pub(crate) struct Detection {
     pub(crate) member: Option<LocalMember>,
@@ -37,6 +48,22 @@ pub(crate) struct Detection {
 }
 
 impl<'a> MemberSearch<'a> {
+    /// Returns a search of this host.
+    pub(crate) fn on_this_host(
+        host_name: &'a str,
+        settings: &'a Settings,
+        hints: MemberHints<'a>,
+    ) -> Self {
+        let MemberHints { manifests, unit: name, data_dir, is_offline } = hints;
+        let units = UnitSearch { name, data_dir, endpoint: Some(&settings.config.etcd.endpoint) };
+        Self {
+            host_name,
+            manifests: Some(manifests),
+            units: (!is_offline && is_systemd_running()).then_some(units),
+            settings: Some(settings),
+        }
+    }
+
     /// Returns a search of the default places.
     pub(crate) fn new(host_name: &'a str) -> Self {
         let manifests = Some(Path::new(MANIFESTS));
@@ -117,6 +144,11 @@ pub(crate) fn saved_member(
     let units = Some(UnitSearch { name: unit, ..UnitSearch::default() });
     let search = MemberSearch { units, ..MemberSearch::new(host_name) };
     detect(search, HostView::Saved(files)).ok()?.member
+}
+
+/// Returns the directories of a host whose member is unknown.
+pub(crate) fn default_layout(manifests: &Path) -> HostLayout {
+    StaticPods::new(manifests).layout()
 }
 
 /// Returns the file of the token that the data of this host's member at `endpoint` needs, if any.

@@ -8,6 +8,8 @@ use etcdr_node::certificate_expires;
 
 use super::pki::is_shared_across_hosts;
 use super::server_token::is_k3s_or_rke2_token;
+use super::status::StartObstacle;
+use crate::support::instructions::format_paths;
 
 /// The free space in bytes below which a disk is considered full.
 pub const MIN_FREE_BYTES: u64 = 64 << 20;
@@ -20,6 +22,8 @@ pub(crate) struct HostHealth {
     /// The files that the static pod manifests refer to, but that are neither on the host nor in a
     /// snapshot.
     pub(crate) missing_files: Vec<PathBuf>,
+    /// A file that a unit's settings name, and that is neither on the host nor in a snapshot.
+    pub(crate) lost_setting_file: Option<PathBuf>,
     /// The missing files that can be restored from a snapshot.
     pub(crate) restorable_files: Vec<PathBuf>,
     /// `true` if the control plane needs any of the restorable files. Other files may have been
@@ -35,9 +39,12 @@ pub(crate) struct HostHealth {
     pub(crate) missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
     pub(crate) duplicate_manifests: Vec<PathBuf>,
+    /// The obstacle that the first of them is.
+    pub(crate) rival_definition: Option<StartObstacle>,
     /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
     pub(crate) free_disk_bytes: Option<u64>,
-    pub(crate) is_kubelet_stopped: bool,
+    /// The obstacle to a start, if the program that starts etcd is not running.
+    pub(crate) stopped_manager: Option<StartObstacle>,
     /// An address that etcd is configured to listen on, and that this host does not have.
     pub(crate) lost_address: Option<IpAddr>,
     /// The configured mount point of etcd's data, if it is not mounted.
@@ -60,6 +67,31 @@ impl HostHealth {
     /// Returns `true` if a missing file cannot be generated again, unlike a host's own certificate.
     pub(crate) fn lacks_shared_file(&self) -> bool {
         self.missing_files.iter().any(|file| is_shared_across_hosts(file))
+    }
+
+    /// Describes the problems with this host's files, with one sentence per problem.
+    pub(crate) fn describe_files(&self) -> Vec<String> {
+        let lists = [
+            ("Expired certificates", &self.expired_certificates),
+            ("Missing files that are not in any snapshot", &self.missing_files),
+            ("Missing files that can be restored from a snapshot", &self.restorable_files),
+            ("CA files or tokens that differ from the saved ones", &self.mismatched_ca_files),
+            ("Settings without peer URLs, unlike the saved ones", &self.default_settings),
+            ("Missing hostPath volumes of static pods", &self.missing_mounts),
+            (
+                "Copies of static pod manifests that the kubelet also runs",
+                &self.duplicate_manifests,
+            ),
+        ];
+        let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
+        lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect()
+    }
+
+    /// Returns the task that remains if static pods lack their volumes.
+    pub(crate) fn missing_mounts_task(&self) -> Option<String> {
+        let paths = format_paths(&self.missing_mounts);
+        let task = format!("Provide these hostPath volumes, which static pods need: {paths}");
+        (!self.missing_mounts.is_empty()).then_some(task)
     }
 
     /// Returns the file of the server token, if it differs from the saved one.

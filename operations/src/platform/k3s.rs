@@ -120,10 +120,11 @@ fn member(server: Server) -> LocalMember {
         manual_commands: (!server.is_automated()).then(|| commands.clone()),
         phrases: Phrases {
             hold: "Stop k3s, and hold it down with a drop-in. Its pods keep running",
-            held: format!("Stopped {}, and held it down", unit.name),
             release: "Remove the drop-in, and start k3s",
-            control_plane: &["Wait until k3s is ready, with the token, CAs and keys of that data"],
-            start: "k3s to start etcd",
+            control_plane: vec![
+                "Wait until k3s is ready, with the token, CAs and keys of that data",
+            ],
+            manager: "k3s",
             caveat: Some(CAVEAT),
         },
     };
@@ -223,18 +224,14 @@ impl Platform for K3s {
         commands
     }
 
-    fn check_settings(
-        &self,
-        health: &HostHealth,
-        _saved: Option<&SavedFiles>,
-        _has_peers: bool,
-    ) -> Result<(), Error> {
+    fn check_settings(&self, health: &HostHealth, _has_peers: bool) -> Result<(), Error> {
         let Some(reason) = health::find_problem(&self.server, health) else { return Ok(()) };
         Err(RecoverError::UnitNotReady { unit: self.server.unit.name.clone(), reason }.into())
     }
 
-    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
-        self.control.stop(on_event).await
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {
+        self.control.stop(on_event).await?;
+        Ok(format!("Stopped {}, and held it down", self.server.unit.name))
     }
 
     fn is_held(&self) -> bool {

@@ -10,6 +10,7 @@ pub(crate) mod health;
 pub mod host;
 mod issuer;
 mod node_role;
+pub(crate) mod obstacles;
 pub(crate) mod pods;
 mod relocation;
 mod status;
@@ -49,6 +50,8 @@ const KUBELET_FILES: [&str; 4] =
 const RENEWAL_ADVICE: &str = "Expired certificates stop the cluster, but do not affect its data. \
     Renew the certificates, then restart the static pods by moving their manifests out of the \
     manifests directory for 20 seconds:";
+const CREATION_ADVICE: &str = "Certificates are missing, but their CAs are present. Regenerate the \
+    certificates. Add --config if this cluster has a kubeadm configuration file:";
 const CONTROL_PLANE_STEPS: [&str; 2] = [
     "Start the API server, check /readyz, and confirm that the API server can list Secrets",
     "Restart the controller manager, the scheduler and the kubelet",
@@ -101,10 +104,9 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
         manual_commands: None,
         phrases: Phrases {
             hold: "Move the manifests away, restart the kubelet, and stop etcd and the API server",
-            held: "Stopped etcd and the API server".to_owned(),
             release: "Move the manifests back unchanged",
-            control_plane: &CONTROL_PLANE_STEPS,
-            start: "the kubelet to start etcd",
+            control_plane: CONTROL_PLANE_STEPS.to_vec(),
+            manager: "the kubelet",
             caveat: None,
         },
     };
@@ -172,18 +174,14 @@ impl Platform for Kubeadm {
         commands(if is_held { &self.pods.recovery_dir } else { &self.pods.manifests_dir })
     }
 
-    fn check_settings(
-        &self,
-        _health: &HostHealth,
-        _saved: Option<&SavedFiles>,
-        _has_peers: bool,
-    ) -> Result<(), Error> {
+    fn check_settings(&self, _health: &HostHealth, _has_peers: bool) -> Result<(), Error> {
         pod_for_existing_cluster(&self.host.etcd, &self.host.single_member_initial_cluster())?;
         Ok(())
     }
 
-    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
-        self.pods.stop_pods(&self.host, on_event).await
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {
+        self.pods.stop_pods(&self.host, on_event).await?;
+        Ok("Stopped etcd and the API server".to_owned())
     }
 
     fn is_held(&self) -> bool {
@@ -291,7 +289,7 @@ fn commands(manifests: &Path) -> ServiceCommands {
             "tail -n 20 {POD_LOGS_DIR}/kube-system_kube-apiserver-*/*/*.log"
         )),
         renew_certificates: Some((RENEWAL_ADVICE, "kubeadm certs renew all".to_owned())),
-        create_certificates: Some("kubeadm init phase certs all"),
+        create_certificates: Some((CREATION_ADVICE, "kubeadm init phase certs all")),
         data_dir_setting: "the hostPath of etcd's data volume",
         settings_files: vec![manifests.join(ETCD)],
     }

@@ -165,9 +165,9 @@ pub(crate) fn rejoin_steps(
     }
 }
 
-/// Returns the steps that remove the `old_member` and the Node of the host `name` through a
-/// `serving` member, and add the host again with `kubeadm join`.
-pub(crate) fn kubeadm_join_steps(
+/// Returns the steps that rebuild the control-plane host `name` from the files that all hosts share.
+/// They remove its `old_member` and its Node through a `serving` member, and add the host again.
+pub(crate) fn rebuild_steps(
     name: &str,
     serving: Option<&Member>,
     old_member: Option<&Member>,

@@ -65,14 +65,19 @@ pub(crate) struct ControlPlane {
 pub(crate) struct Phrases {
     /// The step of a plan that holds etcd down.
     pub(crate) hold: &'static str,
-    /// The same step, once it is done.
-    pub(crate) held: String,
     /// The step of a plan that ends the hold.
     pub(crate) release: &'static str,
     /// The steps of a plan that follow the start of etcd.
-    pub(crate) control_plane: &'static [&'static str],
-    /// The words after "waiting for" while etcd starts.
-    pub(crate) start: &'static str,
+    pub(crate) control_plane: Vec<&'static str>,
+    /// The name of the program that starts etcd.
+    pub(crate) manager: &'static str,
     /// The sentences to read before a restore, if the platform's support is limited.
     pub(crate) caveat: Option<&'static str>,
+}
+
+impl Phrases {
+    /// Returns the words after "waiting for" while etcd starts.
+    pub(crate) fn start(&self) -> String {
+        format!("{} to start etcd", self.manager)
+    }
 }

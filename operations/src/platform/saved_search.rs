@@ -73,12 +73,24 @@ impl SavedFiles {
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Result<Option<Self>, RepositoryError> {
         let search = &mut SavedHostSearch::default();
-        Self::find_for_host(repository, cluster, snapshots, identities, is_this_host, search).await
+        Self::search(repository, cluster, snapshots, identities, is_this_host, search).await
     }
 
     /// Like [`Self::find`], but also recognizes hosts without kubeadm's manifests: by the peer URLs
     /// of their systemd unit, or else by their name.
     pub(crate) async fn find_for_host(
+        repository: &Repository,
+        cluster: &ClusterName,
+        snapshots: impl Iterator<Item = SnapshotId>,
+        identities: &Identities,
+        are_own_peer_urls: impl Fn(&str) -> bool,
+        search: &mut SavedHostSearch<'_>,
+    ) -> Result<Option<Self>, RepositoryError> {
+        let is_this_host = |saved: &Host| are_own_peer_urls(&saved.peer_urls);
+        Self::search(repository, cluster, snapshots, identities, is_this_host, search).await
+    }
+
+    async fn search(
         repository: &Repository,
         cluster: &ClusterName,
         snapshots: impl Iterator<Item = SnapshotId>,

@@ -21,6 +21,9 @@ use crate::Error;
 use crate::support::instructions::quote_paths;
 use crate::support::text_file::read_text;
 
+/// The reason why data without a bootstrap key does not fit a server.
+pub(crate) const NO_BOOTSTRAP_KEY: &str =
+    "the data has no bootstrap key, so it is not from k3s or RKE2";
 const KEY_PREFIX: &str = "/bootstrap/";
 const KEY_PREFIX_END: &str = "/bootstrap0";
 const HASH_DIGITS: usize = 12;

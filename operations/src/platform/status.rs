@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use etcdr_node::ProcessStatus;
+use etcdr_schemas::message::quote;
 
+use crate::support::instructions::quote_paths;
 use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
 
@@ -27,40 +29,59 @@ pub(crate) enum ProcessState {
     Killed(String),
     /// systemd refuses further starts, and etcd has logged no error.
     StartLimit,
-    /// The kubelet cannot get this image.
-    ImageUnavailable(String),
+    /// The last attempt to start etcd has ended at this obstacle.
+    Obstructed(StartObstacle),
     /// etcd is not running, and no log has the reason.
     #[default]
     Unknown,
 }
 
-/// A reason why the service manager does not get as far as running etcd.
+/// A reason why the service manager does not get as far as running etcd, and the way to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartObstacle {
     /// The stable code of the cause.
     pub(crate) code: &'static str,
     /// The obstacle, as a clause.
     pub(crate) summary: String,
-    /// The sentences that introduce `command`.
-    pub(crate) advice: &'static str,
-    pub(crate) command: String,
-    /// `false` if only the last start shows the obstacle, which lost data may have caused.
-    pub(crate) is_current: bool,
+    pub(crate) removal: Removal,
+    pub(crate) persistence: Persistence,
+}
+
+/// The way to remove a [`StartObstacle`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// Starting etcd is enough. Contains the sentences that say so, without the last period.
+    Start(&'static str),
+    /// `command` removes it, so the start can follow on the same line.
+    Command {
+        /// The imperative that describes `command`.
+        action: &'static str,
+        command: String,
+    },
+    /// The operator removes it with the help of `command`, and then starts etcd.
+    Manual {
+        /// The sentences that introduce `command`.
+        advice: &'static str,
+        command: String,
+    },
+}
+
+/// Whether a [`StartObstacle`] would remain after a restore or a join.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Persistence {
+    Remains,
+    /// Only the last start shows the obstacle, which lost data may have caused.
+    UnlessDataIsLost,
+    /// A recovery removes the obstacle itself.
+    Ends,
 }
 
 /// The state of etcd's service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServiceStatus {
     pub(crate) process: ProcessState,
-    /// The unit of the container runtime, if that is not running.
-    pub(crate) stopped_runtime: Option<&'static str>,
-    /// `true` if starting the kubelet also starts that unit.
-    pub(crate) kubelet_starts_runtime: bool,
-    /// The name of etcd's unit, if it is masked.
-    pub(crate) masked_unit: Option<String>,
-    /// The user of etcd's unit, if it does not exist.
-    pub(crate) missing_user: Option<String>,
-    pub(crate) start_obstacle: Option<StartObstacle>,
+    /// The obstacles to the next start, in the order to remove them.
+    pub(crate) obstacles: Vec<StartObstacle>,
     /// The time that etcd, or what starts it, may still need without help.
     pub(crate) time_to_start: Option<Duration>,
     /// `true` if systemd has given up on the unit, possibly at its start limit.
@@ -99,13 +120,18 @@ pub(crate) struct ServiceCommands {
     pub(crate) show_log: String,
     /// Shows the log of the API server, if that runs on this host.
     pub(crate) show_api_server_log: Option<String>,
-    /// Creates the missing certificates, if a tool manages them.
-    pub(crate) create_certificates: Option<&'static str>,
+    /// The advice and the command that create the missing certificates, if a tool manages them.
+    pub(crate) create_certificates: Option<(&'static str, &'static str)>,
     /// The advice and the command that renew the certificates, if a tool manages them.
     pub(crate) renew_certificates: Option<(&'static str, String)>,
     /// The setting that selects the data directory.
     pub(crate) data_dir_setting: &'static str,
     pub(crate) settings_files: Vec<PathBuf>,
+}
+
+/// Returns the command that finds `text` in etcd's settings, which are in `files`.
+pub(crate) fn search_command(files: &[PathBuf], text: &str) -> String {
+    format!("grep -Hni -e {} {}", quote(text), quote_paths(files))
 }
 
 /// Returns the output of a program, or nothing if the program fails.

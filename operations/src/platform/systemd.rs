@@ -2,7 +2,7 @@
 
 pub(super) mod control;
 mod health;
-mod obstacles;
+pub(crate) mod obstacles;
 mod relocation;
 pub(super) mod search;
 pub(super) mod status;
@@ -76,10 +76,9 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
         manual_commands: None,
         phrases: Phrases {
             hold: "Stop etcd, and hold it down with a drop-in",
-            held: format!("Stopped {}, and held it down", unit.name),
             release: "Remove the drop-in, and start etcd",
-            control_plane: &[],
-            start: "systemd to start etcd",
+            control_plane: Vec::new(),
+            manager: "systemd",
             caveat: None,
         },
     };
@@ -148,17 +147,13 @@ impl Platform for Systemd {
         status::commands(&self.unit, status)
     }
 
-    fn check_settings(
-        &self,
-        health: &HostHealth,
-        saved: Option<&SavedFiles>,
-        has_peers: bool,
-    ) -> Result<(), Error> {
-        Ok(health::check_unit(&self.unit, health, saved, has_peers)?)
+    fn check_settings(&self, health: &HostHealth, has_peers: bool) -> Result<(), Error> {
+        Ok(health::check_unit(&self.unit, health, has_peers)?)
     }
 
-    async fn hold(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
-        self.control.stop(on_event).await
+    async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {
+        self.control.stop(on_event).await?;
+        Ok(format!("Stopped {}, and held it down", self.unit.name))
     }
 
     fn is_held(&self) -> bool {

@@ -14,6 +14,8 @@ pub(crate) const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/rancher/rke2/server/db/etcd",
 ];
 
+pub(crate) const NO_MEMBER_FINDING: &str = "This host has no etcd.yaml from kubeadm";
+
 /// Recognizes k3s or RKE2 without a unit, by the path of the data directory or of the saved token.
 pub(crate) fn guess_server(data_dir: &Path, saved: Option<&SavedFiles>) -> Option<ServerCommands> {
     let paths = || std::iter::once(data_dir).chain(saved_server_token_path(saved));

@@ -44,3 +44,9 @@ pub(crate) fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
     let paths = paths.iter().map(|path| quote(&path.as_ref().to_string_lossy()));
     paths.collect::<Vec<_>>().join(" ")
 }
+
+/// Turns a clause into the start of a sentence.
+pub(crate) fn capitalize(clause: &str) -> String {
+    let mut characters = clause.chars();
+    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
+}

@@ -9,7 +9,7 @@ use super::server::{GENERATED_CONFIG, NAME_FILE, NODE_PASSWORD, SQLITE_FILE, Ser
 use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::server_token::TokenStore;
-use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
+use crate::platform::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
 use crate::support::instructions::quote_paths;
 
 /// What a server creates at its first start without etcd.
@@ -75,10 +75,10 @@ pub(super) fn find_problem(server: &Server, health: &HostHealth) -> Option<Strin
 
 /// Adds the failures that only these servers have to the `status` of the unit.
 pub(super) fn explain(status: &mut ServiceStatus, server: &Server, tokens: &TokenStore) {
-    if let Some(obstacle) = status.start_obstacle.as_mut().filter(|it| it.code == "program_missing")
-    {
-        obstacle.advice =
-            "Install the version that this server ran, and do not start it. To check:";
+    for obstacle in status.obstacles.iter_mut().filter(|it| it.code == "program_missing") {
+        if let Removal::Manual { advice, .. } = &mut obstacle.removal {
+            *advice = "Install the version that this server ran, and do not start it. To check:";
+        }
     }
     if status.pid.is_none() && server.path(TOMBSTONE).exists() {
         let reason = "the member was removed from its cluster, and has left a tombstone";
@@ -86,9 +86,7 @@ pub(super) fn explain(status: &mut ServiceStatus, server: &Server, tokens: &Toke
     }
     if let ProcessState::Failed(error) = &mut status.process {
         *error = tokens.redact(error);
-        if status.start_obstacle.is_none() {
-            status.start_obstacle = find_obstacle(error, server, tokens);
-        }
+        status.obstacles.extend(find_obstacle(error, server, tokens));
     }
 }
 
@@ -120,5 +118,6 @@ fn find_obstacle(error: &str, server: &Server, tokens: &TokenStore) -> Option<St
         return None;
     };
     let summary = format!("{} fails to run: {error}", server.commands.distribution);
-    Some(StartObstacle { code, summary, advice, command, is_current: false })
+    let removal = Removal::Manual { advice, command };
+    Some(StartObstacle { code, summary, removal, persistence: Persistence::UnlessDataIsLost })
 }

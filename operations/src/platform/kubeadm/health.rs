@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::ProcessFilter;
 
+use super::obstacles::{duplicate_manifest, stopped_kubelet};
 use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
@@ -32,6 +33,8 @@ pub(super) fn examine_files(
     health.shared_files = host.shared_files();
     let pods = read_static_pods(manifests);
     health.duplicate_manifests = find_duplicate_manifests(host, &pods);
+    health.rival_definition =
+        health.duplicate_manifests.first().map(|copy| duplicate_manifest(copy, manifests));
 
     let files = saved.iter().flat_map(|saved| &saved.files);
     let restorable = files.filter(|file| health.restorable_files.contains(&file.path));
@@ -50,7 +53,8 @@ pub(crate) fn check_kubeadm_host(health: &mut HostHealth, host: &Host, now: Date
 
     health.missing_files = host.missing_files();
     health.missing_files.retain(|path| !health.restorable_files.contains(path));
-    health.is_kubelet_stopped = !ProcessFilter::in_host_network("kubelet").is_running();
+    let is_running = ProcessFilter::in_host_network("kubelet").is_running();
+    health.stopped_manager = (!is_running).then(stopped_kubelet);
 }
 
 /// Returns the required `hostPath` volumes of `pods` that neither exist nor can be restored.

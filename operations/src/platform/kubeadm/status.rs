@@ -8,6 +8,7 @@ use etcdr_node::{ProcessFilter, ProcessStatus};
 use serde_json::Value;
 use tokio::net::UnixStream;
 
+use super::obstacles::{stopped_runtime, unavailable_image};
 use crate::platform::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
 use crate::platform::kubeadm::host::{ETCD, Host};
 use crate::platform::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
@@ -41,10 +42,9 @@ pub(super) async fn of_pod(host: &Host, manifests: &Path) -> ServiceStatus {
         Some(process) => ServiceStatus::of_process(process),
         None => of_absent_pod(host, manifests).await,
     };
-    status.stopped_runtime = find_stopped_runtime(manifests).await;
-    if let Some(runtime) = status.stopped_runtime {
+    if let Some(runtime) = find_stopped_runtime(manifests).await {
         let units = query("systemctl", &["show", "--property=Wants,Requires", "kubelet"]).await;
-        status.kubelet_starts_runtime = units.contains(runtime);
+        status.obstacles.push(stopped_runtime(runtime, units.contains(runtime)));
     }
     status
 }
@@ -61,7 +61,9 @@ async fn of_absent_pod(host: &Host, manifests: &Path) -> ServiceStatus {
     let since = format!("--since=-{}s", ages.of_kubelet_errors().as_secs());
     let recent = ["--unit=kubelet", &since, "--lines=3000", "--output=cat"];
     let from_kubelet = match host.etcd.image() {
-        Some(image) => kubelet_error(&query("journalctl", &recent).await, &host.name, image),
+        Some(image) => {
+            kubelet_error(&query("journalctl", &recent).await, &host.name, image, manifests)
+        }
         None => None,
     };
     let from_etcd = || if ages.is_log_current() { last_error_in_pod_log(&log?) } else { None };
@@ -102,7 +104,7 @@ impl PodAges {
 }
 
 /// Returns the kubelet's last error about the etcd pod of `node`, unless etcd itself is crashing.
-fn kubelet_error(log: &str, node: &str, image: &str) -> Option<ProcessState> {
+fn kubelet_error(log: &str, node: &str, image: &str, manifests: &Path) -> Option<ProcessState> {
     let pod = format!(" pod=\"kube-system/etcd-{node}\"");
     let mut errors = log.lines().rev().filter(|line| line.contains("Error syncing pod"));
     let error = errors.find_map(|line| line.split_once(&pod)?.0.split_once(" err="))?.1;
@@ -111,7 +113,7 @@ fn kubelet_error(log: &str, node: &str, image: &str) -> Option<ProcessState> {
     if IMAGE_ERRORS.iter().any(|reason| error.contains(reason)) {
         // An error about another image predates the last change of the manifest.
         let is_current = error.contains(&format!("{image}\""));
-        return is_current.then(|| ProcessState::ImageUnavailable(image.to_owned()));
+        return is_current.then(|| ProcessState::Obstructed(unavailable_image(image, manifests)));
     }
     let text = format!("kubelet: {}", abbreviate(error.trim_matches('"')));
     (!error.contains("CrashLoopBackOff")).then_some(ProcessState::Failed(text))
@@ -182,7 +184,8 @@ mod tests {
             line(pod, &format!(r#"with ImagePullBackOff: \"pulling image \\\"{image}\\\"\""#))
         };
         let crash = line("etcd-cp1", "with CrashLoopBackOff");
-        let unavailable = Some(ProcessState::ImageUnavailable("etcd:3.5".into()));
+        let unavailable =
+            Some(ProcessState::Obstructed(unavailable_image("etcd:3.5", "/m".as_ref())));
         let cases = [
             (pull("etcd-cp1", "etcd:3.5"), unavailable.clone()),
             (crash.clone() + &pull("etcd-cp1", "etcd:3.5") + &line("dns", "x"), unavailable),
@@ -196,7 +199,7 @@ mod tests {
             (String::new(), None),
         ];
         for (log, expected) in cases {
-            assert_eq!(kubelet_error(&log, "cp1", "etcd:3.5"), expected, "{log}");
+            assert_eq!(kubelet_error(&log, "cp1", "etcd:3.5", "/m".as_ref()), expected, "{log}");
         }
     }
 

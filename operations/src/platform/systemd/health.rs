@@ -27,6 +27,9 @@ pub(super) fn examine_files(health: &mut HostHealth, unit: &Unit, saved: Option<
     }
     health.needs_restorable_files =
         unit.files().iter().any(|it| health.restorable_files.contains(it));
+    let mut files = unit.settings.referenced_files().into_iter();
+    health.lost_setting_file =
+        files.find(|it| !it.exists() && saved.is_none_or(|s| s.content(it).is_none()));
     // etcd's CA is not part of its data, so a new one does not prevent a restore.
     health.mismatched_ca_files.clear();
 }
@@ -35,15 +38,11 @@ pub(super) fn examine_files(health: &mut HostHealth, unit: &Unit, saved: Option<
 pub(super) fn check_unit(
     unit: &Unit,
     health: &HostHealth,
-    saved: Option<&SavedFiles>,
     has_peers: bool,
 ) -> Result<(), RecoverError> {
-    let mut files = unit.settings.referenced_files().into_iter();
-    let missing = files.find(|it| !it.exists() && saved.is_none_or(|s| s.content(it).is_none()));
-
     let reason = if let Some(point) = &health.unmounted_disk {
         format!("{} is not mounted", point.display())
-    } else if let Some(file) = missing {
+    } else if let Some(file) = &health.lost_setting_file {
         format!("{} is missing, and no snapshot has a copy of it", file.display())
     } else if unit.settings.is_enabled("force-new-cluster") {
         "it sets force-new-cluster, which would split the cluster at the next restart".to_owned()

@@ -1,10 +1,11 @@
 //! Asks systemd why it does not get as far as running etcd.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
 
 use etcdr_schemas::message::quote;
 
-use crate::platform::status::{QUERY_TIMEOUT, StartObstacle, query};
+use crate::platform::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle, query};
 use crate::platform::systemd::units::Unit;
 use crate::support::instructions::quote_paths;
 use crate::support::program::run_program;
@@ -58,6 +59,30 @@ impl Properties {
     }
 }
 
+pub(crate) fn masked_unit(unit: &str) -> StartObstacle {
+    let command = format!("systemctl unmask {0} && systemctl unmask --runtime {0}", quote(unit));
+    StartObstacle {
+        code: "unit_masked",
+        summary: format!("{unit} is masked"),
+        removal: Removal::Command { action: "Unmask the unit", command },
+        persistence: Persistence::Remains,
+    }
+}
+
+pub(crate) fn missing_user(user: &str, data_dir: &Path) -> StartObstacle {
+    // The ID that owns the data usually also owns its parent and etcd's keys.
+    let id = format!("\"$(stat -Lc %u {})\"", quote_paths(&[data_dir]));
+    StartObstacle {
+        code: "user_missing",
+        summary: format!("etcd's user, {user}, does not exist"),
+        removal: Removal::Manual {
+            advice: "Create the user with the ID that owns the data:",
+            command: format!("groupadd -rf {0} && useradd -r -g {0} -u {id} {0}", quote(user)),
+        },
+        persistence: Persistence::Remains,
+    }
+}
+
 /// Returns what would keep systemd from running the unit's program at the next start.
 pub(super) async fn find_start_obstacle(unit: &Unit) -> Option<StartObstacle> {
     let shown = Properties::read(&unit.name).await;
@@ -69,9 +94,11 @@ pub(super) async fn find_start_obstacle(unit: &Unit) -> Option<StartObstacle> {
         return Some(StartObstacle {
             code: "program_missing",
             summary: format!("{} is not installed", unit.program.display()),
-            advice: "Install the version of etcd that this member ran. To check it:",
-            command: format!("{} --version", quote_paths(&[&unit.program])),
-            is_current: true,
+            removal: Removal::Manual {
+                advice: "Install the version of etcd that this member ran. To check it:",
+                command: format!("{} --version", quote_paths(&[&unit.program])),
+            },
+            persistence: Persistence::Remains,
         });
     }
     find_unmet_condition(unit, &shown).await.or_else(|| failed_setup(&unit.name, &shown))
@@ -89,9 +116,11 @@ async fn find_failed_dependency(shown: &Properties) -> Option<StartObstacle> {
             return Some(StartObstacle {
                 code: "dependency_failed",
                 summary: format!("etcd's unit requires {name}, which {problem}"),
-                advice: "Repair and start that unit. To read its log:",
-                command: format!("journalctl -u {} -n 50 --no-pager", quote(&name)),
-                is_current: true,
+                removal: Removal::Manual {
+                    advice: "Repair and start that unit. To read its log:",
+                    command: format!("journalctl -u {} -n 50 --no-pager", quote(&name)),
+                },
+                persistence: Persistence::Remains,
             });
         }
         if dependency.get("ActiveState") != "active" {
@@ -142,9 +171,11 @@ async fn find_unmet_condition(unit: &Unit, shown: &Properties) -> Option<StartOb
     (is_current || was_skipped).then(|| StartObstacle {
         code: "condition_failed",
         summary: format!("a condition of {} is not met: {}", unit.name, conditions.join(", ")),
-        advice: "Meet or remove the condition. To find it:",
-        command: format!("systemctl cat --no-pager {}", quote(&unit.name)),
-        is_current,
+        removal: Removal::Manual {
+            advice: "Meet or remove the condition. To find it:",
+            command: format!("systemctl cat --no-pager {}", quote(&unit.name)),
+        },
+        persistence: if is_current { Persistence::Remains } else { Persistence::UnlessDataIsLost },
     })
 }
 
@@ -168,9 +199,11 @@ fn failed_setup(unit: &str, shown: &Properties) -> Option<StartObstacle> {
     Some(StartObstacle {
         code: "setup_failed",
         summary: format!("{unit} failed before etcd ran: {reason}"),
-        advice: "Correct the unit, or provide what it lacks. To read the log:",
-        command: format!("journalctl -u {} -n 50 --no-pager", quote(unit)),
-        is_current: false,
+        removal: Removal::Manual {
+            advice: "Correct the unit, or provide what it lacks. To read the log:",
+            command: format!("journalctl -u {} -n 50 --no-pager", quote(unit)),
+        },
+        persistence: Persistence::UnlessDataIsLost,
     })
 }
 

@@ -6,7 +6,7 @@ use etcdr_node::ProcessStatus;
 use etcdr_restore_engine::LockHolder;
 use etcdr_schemas::message::quote;
 
-use super::obstacles::find_start_obstacle;
+use super::obstacles::{find_start_obstacle, masked_unit, missing_user};
 use crate::platform::etcd_log::last_error_in_journal;
 use crate::platform::layout::DATABASE;
 use crate::platform::status::{
@@ -53,13 +53,16 @@ pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
         status.process = ProcessState::Frozen(format!("systemctl thaw {}", quote(&unit.name)));
     }
 
+    let obstacles = [
+        (get("LoadState=") == "masked").then(|| masked_unit(&unit.name)),
+        find_missing_user(unit).await.map(|user| missing_user(&user, &unit.settings.data_dir())),
+        find_start_obstacle(unit).await,
+    ];
     ServiceStatus {
         // A process that systemd keeps restarting is always young.
         time_to_start: if get("NRestarts=") == "0" { status.time_to_start } else { None },
         has_failed_unit: get("ActiveState=") == "failed",
-        masked_unit: (get("LoadState=") == "masked").then(|| unit.name.clone()),
-        start_obstacle: find_start_obstacle(unit).await,
-        missing_user: find_missing_user(unit).await,
+        obstacles: obstacles.into_iter().flatten().collect(),
         ..status
     }
 }

@@ -1,18 +1,18 @@
 //! Offers a choice if this host serves a restored copy of a cluster that is still running.
 
 use etcdr_node::ConnectOptions;
-use etcdr_schemas::report::{RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, Subcommand};
 
 use super::context::Context;
+use super::outcomes::{FollowUp, Outcomes};
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
 use super::request::RecoveryRequest;
+use super::step::{Place, Step};
 use crate::Error;
 use crate::backup::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
 use crate::platform::agent_config;
 use crate::setup::settings::secondaries::open_optional;
-use crate::support::instructions::instruction_without_host;
 use crate::support::wait::PollTimer;
 
 /// Returns the living ancestor of the cluster at `member`, unless that cluster has backups.
@@ -33,36 +33,32 @@ pub(super) async fn find_living_ancestor(
     PollTimer::start(context.on_event).run_attempt(waiting_for, search).await
 }
 
-/// Adds both ways to give a restored copy backups, if it has a living ancestor. A failed search
-/// adds nothing, because every writer repeats it.
-pub(super) async fn offer_backup_choices(
+/// Returns both ways to give a restored copy backups, if it has a living ancestor. `outcomes` are
+/// those of an execution. A failed search returns nothing, because every writer repeats it.
+pub(super) async fn find_backup_choices(
     request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    report: &mut RecoverReport,
-) {
+    outcomes: Option<&Outcomes>,
+) -> Vec<Step> {
     let has_backups = facts.backups.cluster_id.is_some() || facts.foreign_backups.is_some();
-    let serving = facts.own_member_state.status_if_serving();
-    let is_new_cluster =
-        serving.is_some_and(|own| Some(own.cluster_id) != facts.backups.cluster_id);
-    let has_work_left = !report.next.is_empty() || agent_config::awaiting_installation().is_some();
-    let may_lack_snapshot = if report.running { has_work_left } else { is_new_cluster };
+    let may_lack_snapshot = if let Some(outcomes) = outcomes.filter(|it| it.is_running) {
+        outcomes.follow_ups.iter().any(FollowUp::is_required)
+            || agent_config::awaiting_installation().is_some()
+    } else {
+        let serving = facts.own_member_state.status_if_serving();
+        serving.is_some_and(|own| Some(own.cluster_id) != facts.backups.cluster_id)
+    };
     if !has_backups || !may_lack_snapshot {
-        return;
+        return Vec::new();
     }
 
-    let Ok((member, _credentials)) = connect_options(context, facts) else { return };
-    if let Ok(Some(found)) = find_living_ancestor(context, &member).await {
-        let agent = &context.settings.config.agent.admin.listen;
-        report.instructions.extend(backup_choices(request, &found, agent));
-    }
+    let Ok((member, _credentials)) = connect_options(context, facts) else { return Vec::new() };
+    let Ok(Some(found)) = find_living_ancestor(context, &member).await else { return Vec::new() };
+    backup_choices(request, &found, &context.settings.config.agent.admin.listen)
 }
 
-fn backup_choices(
-    request: &RecoveryRequest,
-    found: &LivingAncestor,
-    agent: &str,
-) -> [RecoverInstruction; 2] {
+fn backup_choices(request: &RecoveryRequest, found: &LivingAncestor, agent: &str) -> Vec<Step> {
     let rehearse = format!(
         "This cluster is not being backed up: {found}. For a rehearsal, leave it so, or give its \
          agent another cluster name. See {REHEARSAL_GUIDE}."
@@ -70,8 +66,5 @@ fn backup_choices(
     let take_over = "Or, if this cluster replaces the other one, stop that one and take over its \
                      name. Add --take-over to `etcdr agent install`, or if an agent is running:";
     let save = Subcommand::SnapshotSave.args(["--agent"]).value(agent);
-    [
-        instruction_without_host(&rehearse, []),
-        instruction_without_host(take_over, [request.render_command(save)]),
-    ]
+    vec![Step::text(rehearse), Step::new(Place::Option, take_over, [request.render_command(save)])]
 }

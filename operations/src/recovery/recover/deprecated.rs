@@ -11,9 +11,10 @@ use etcdr_schemas::manifest::{Alarm, Manifest, Member};
 use etcdr_schemas::report::{Instead, OfflineHash, RecoverMoment};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 
-use super::api::{Options, Request, Verdict, run_to_conclusion};
+use super::api::{Options, Request, run_to_conclusion};
+use super::assessment::{Problem, assess};
 use super::context::Context;
-use super::diagnosis::{Diagnosis, diagnose};
+use super::decision::Case;
 use super::execute::join::ClusterJoin;
 use super::host::host_control::Recovery;
 use super::host::local::{LocalDatabase, revision_of};
@@ -24,10 +25,9 @@ use super::probe::declarations::StopDeclarations;
 use super::probe::facts::RecoveryFacts;
 use super::probe::health::free_disk_bytes;
 use super::probe::members::{self, MemberState, MemberStatus, Peer};
-use super::report::advice::RecoveryAdviser;
-use super::report::findings;
+use super::report::{findings, to_alternative, to_instructions};
 use super::request::RecoveryRequest;
-use super::{Outcome, confirm};
+use super::{Outcome, Verdict, confirm};
 use crate::Error;
 use crate::kubeadm::{Host, MANIFESTS, StaticPod};
 use crate::platform::health::HostHealth;
@@ -292,7 +292,7 @@ impl Survey {
     pub fn add_host(&mut self, host: &Host, now: DateTime<Utc>) {
         let mut health = self.facts().host_health;
         kubeadm::health::check_kubeadm_host(&mut health, host, now);
-        self.kubelet = matches!(self.etcd, Etcd::Serves { .. }) || !health.is_kubelet_stopped;
+        self.kubelet = matches!(self.etcd, Etcd::Serves { .. }) || health.stopped_manager.is_none();
         (self.expired, self.missing) = (health.expired_certificates, health.missing_files);
     }
 
@@ -352,7 +352,7 @@ impl Survey {
             needs_restorable_files: !self.restorable.is_empty(),
             mismatched_ca_files: self.other_authorities.clone(),
             free_disk_bytes: Some(self.free),
-            is_kubelet_stopped: !self.kubelet,
+            stopped_manager: (!self.kubelet).then(kubeadm::obstacles::stopped_kubelet),
             ..HostHealth::default()
         };
         let (name, what, at) = (String::new(), String::new(), DateTime::UNIX_EPOCH);
@@ -387,13 +387,13 @@ impl Survey {
 pub fn advice(survey: &Survey, undelete: Option<&str>) -> Option<Instead> {
     let facts = survey.facts();
     let is_replaced = matches!(survey.etcd, Etcd::Replaced(_));
-    let situation = if is_replaced { Diagnosis::Replaced } else { diagnose(&facts) };
+    let assessment = &assess(&facts);
+    let situation = if is_replaced { Problem::Replaced } else { assessment.problem };
 
     let request = RecoveryRequest { manifests: MANIFESTS.into(), ..RecoveryRequest::default() };
-    let mut instead = super::to_alternative(
-        RecoveryAdviser { request: &request, facts: &facts }.advise(situation).first()?,
-    );
-    if let Some(command) = undelete.filter(|_| situation == Diagnosis::Healthy) {
+    let case = Case { request: &request, facts: &facts, assessment };
+    let mut instead = to_alternative(&to_instructions(case, &case.advise(situation)))?;
+    if let Some(command) = undelete.filter(|_| situation == Problem::Healthy) {
         command.clone_into(&mut instead.command);
     }
     Some(instead)
@@ -427,7 +427,7 @@ impl Recovery {
     pub fn resume(&self, host: &Host, members: &Members) -> Result<(), Error> {
         let own = old_member(&host.data_dir, host.wal_dir.as_deref());
         members.check_same_cluster(own.and_then(|own| own.cluster_id))?;
-        self.pods.unpark_manifests()?;
+        self.pods().unpark_manifests()?;
         self.finish_untouched_journal()
     }
 
@@ -438,7 +438,7 @@ impl Recovery {
     /// process does not exit.
     #[deprecated(note = "use `recover::run`")]
     pub async fn stop(&self, host: &Host) -> Result<(), Error> {
-        self.pods.stop_pods(host, &|_| {}).await
+        self.pods().stop_pods(host, &|_| {}).await
     }
 
     /// Starts etcd as the only member, and compares its HashKV with `restored`.
@@ -451,8 +451,8 @@ impl Recovery {
         host: &Host,
         restored: Option<OfflineHash>,
     ) -> Result<(), Error> {
-        self.pods.install_etcd_manifest(&host.single_member_initial_cluster())?;
-        let host = &kubeadm::member(host, &self.pods);
+        self.pods().install_etcd_manifest(&host.single_member_initial_cluster())?;
+        let host = &kubeadm::member(host, &self.pods());
         let client = confirm::wait_for_etcd(host, &|_| {}).await?;
         match restored {
             Some(hash) => confirm::compare_hash_kv(&client, hash).await.map(drop),
@@ -472,7 +472,7 @@ impl Recovery {
         now: DateTime<Utc>,
     ) -> Result<(), Error> {
         let on_event = &|_: super::Event<'_>| {};
-        let host = &kubeadm::member(host, &self.pods);
+        let host = &kubeadm::member(host, &self.pods());
         check_can_join_cluster(host, &host.connect, url, &ExpectedCluster::default(), on_event)
             .await?;
         host.platform.hold(on_event).await?;
@@ -489,7 +489,7 @@ impl Recovery {
     /// Returns an error if the member does not catch up.
     #[deprecated(note = "use `recover::run`")]
     pub async fn promote(&self, host: &Host, url: &str) -> Result<(), Error> {
-        let host = &kubeadm::member(host, &self.pods);
+        let host = &kubeadm::member(host, &self.pods());
         let started = self.journal()?.map_or(DateTime::UNIX_EPOCH, |journal| journal.began_at);
         let join = ClusterJoin {
             clock: &move || started,
@@ -508,9 +508,9 @@ impl Recovery {
     /// Returns an error if the API server does not become ready.
     #[deprecated(note = "use `recover::run`")]
     pub async fn start_api_server(&self, host: &Host) -> Result<(), Error> {
-        self.pods.install_api_server_manifest()?;
+        self.pods().install_api_server_manifest()?;
         if host.api_url().is_some() {
-            control_plane::wait_for_api_server(host, self.pods.kubernetes_dir(), &|_| {}).await?;
+            control_plane::wait_for_api_server(host, self.pods().kubernetes_dir(), &|_| {}).await?;
         }
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! Plans a recovery from the request and the [`RecoveryFacts`], without side effects.
 
+pub(super) mod stages;
 pub(super) mod target;
+pub(super) mod vetoes;
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -11,25 +13,31 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::cause::{Cause, check_data};
-use super::diagnosis::{Diagnosis, diagnose};
+use super::assessment::faults::Fault;
+use super::assessment::start::check_data;
+use super::assessment::{Assessment, Problem};
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplay, WalReplayState};
+use super::omissions::Omissions;
 use super::probe::backups::LiveCluster;
-use super::probe::facts::{RecoveryFacts, was_restored_after_revision};
+use super::probe::facts::{JournalState, RecoveryFacts, was_restored_after_revision};
 use super::probe::members::Peer;
 use super::probe::split::{Holder, Side, Split};
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
 use crate::error::recover::RecoverError;
+use crate::support::skipped::SkippedData;
 
-/// The diagnosis, and the task that a run with `--yes` would execute.
+/// The task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]
 pub(crate) struct RecoveryPlan {
-    pub(crate) diagnosis: Diagnosis,
     pub(crate) task: RecoveryTask,
     /// The reason not to execute the task, or `None` if it may be executed.
     pub(crate) objection: Option<TaskObjection>,
+    /// `true` if this run executes the task, provided that its checks pass.
+    pub(crate) is_ordered: bool,
+    /// `true` if the task restores other data over a member that continues the backups.
+    pub(crate) replaces_newest_data: bool,
 }
 
 /// The work that a recovery performs on this host.
@@ -106,6 +114,83 @@ pub(crate) enum SourceLocation {
     Backup(SnapshotName),
     /// A database on this host, with the WAL to replay on it, if any.
     Database { file: PathBuf, directory: PathBuf, replay: Option<WalReplay> },
+}
+
+impl RecoveryPlan {
+    /// Returns `true` if the operator may act on the result of the checks.
+    pub(crate) fn needs_checks(&self, request: &RecoveryRequest) -> bool {
+        self.objection.is_none() || request.mode == Mode::DryRun
+    }
+}
+
+impl RecoveryTask {
+    /// Returns the candidate sources if the task starts a restore, best first.
+    pub(crate) fn sources(&self) -> &[RestoreSource] {
+        if let Self::Restore(sources) = self { sources } else { &[] }
+    }
+
+    /// Returns `true` if the task has yet to replace this host's data.
+    pub(crate) fn would_replace_data(&self, facts: &RecoveryFacts) -> bool {
+        match self {
+            Self::Restore(_) | Self::JoinCluster(..) => true,
+            Self::ResumeInterrupted(_) => facts.journal_state == JournalState::Pending,
+            Self::MoveMember
+            | Self::UndoMove
+            | Self::AlreadyJoined
+            | Self::RestoreHostFiles
+            | Self::StopPods
+            | Self::StartPods
+            | Self::ReclaimSpace => false,
+        }
+    }
+
+    /// Returns `true` if etcdr can execute this task on this host.
+    pub(crate) fn is_supported(&self, facts: &RecoveryFacts) -> bool {
+        facts.is_automated() || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace)
+    }
+
+    /// Returns the client URL and the options, if the task starts or continues a join.
+    pub(crate) fn join(&self) -> Option<(&str, JoinOptions)> {
+        if let Self::JoinCluster(url, options) = self {
+            return Some((url, *options));
+        }
+        let Self::ResumeInterrupted(journal) = self else { return None };
+        let Origin::Cluster(url) = &journal.origin else { return None };
+        Some((url, journal.join))
+    }
+
+    /// Returns the data that the task omits. `in_source` is the data that its checks have skipped.
+    pub(crate) fn omissions(
+        &self,
+        request: &RecoveryRequest,
+        facts: &RecoveryFacts,
+        in_source: &[SkippedData],
+    ) -> Omissions {
+        let in_source = &[in_source, &request.left_behind].concat();
+        let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
+        let of_restore =
+            |revision| Omissions::of_restore(&request.action, facts, revision, in_source);
+        match self {
+            Self::Restore(sources) => of_restore(sources.first().and_then(|it| it.revision)),
+            Self::JoinCluster(_, options) => of_join(*options),
+            Self::ResumeInterrupted(journal) if facts.journal_state == JournalState::Pending => {
+                match journal.origin {
+                    Origin::Cluster(_) => of_join(journal.join),
+                    Origin::Moment(_) | Origin::Database { .. } => {
+                        of_restore(journal.highest_revision)
+                    }
+                }
+            }
+            Self::ResumeInterrupted(_)
+            | Self::MoveMember
+            | Self::UndoMove
+            | Self::AlreadyJoined
+            | Self::RestoreHostFiles
+            | Self::StopPods
+            | Self::StartPods
+            | Self::ReclaimSpace => Omissions::default(),
+        }
+    }
 }
 
 impl RestoreSource {
@@ -199,50 +284,88 @@ impl RestoreSource {
     }
 }
 
-/// Diagnoses the host, chooses the task for the request, and determines any objection to it.
+/// Chooses the task for the request, and determines any objection to it.
 pub(crate) fn plan_recovery(
     request: &RecoveryRequest,
     facts: &RecoveryFacts,
+    assessment: &Assessment,
 ) -> Result<RecoveryPlan, Error> {
-    let diagnosis = diagnose(facts);
     let mut task = choose_task(request, facts)?;
+    let objection = find_objection(request, facts, assessment.after_move, &task);
 
-    let is_wrong_remedy = match &task {
-        RecoveryTask::Restore(_) => request.action != Action::Undo && !diagnosis.needs_restore(),
-        RecoveryTask::MoveMember => matches!(
-            diagnosis,
-            Diagnosis::ArchiveAdvancing | Diagnosis::FilesMissing | Diagnosis::DiskFull
-        ),
+    // A dry run against a cluster that needs no restore is a rehearsal, which tests the backups.
+    if let RecoveryTask::Restore(sources) = &mut task
+        && objection == Some(TaskObjection::WrongRemedy)
+        && request.mode == Mode::DryRun
+        && sources.len() > 1
+    {
+        sources.retain(|source| matches!(source.location, SourceLocation::Backup(_)));
+    }
+
+    let is_ordered = request.mode == Mode::Execute
+        && objection.is_none()
+        && facts.proposal.is_none()
+        && task.is_supported(facts)
+        && task.omissions(request, facts, &[]).blockers().is_none();
+    let replaces_newest_data = replaces_newest_data(facts, &task);
+    Ok(RecoveryPlan { task, objection, is_ordered, replaces_newest_data })
+}
+
+fn find_objection(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    problem: Problem,
+    task: &RecoveryTask,
+) -> Option<TaskObjection> {
+    if facts.proposal.is_some() && facts.move_obstacle.is_some() {
+        return Some(TaskObjection::WrongRemedy);
+    }
+    let wrong_remedy_if =
+        |applies| (applies && !request.force).then_some(TaskObjection::WrongRemedy);
+
+    match task {
+        RecoveryTask::Restore(sources) => {
+            let is_foreign = facts.foreign_backups.is_some()
+                && matches!(request.action, Action::RestoreBackup(_))
+                && !request.force;
+            let choice = source_choice_reason(facts, sources.first())
+                .filter(|_| request.action == Action::Recover);
+            is_foreign
+                .then_some(TaskObjection::ForeignBackup)
+                .or(wrong_remedy_if(request.action != Action::Undo && !problem.needs_restore()))
+                .or(choice.map(TaskObjection::SourceChoiceRequired))
+        }
+        RecoveryTask::MoveMember => wrong_remedy_if(matches!(
+            problem,
+            Problem::ArchiveAdvancing | Problem::FilesMissing | Problem::DiskFull
+        )),
         // Guard against replacing a healthy member by mistake.
         RecoveryTask::JoinCluster(_, options) => {
-            let is_expected = matches!(diagnosis, Diagnosis::Replaced | Diagnosis::CorruptAlarm);
-            facts.own_status_if_serving().is_some() && !is_expected && !options.wait
+            let is_expected = matches!(problem, Problem::Replaced | Problem::CorruptAlarm);
+            wrong_remedy_if(
+                facts.own_status_if_serving().is_some() && !is_expected && !options.wait,
+            )
         }
-        _ => false,
-    };
+        RecoveryTask::UndoMove
+        | RecoveryTask::ResumeInterrupted(_)
+        | RecoveryTask::AlreadyJoined
+        | RecoveryTask::RestoreHostFiles
+        | RecoveryTask::StopPods
+        | RecoveryTask::StartPods
+        | RecoveryTask::ReclaimSpace => None,
+    }
+}
 
-    let is_foreign = facts.foreign_backups.is_some()
-        && matches!(request.action, Action::RestoreBackup(_))
-        && !request.force;
+fn replaces_newest_data(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
+    let RecoveryTask::Restore(sources) = task else { return false };
 
-    let objection = match &mut task {
-        RecoveryTask::Restore(_) if is_foreign => Some(TaskObjection::ForeignBackup),
-        RecoveryTask::Restore(sources) if is_wrong_remedy && !request.force => {
-            // A dry run against a cluster that needs no restore is a rehearsal, which should test
-            // the backups.
-            if request.mode == Mode::DryRun && sources.len() > 1 {
-                sources.retain(|source| matches!(source.location, SourceLocation::Backup(_)));
-            }
-            Some(TaskObjection::WrongRemedy)
-        }
-        _ if is_wrong_remedy && !request.force => Some(TaskObjection::WrongRemedy),
-        RecoveryTask::Restore(sources) if request.action == Action::Recover => {
-            source_choice_reason(facts, sources.first()).map(TaskObjection::SourceChoiceRequired)
-        }
-        _ => None,
-    };
-
-    Ok(RecoveryPlan { diagnosis, task, objection })
+    // Skip a member that is behind the backups, because its outdated data would become the newest
+    // backup.
+    facts.own_member_state.status().is_some()
+        && !facts.lacks_backed_up_data(&facts.own_member_state)
+        && facts.local_revision().is_some()
+        && facts.local_revision() >= facts.backup_revision()
+        && !sources.iter().any(|source| source.is_data_dir(facts))
 }
 
 /// Returns the task that the request selects. Resuming a matching journal takes precedence.
@@ -293,7 +416,7 @@ fn can_keep_data(facts: &RecoveryFacts) -> bool {
     let has_quorum = facts.current_peers().next().is_none() || facts.serving_peer().is_some();
     facts.moving().is_some_and(|record| !record.is_new_machine && record.swap.is_none())
         && has_quorum
-        && check_data(facts, &Cause::Stopped).allows_start()
+        && check_data(facts, &Fault::Stopped).allows_start()
 }
 
 /// Returns `true` if the last recovery includes a move, and has not touched the data.
@@ -301,7 +424,8 @@ fn has_only_moved(facts: &RecoveryFacts) -> bool {
     facts.journal.as_ref().is_some_and(|journal| {
         let is_untouched = facts.is_stopped_with_original_data
             || journal.done == RecoveryPhase::Decided && journal.inode.is_none();
-        journal.keeps_data() || journal.moved.is_some() && journal.is_unfinished() && is_untouched
+        journal.keeps_data()
+            || journal.moved.is_some() && facts.unfinished_journal().is_some() && is_untouched
     })
 }
 
@@ -486,7 +610,12 @@ pub(crate) fn check_no_split_brain(
         RecoveryTask::StartPods | RecoveryTask::RestoreHostFiles => {
             return check_cluster_not_replaced(facts, task);
         }
-        _ => return Ok(()),
+        RecoveryTask::ResumeInterrupted(_)
+        | RecoveryTask::JoinCluster(..)
+        | RecoveryTask::MoveMember
+        | RecoveryTask::AlreadyJoined
+        | RecoveryTask::StopPods
+        | RecoveryTask::ReclaimSpace => return Ok(()),
     };
 
     let peer_names_where = |applies: &dyn Fn(&Peer) -> bool| -> Vec<String> {
@@ -508,7 +637,7 @@ pub(crate) fn check_no_split_brain(
 
 /// Returns an error if the task would start etcd on old data while a peer runs a restored cluster.
 fn check_cluster_not_replaced(facts: &RecoveryFacts, task: &RecoveryTask) -> Result<(), Error> {
-    // Restoring host files starts etcd only if the static pod manifests are among the files.
+    // Restoring host files starts etcd only if its settings are among the files.
     let starts_etcd = *task == RecoveryTask::StartPods
         || facts.host_health.needs_restorable_files
         || facts.is_held;

@@ -9,135 +9,113 @@ pub(super) mod server_token;
 pub(super) mod source;
 mod space;
 
-use std::path::Path;
-
 use etcdr_restore_engine::restore::check_replaceable;
 
 use self::admission::check_can_join_cluster;
+use self::clients::ClientImpact;
 use self::source::{CheckedSource, SourceSearch};
 use self::space::check_space_for_restore;
-use super::cause::find_blocker;
 use super::context::Context;
-use super::host::journal::Origin;
 use super::omissions::Omissions;
 use super::plan::target::ExpectedCluster;
-use super::plan::{RecoveryTask, removable_members};
+use super::plan::vetoes::find_vetoes;
+use super::plan::{RecoveryPlan, RecoveryTask, removable_members};
 use super::probe::connect_options;
-use super::probe::facts::{JournalState, RecoveryFacts};
-use super::request::{JoinOptions, RecoveryRequest};
+use super::probe::facts::RecoveryFacts;
+use super::request::{JoinOptions, Mode, RecoveryRequest};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::health::MIN_FREE_BYTES;
 use crate::platform::member::LocalMember;
 use crate::support::skipped::SkippedData;
 
-/// The results of the checks.
-pub(crate) struct Preflight {
-    /// The source that the task restores, if it restores one, or the first check that failed.
-    pub(crate) result: Result<Option<CheckedSource>, Error>,
+/// The results of the checks of a task.
+#[derive(Default)]
+pub(crate) struct Checks {
+    /// The source that the task restores, once it has passed.
+    pub(crate) source: Option<CheckedSource>,
+    /// The first check that has failed.
+    pub(crate) failure: Option<Error>,
     pub(crate) omissions: Omissions,
 }
 
-/// Checks that a task can succeed. For a restore, replaces the candidate sources with a single
-/// verified source, under a name that keeps referring to the same data.
-///
-/// A point in time is built in a temporary file. If that is to be restored, pass the `data_dir`.
+impl Checks {
+    /// Returns the effects of `task` on clients. A journal already has the decisions about them.
+    pub(crate) fn impact_of(&self, task: &RecoveryTask) -> ClientImpact {
+        let source = self.source.as_ref().filter(|_| matches!(task, RecoveryTask::Restore(_)));
+        source.map(|checked| checked.impact.clone()).unwrap_or_default()
+    }
+
+    /// Combines the `result` of the checks with the plan. For a restore, a single verified source
+    /// replaces the candidates, under a name that keeps referring to the same data. `in_source` is
+    /// the data that the checks have skipped.
+    pub(crate) fn conclude(
+        request: &RecoveryRequest,
+        facts: &RecoveryFacts,
+        mut plan: RecoveryPlan,
+        result: Result<Option<CheckedSource>, Error>,
+        in_source: &[SkippedData],
+    ) -> (RecoveryPlan, Self) {
+        if let (RecoveryTask::Restore(sources), Ok(Some(checked))) = (&mut plan.task, &result) {
+            *sources = vec![checked.source.clone()];
+        }
+        let omissions = plan.task.omissions(request, facts, in_source);
+        let (source, failure) = result.map_or_else(|error| (None, Some(error)), |it| (it, None));
+        (plan, Self { source, failure, omissions })
+    }
+}
+
+/// Checks that a plan can succeed, unless it has an objection and no dry run was asked for.
 pub(crate) async fn run_preflight_checks(
     request: &RecoveryRequest,
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    task: &mut RecoveryTask,
-    data_dir: Option<&Path>,
-) -> Preflight {
+    plan: RecoveryPlan,
+) -> (RecoveryPlan, Checks) {
+    // A run with `--yes` may write to the data disk, and so needs less temporary space.
+    let may_write = request.mode == Mode::Execute && facts.proposal.is_none();
+    let data_dir = may_write.then_some(facts.data_dir.as_path());
     let mut search = SourceSearch { context, facts, data_dir, skipped: Vec::new() };
-    let result = Box::pin(check_task(request, &mut search, task)).await;
-    if let (RecoveryTask::Restore(sources), Ok(Some(checked))) = (&mut *task, &result) {
-        *sources = vec![checked.source.clone()];
-    }
-    Preflight { result, omissions: find_omissions(request, facts, task, &search.skipped) }
+
+    let result = if !plan.needs_checks(request) {
+        Ok(None)
+    } else if let Some(veto) = find_vetoes(facts, &plan.task).into_iter().next() {
+        Err(veto.into())
+    } else {
+        Box::pin(check_task(request, &mut search, &plan.task)).await
+    };
+    Checks::conclude(request, facts, plan, result, &search.skipped)
 }
 
-/// Returns the omissions of a task. `in_source` is the data that its checks have skipped.
-pub(crate) fn find_omissions(
-    request: &RecoveryRequest,
-    facts: &RecoveryFacts,
-    task: &RecoveryTask,
-    in_source: &[SkippedData],
-) -> Omissions {
-    let in_source = &[in_source, &request.left_behind].concat();
-    let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
-    let of_restore = |revision| Omissions::of_restore(&request.action, facts, revision, in_source);
-    match task {
-        RecoveryTask::Restore(sources) => of_restore(sources.first().and_then(|it| it.revision)),
-        RecoveryTask::JoinCluster(_, options) => of_join(*options),
-        RecoveryTask::ResumeInterrupted(journal)
-            if facts.journal_state == JournalState::Pending =>
-        {
-            match journal.origin {
-                Origin::Cluster(_) => of_join(journal.join),
-                _ => of_restore(journal.highest_revision),
-            }
-        }
-        _ => Omissions::default(),
-    }
-}
-
+/// Runs the checks that need more than the facts.
 async fn check_task(
     request: &RecoveryRequest,
     search: &mut SourceSearch<'_>,
     task: &RecoveryTask,
 ) -> Result<Option<CheckedSource>, Error> {
     let SourceSearch { context, facts, .. } = *search;
-    if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
-        return Err(no_source_error(facts).into());
-    }
     let Some(host) = &facts.member else {
         let RecoveryTask::Restore(sources) = task else { return Ok(None) };
         // The first of the manual steps reports why a name cannot be resolved.
         return Ok(search.first_usable(&request.action, sources.clone()).await.ok());
     };
-    if matches!(
-        task,
-        RecoveryTask::Restore(_)
-            | RecoveryTask::JoinCluster(..)
-            | RecoveryTask::ResumeInterrupted(_)
-            | RecoveryTask::MoveMember
-            | RecoveryTask::StopPods
-    ) && let Some(copy) = facts.host_health.duplicate_manifests.first()
-    {
-        return Err(RecoverError::DuplicateManifest(copy.clone()).into());
+    if !task.would_replace_data(facts) {
+        return Ok(None);
+    }
+    if let Some((url, options)) = task.join() {
+        Box::pin(check_join(request, context, facts, host, url, options)).await?;
+        return Ok(None);
     }
 
-    let check_join =
-        |url, options| Box::pin(check_join(request, context, facts, host, url, options));
-    match task {
-        RecoveryTask::Restore(sources) => {
-            check_host(facts, host, false)?;
-            let checked = search.first_usable(&request.action, sources.clone()).await?;
-            check_space_for_restore(request, host, &checked)?;
-            return Ok(Some(checked));
-        }
-        RecoveryTask::MoveMember => check_host(facts, host, true)?,
-        RecoveryTask::JoinCluster(url, options) => check_join(url, *options).await?,
-        RecoveryTask::ResumeInterrupted(journal)
-            if facts.journal_state == JournalState::Pending =>
-        {
-            if let Origin::Cluster(url) = &journal.origin {
-                check_join(url, journal.join).await?;
-            } else {
-                check_host(facts, host, false)?;
-                let checked = search.source_of(journal).await?;
-                // After the stop, the restore checks for itself, once it has removed its leftovers.
-                if facts.own_member_state.is_running() {
-                    check_space_for_restore(request, host, &checked)?;
-                }
-                return Ok(Some(checked));
-            }
-        }
-        RecoveryTask::ResumeInterrupted(_) => check_settings(facts, host)?,
-        _ => {}
+    check_replaceable(&host.restore_target()?)?;
+    let (checked, checks_space) = if let RecoveryTask::ResumeInterrupted(journal) = task {
+        // After the stop, the restore checks for itself, once it has removed its leftovers.
+        (search.source_of(journal).await?, facts.own_member_state.is_running())
+    } else {
+        (search.first_usable(&request.action, task.sources().to_vec()).await?, true)
+    };
+    if checks_space {
+        check_space_for_restore(request, host, &checked)?;
     }
-    Ok(None)
+    Ok(Some(checked))
 }
 
 async fn check_join(
@@ -148,7 +126,6 @@ async fn check_join(
     url: &str,
     options: JoinOptions,
 ) -> Result<(), Error> {
-    check_host(facts, host, true)?;
     let (connect, _credentials) = connect_options(context, facts)?;
     let expectation = ExpectedCluster::new(facts, options, request.force);
     check_can_join_cluster(host, &connect, url, &expectation, context.on_event).await?;
@@ -160,43 +137,4 @@ async fn check_join(
     server_token::token_of_cluster(context, facts, host, &connect).await?;
     lost_members::find_members_to_remove(&connect, host, &removable, context.on_event).await?;
     Ok(())
-}
-
-/// Checks that no host files are missing, that etcd's manifest can be edited, that the disk is not
-/// full, and that nothing is known to keep etcd from serving afterward.
-fn check_host(facts: &RecoveryFacts, host: &LocalMember, is_join: bool) -> Result<(), Error> {
-    if let Some(file) = facts.host_health.missing_files.first() {
-        return Err(Error::MissingFile(file.clone()));
-    }
-    if let Some(obstacle) = &facts.move_obstacle {
-        return Err(obstacle.clone().into());
-    }
-    if let Some(address) = facts.host_health.lost_address {
-        return Err(RecoverError::AddressLost(address).into());
-    }
-    check_settings(facts, host)?;
-    if let Some(free) = facts.host_health.free_disk_bytes.filter(|free| *free < MIN_FREE_BYTES) {
-        return Err(Error::NoRoom { needed: MIN_FREE_BYTES, free });
-    }
-    if !is_join {
-        check_replaceable(&host.restore_target()?)?;
-    }
-
-    match find_blocker(facts, is_join) {
-        Some(cause) => Err(RecoverError::EtcdCannotServe(cause.describe()).into()),
-        None => Ok(()),
-    }
-}
-
-fn check_settings(facts: &RecoveryFacts, host: &LocalMember) -> Result<(), Error> {
-    let saved = facts.backups.host_files.as_ref();
-    host.platform.check_settings(&facts.host_health, saved, !facts.peers.is_empty())
-}
-
-fn no_source_error(facts: &RecoveryFacts) -> RecoverError {
-    if facts.foreign_backups.is_some() {
-        return RecoverError::OnlyForeignBackups;
-    }
-    let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
-    unreadable.map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
 }

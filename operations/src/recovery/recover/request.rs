@@ -9,7 +9,7 @@ use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
-use crate::kubeadm::MANIFESTS;
+use crate::platform::detect::MANIFESTS;
 use crate::support::skipped::SkippedData;
 
 /// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
@@ -25,7 +25,7 @@ pub(crate) struct RecoveryRequest {
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) global_arguments: Vec<String>,
     pub(crate) unit: Option<String>,
-    pub(crate) ignores_systemd: bool,
+    pub(crate) ignores_units: bool,
     pub(crate) leases: Option<LeaseChoice>,
     pub(crate) clients_stopped: bool,
     pub(crate) discard_v2_keys: bool,
@@ -116,7 +116,7 @@ impl Action {
     }
 
     /// Returns the `etcdr recover` command that selects this action.
-    pub(crate) fn command(&self) -> SuggestedCommand {
+    fn command(&self) -> SuggestedCommand {
         let recover = Subcommand::Recover;
         match self {
             Self::Recover => recover.command(),
@@ -139,8 +139,75 @@ impl Action {
 }
 
 impl RecoveryRequest {
+    /// Returns a diagnosis or a preview of `action`, with only this run's repository and paths.
+    pub(crate) fn follow_up(&self, action: Action) -> Self {
+        Self {
+            action,
+            manifests: self.manifests.clone(),
+            data_dir: self.data_dir.clone(),
+            global_arguments: self.global_arguments.clone(),
+            unit: self.unit.clone(),
+            ignores_units: self.ignores_units,
+            ..Self::default()
+        }
+    }
+
+    /// Like [`Self::follow_up`], for a recovery of this host that includes its move.
+    pub(crate) fn follow_up_with_move(&self, action: Action) -> Self {
+        Self {
+            move_from: self.move_from.clone(),
+            address: self.address,
+            peer_addresses: self.peer_addresses.clone(),
+            ..self.follow_up(action)
+        }
+    }
+
+    /// Returns this request with the takeover of the member that the diagnosis proposes, if any.
+    pub(crate) fn with_proposal(&self, host: Option<&String>) -> Self {
+        Self { move_from: host.or(self.move_from.as_ref()).cloned(), ..self.clone() }
+    }
+
+    /// Returns this request with `--yes`.
+    pub(crate) fn confirmed(self) -> Self {
+        Self { mode: Mode::Execute, ..self }
+    }
+
+    /// Returns this request with or without `--restore`.
+    pub(crate) fn forced(self, force: bool) -> Self {
+        Self { force, ..self }
+    }
+
+    /// Renders the command line that makes this request.
+    pub(crate) fn render(&self) -> String {
+        let mut text = self.render_command(self.to_command());
+        text.extend(self.restore_flags().flat_map(|flag| [" ", flag]));
+        text
+    }
+
+    /// Returns the command, without the repository, the paths and the decisions about clients.
+    pub(crate) fn to_command(&self) -> SuggestedCommand {
+        let mut command = self.action.command().args(self.force.then_some("--restore"));
+        if let Some(host) = &self.move_from {
+            command = command.args(["--move-from"]).value(host);
+        }
+        if let Some(address) = self.address {
+            command = command.args(["--address"]).value(address);
+        }
+        for (name, address) in &self.peer_addresses {
+            command = command.args(["--peer-address"]).value(format!("{name}={address}"));
+        }
+        for name in &self.give_up {
+            command = command.args(["--give-up"]).value(name);
+        }
+        command.args(self.others_stopped.then_some("--others-stopped")).args(match self.mode {
+            Mode::Diagnose => None,
+            Mode::DryRun => Some("--dry-run"),
+            Mode::Execute => Some("--yes"),
+        })
+    }
+
     /// Returns the flags for the lease choice and the declarations about clients.
-    pub(crate) fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
+    fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
         let leases = self.leases.map(|choice| match choice {
             LeaseChoice::Keep => "--leases=keep",
             LeaseChoice::Drop => "--leases=drop",
@@ -169,29 +236,6 @@ impl RecoveryRequest {
         }
 
         command.to_string()
-    }
-
-    /// Like [`Self::render_command`], for a recovery of this host that includes its move.
-    pub(crate) fn render_with_move(&self, command: SuggestedCommand) -> String {
-        self.render_command(self.add_move_flags(command))
-    }
-
-    pub(crate) fn add_move_flags(&self, mut command: SuggestedCommand) -> SuggestedCommand {
-        if let Some(host) = &self.move_from {
-            command = command.args(["--move-from"]).value(host);
-        }
-        if let Some(address) = self.address {
-            command = command.args(["--address"]).value(address);
-        }
-        for (name, address) in &self.peer_addresses {
-            command = command.args(["--peer-address"]).value(format!("{name}={address}"));
-        }
-        command
-    }
-
-    /// Renders the command that executes `action`, including `--yes`.
-    pub(crate) fn render_confirmed_command(&self, action: &Action) -> String {
-        self.render_command(action.command().args(["--yes"]))
     }
 
     /// Returns `true` if the operator has declared that the named member is stopped.

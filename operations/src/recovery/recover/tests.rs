@@ -5,26 +5,29 @@ use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
 use etcdr_schemas::manifest::{Alarm, Member};
-use etcdr_schemas::report::{RecoverMoment, SalvageBase};
+use etcdr_schemas::report::{RecoverInstruction, RecoverMoment, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
-use super::diagnosis::{Diagnosis, diagnose};
+use super::assessment::{Problem, assess};
+use super::decision::{Case, decide};
 use super::host::journal::{Journal, Origin, RecoveryPhase};
 use super::host::local::{LocalDatabase, WalReplayState, WalReplaySummary};
 use super::plan::target::{ExpectedCluster, JoinRejection};
+use super::plan::vetoes::find_vetoes;
 use super::plan::{
-    RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, TaskObjection,
-    check_no_split_brain, plan_recovery,
+    RecoveryPlan, RecoveryTask, RestoreSource, SourceChoiceReason, SourceLocation, TaskObjection,
+    check_no_split_brain,
 };
+use super::preflight::Checks;
+use super::preflight::source::CheckedSource;
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::MemberState::{
     ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
 };
 use super::probe::members::{MemberStatus, Peer};
-use super::report::advice::RecoveryAdviser;
 use super::report::findings::describe_restore_source;
-use super::report::instructions;
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
+use super::{Conclusion, report};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
@@ -192,9 +195,49 @@ const ONLY_SHARED_FILES: FactsChange = |f| {
     });
 };
 
+const NO_KUBELET: FactsChange =
+    |f| f.host_health.stopped_manager = Some(kubeadm::obstacles::stopped_kubelet());
+
+fn diagnose(facts: &RecoveryFacts) -> Problem {
+    assess(facts).problem
+}
+
+fn plan_recovery(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryPlan, Error> {
+    super::plan::plan_recovery(request, facts, &assess(facts))
+}
+
+/// Returns the checks of a plan as they are if everything beyond the facts is in order.
+fn check(case: Case<'_>, plan: RecoveryPlan) -> (RecoveryPlan, Checks) {
+    let Case { request, facts, .. } = case;
+    let result = match find_vetoes(facts, &plan.task).into_iter().next() {
+        _ if !plan.needs_checks(request) => Ok(None),
+        Some(veto) => Err(veto.into()),
+        None => Ok(plan.task.sources().first().cloned().map(CheckedSource::unread)),
+    };
+    Checks::conclude(request, facts, plan, result, &[])
+}
+
+/// Returns the report of a run that changes nothing.
+fn preview(request: &RecoveryRequest, facts: &RecoveryFacts) -> Conclusion {
+    let case = Case { request, facts, assessment: &assess(facts) };
+    let (plan, checks) = check(case, plan_recovery(request, facts).unwrap());
+    let decision = decide(case, &plan, &checks);
+    report::of_preview(case, (&plan, checks), &decision, &[])
+}
+
+fn instructions(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
+    preview(request, facts).outcome.report.instructions
+}
+
+/// Returns the steps for the diagnosed problem, which are none if it needs a restore.
+fn advise(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
+    let case = Case { request, facts, assessment: &assess(facts) };
+    report::to_instructions(case, &case.advise(case.assessment.problem))
+}
+
 /// Returns the advice as lines of `host: command`.
 fn advice(facts: &RecoveryFacts, request: &RecoveryRequest) -> String {
-    let instructions = RecoveryAdviser { request, facts }.advise(diagnose(facts));
+    let instructions = advise(request, facts);
     let lines = instructions.iter().flat_map(|step| {
         let host = step.host.as_deref().unwrap_or("?");
         step.commands.iter().map(move |command| format!("{host}: {command}"))
@@ -203,7 +246,7 @@ fn advice(facts: &RecoveryFacts, request: &RecoveryRequest) -> String {
 }
 
 /// Asserts that each set of changes leads to the expected situation and suggested commands.
-fn check_diagnoses(cases: &[(&[FactsChange], Diagnosis, &str)]) {
+fn check_diagnoses(cases: &[(&[FactsChange], Problem, &str)]) {
     for (index, (changes, situation, commands)) in cases.iter().enumerate() {
         let facts = facts_with(changes);
         assert_eq!(diagnose(&facts), *situation, "row {index}");
@@ -213,7 +256,7 @@ fn check_diagnoses(cases: &[(&[FactsChange], Diagnosis, &str)]) {
 
 #[test]
 fn serving_cluster_is_never_restored() {
-    use Diagnosis::*;
+    use Problem::*;
     let history = "cp1: etcdr stream history / --prefix --within 1h";
     let rejoin = "cp1: etcdr recover --join https://cp2:2379 --yes";
     let rejoin_cp3 = "cp3: etcdr recover --join https://cp1:2379 --yes";
@@ -242,7 +285,7 @@ fn serving_cluster_is_never_restored() {
         (&[|f| set_alarm(f, 3, "CORRUPT")], CorruptAlarm, rejoin_cp3),
         (&[|f| set_alarm(f, 0, "CORRUPT")], CorruptAlarm, "cp1: etcdr recover --restore"),
         (&[NO_DATA], MemberLost, rejoin),
-        (&[NO_DATA, LOST_FILES, |f| f.host_health.is_kubelet_stopped = true], MemberLost, rejoin),
+        (&[NO_DATA, LOST_FILES, NO_KUBELET], MemberLost, rejoin),
         (&[DOWN, CORRUPT], MemberLost, rejoin),
         (&[EMPTY], MemberLost, rejoin),
         (&[EMPTY, NO_BACKUPS], MemberLost, rejoin),
@@ -267,7 +310,7 @@ fn serving_cluster_is_never_restored() {
 
 #[test]
 fn outage_needs_restore_only_without_other_cause() {
-    use Diagnosis::*;
+    use Problem::*;
     let diagnose_again = "cp1: etcdr recover";
     let files = "cp1: etcdr recover --files --yes";
     let unqueryable: FactsChange = |f| f.peers[0].state = Unqueryable("no certificate".into());
@@ -319,7 +362,7 @@ fn outage_needs_restore_only_without_other_cause() {
 
 #[test]
 fn host_problems_are_fixed_without_restore() {
-    use Diagnosis::*;
+    use Problem::*;
     let list = "cp1: ls -lR /etc/kubernetes/pki";
     let cases: [(FactsChange, _, _); 9] = [
         (LOST_FILES, FilesLost, "cp1: etcdr recover --files --yes"),
@@ -329,11 +372,7 @@ fn host_problems_are_fixed_without_restore() {
             "cp1: kubeadm certs renew all",
         ),
         (|f| f.host_health.free_disk_bytes = Some(100), DiskFull, "cp1: df -h /d"),
-        (
-            |f| f.host_health.is_kubelet_stopped = true,
-            KubeletStopped,
-            "cp1: systemctl restart kubelet",
-        ),
+        (NO_KUBELET, ManagerStopped, "cp1: systemctl restart kubelet"),
         (
             |f| f.host_health.missing_files = pki_paths("a.key"),
             FilesMissing,
@@ -360,14 +399,13 @@ fn host_problems_are_fixed_without_restore() {
 #[test]
 fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
     let api_down: FactsChange = |f| f.api_server_problems = vec!["not ready".into()];
-    let no_kubelet: FactsChange = |f| f.host_health.is_kubelet_stopped = true;
     let starting: FactsChange =
         |f| (f.own_member_state, f.is_own_member_starting) = (NotReady, true);
     let moved: FactsChange = |f| f.host_health.lost_address = Some([10, 0, 0, 1].into());
     let cases: [(&[FactsChange], _, _); 8] = [
         (&[api_down], "api_server_down", "kube-apiserver"),
         (&[api_down, DELETION], "api_server_down", "kube-apiserver"),
-        (&[api_down, no_kubelet], "api_server_down", "systemctl restart kubelet"),
+        (&[api_down, NO_KUBELET], "api_server_down", "systemctl restart kubelet"),
         (&[api_down, |f| set_alarm(f, 2, "NOSPACE")], "no_space", "--reclaim-space"),
         (&[starting], "member_starting", "etcdr recover"),
         (&[|f| f.own_member_state = NotReady], "member_lost", "--join"),
@@ -377,10 +415,10 @@ fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
     for (index, (changes, code, command)) in cases.into_iter().enumerate() {
         let (facts, request) = (&facts_with(changes), &request(Action::Recover));
         let plan = plan_recovery(request, facts).unwrap();
-        assert_eq!(super::api::to_verdict(plan.diagnosis).code(), code, "row {index}");
+        assert_eq!(super::verdict::to_verdict(diagnose(facts)).code(), code, "row {index}");
         assert_eq!(plan.objection, Some(TaskObjection::WrongRemedy), "row {index}");
 
-        let last = RecoveryAdviser { request, facts }.advise(plan.diagnosis).pop();
+        let last = advise(request, facts).pop();
         assert!(last.unwrap().commands.concat().contains(command), "row {index}");
     }
 }
@@ -395,8 +433,7 @@ fn host_without_known_settings_gets_no_guessed_or_circular_command() {
     for (action, expected) in cases {
         let facts = facts_with(&[NO_DATA, PEERS_DOWN, |f| f.member = None]);
         let request = request(action);
-        let plan = plan_recovery(&request, &facts).unwrap();
-        let steps = instructions::plan_instructions(&request, &facts, &plan).into_iter();
+        let steps = instructions(&request, &facts).into_iter();
         assert_eq!(steps.flat_map(|step| step.commands).collect::<String>(), expected);
     }
 }
@@ -539,10 +576,11 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
     for (changes, action, join_flags, seed, given_up) in cases {
         let facts = facts_with(changes);
         let global_arguments = vec!["--repository".into(), "a b".into()];
-        let request = RecoveryRequest { global_arguments, ..request(action) };
+        let force = changes.is_empty();
+        let request = RecoveryRequest { global_arguments, force, ..request(action) };
         let planned = plan_recovery(&request, &facts).unwrap();
 
-        let printed = instructions::plan_instructions(&request, &facts, &planned).into_iter();
+        let printed = instructions(&request, &facts).into_iter();
         let printed: Vec<_> = printed.map(|step| (step.host.unwrap(), step.commands)).collect();
         let joins = join_flags
             .iter()
@@ -747,11 +785,7 @@ fn manual_steps_match_platform() {
         };
         let request =
             RecoveryRequest { data_dir: Some(data_dir.into()), ..request(Action::Recover) };
-        let steps = instructions::plan_instructions(
-            &request,
-            &facts,
-            &plan_recovery(&request, &facts).unwrap(),
-        );
+        let steps = instructions(&request, &facts);
         let text: String =
             steps.into_iter().map(|step| step.why + &step.commands.join("\n")).collect();
 

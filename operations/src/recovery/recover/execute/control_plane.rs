@@ -4,21 +4,21 @@ use super::RecoveryRun;
 use crate::Error;
 use crate::platform::control::Recovered;
 use crate::platform::member::LocalMember;
+use crate::recovery::recover::outcomes::Done;
 
 impl RecoveryRun<'_> {
-    /// Starts and checks whatever depends on etcd, and reports what is left to do.
+    /// Starts and checks whatever depends on etcd, and returns what is left to do.
     pub(super) async fn confirm_platform(
-        &mut self,
+        &self,
         host: &LocalMember,
         is_kubernetes_restore: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<Done, Error> {
         let recovered = Recovered {
             is_kubernetes_restore,
             peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
             steps: &self.steps,
             on_event: self.context.on_event,
         };
-        self.report.next.extend(host.platform.confirm(&recovered).await?);
-        Ok(())
+        Ok(Done::default().and_tasks(host.platform.confirm(&recovered).await?))
     }
 }

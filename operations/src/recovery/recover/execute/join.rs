@@ -61,7 +61,7 @@ impl Admission for ClusterJoin<'_> {
             let waiting_for = match progress {
                 Ok(JoinProgress::BecameVoter) => return Ok(()),
                 Ok(JoinProgress::MembershipChanged | JoinProgress::MemberStarting) => {
-                    self.host.profile.phrases.start
+                    &self.host.profile.phrases.start()
                 }
                 Ok(JoinProgress::CatchingUp) => "etcd to receive the cluster's data",
                 Err(obstacle) => {

@@ -10,39 +10,36 @@ use etcdr_schemas::{ClusterId, Revision};
 use super::RecoveryRun;
 use crate::Error;
 use crate::backup::host_files;
-use crate::error::recover::unconfirmed_recovery_error;
+use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
 use crate::platform::agent_config;
 use crate::platform::detect::detect;
 use crate::platform::member::LocalMember;
 use crate::platform::readdress::{
     AddressChange, contains_address, first_address, replace_addresses,
 };
-use crate::platform::relocation::{Moved, overlay, text_of, with_text};
+use crate::platform::relocation::{
+    FILES_WITH_ADDRESS, MoveChecklist, Moved, overlay, text_of, with_text,
+};
 use crate::platform::saved::HostView;
 use crate::platform::swap::FileSwap;
 use crate::recovery::recover::confirm;
 use crate::recovery::recover::host::journal::{Journal, RecoveryPhase};
-use crate::recovery::recover::host::local::revision_of;
 use crate::recovery::recover::host::relocation::{MoveRecord, Relocation};
+use crate::recovery::recover::outcomes::{Done, FollowUp};
 use crate::recovery::recover::probe::{connect_options, member_search};
-use crate::snapshots::resolve::DATABASE;
+use crate::recovery::recover::step::Step;
 use crate::support::wait::PollTimer;
 
 impl RecoveryRun<'_> {
     /// Issues the certificates, and stores both versions of every file, before anything is stopped.
-    pub(super) async fn stage_move(&self) -> Result<Option<MoveRecord>, Error> {
+    pub(super) async fn prepare_move(&mut self, host: &LocalMember) -> Result<Done, Error> {
         let Self { context, facts, .. } = *self;
-        let (Some(host), Some(Relocation { record, changes, .. })) =
-            (&facts.member, &facts.relocation)
-        else {
-            return Ok(None);
-        };
+        let mut done = Done::default();
+        let Some(Relocation { record, changes, .. }) = &facts.relocation else { return Ok(done) };
         if record.swap.is_some() {
-            return Ok(Some(MoveRecord {
-                kept_cluster: None,
-                is_reversed: false,
-                ..record.clone()
-            }));
+            self.prepared_move =
+                Some(MoveRecord { kept_cluster: None, is_reversed: false, ..record.clone() });
+            return Ok(done);
         }
 
         let planned = facts.describe_move(host, record, (context.clock)());
@@ -52,8 +49,8 @@ impl RecoveryRun<'_> {
             let issued =
                 PollTimer::start(context.on_event).run_attempt("the certificates", issue).await?;
             overlay(&mut changed, &issued);
-            self.steps
-                .record(format!("Prepared {}", counted(changes.reissued.len(), "new certificate")));
+            done.did
+                .push(format!("Prepared {}", counted(changes.reissued.len(), "new certificate")));
         }
 
         // The last journal must remain usable until the next one has been written.
@@ -62,7 +59,8 @@ impl RecoveryRun<'_> {
         let in_use = facts.journal.as_ref().and_then(|it| it.moved.as_ref()?.swap.as_ref());
         let path = if in_use == Some(&first) { second } else { first };
         FileSwap::plan(planned.layout, planned.saved, &changed)?.store(&path)?;
-        Ok(Some(MoveRecord { swap: Some(path), ..record.clone() }))
+        self.prepared_move = Some(MoveRecord { swap: Some(path), ..record.clone() });
+        Ok(done)
     }
 
     /// Holds etcd down, and then puts the files of any move in place, or puts the old ones back.
@@ -70,12 +68,11 @@ impl RecoveryRun<'_> {
         &self,
         host: &LocalMember,
         moved: Option<&MoveRecord>,
-    ) -> Result<(), Error> {
+    ) -> Result<Done, Error> {
         let swap = moved.and_then(|it| it.swap.as_deref()).map(FileSwap::load).transpose()?;
-        host.platform.hold(self.context.on_event).await?;
-        self.steps.record(&host.profile.phrases.held);
+        let mut done = Done::with(host.platform.hold(self.context.on_event).await?);
 
-        let Some((record, swap)) = moved.zip(swap) else { return Ok(()) };
+        let Some((record, swap)) = moved.zip(swap) else { return Ok(done) };
         let (layout, paths) = (&host.profile.layout, swap.paths());
         let verb = if record.is_reversed {
             swap.revert(layout)?;
@@ -86,121 +83,113 @@ impl RecoveryRun<'_> {
         };
         host.platform.reload(&paths).await?;
         if !paths.is_empty() {
-            self.steps.record(format!("{verb} {}", counted(paths.len(), "host file")));
+            done.did.push(format!("{verb} {}", counted(paths.len(), "host file")));
         }
-        Ok(())
+        Ok(done)
     }
 
-    /// Starts the member of `cluster_id` on its own data, at its new address.
-    pub(super) async fn move_member(
+    /// Gives the member its peer URLs after the move, or after its reversal, if the cluster serves.
+    pub(super) async fn update_serving_cluster(
+        &self,
+        host: &LocalMember,
+        journal: &Journal,
+    ) -> Result<Done, Error> {
+        let Self { context, facts, .. } = *self;
+        let kept = journal.moved.as_ref().and_then(|it| Some((it, it.kept_cluster?)));
+        let Some((record, cluster_id)) = kept.filter(|_| facts.is_cluster_serving()) else {
+            return Ok(Done::default());
+        };
+
+        let (own, _credentials) = connect_options(context, facts)?;
+        let of_peer = facts.serving_peer().map(|(peer, _)| own.with_endpoint(peer.client_url()));
+        let urls = if record.is_reversed { record.old_peer_urls.clone() } else { peer_urls(host) };
+        update_peer_urls(&of_peer.unwrap_or(own), &host.name, &urls, cluster_id).await?;
+
+        // The host may not have its old address again, so this can be the last chance to tell it.
+        let has_api_server =
+            facts.own_status_if_serving().is_some() && !host.platform.is_api_server_held();
+        if !record.is_reversed || !has_api_server {
+            return Ok(Done::default());
+        }
+        Ok(self.announce(host, (record.to, record.from), DateTime::UNIX_EPOCH).await)
+    }
+
+    /// Starts the member on its own data, at its new address.
+    pub(super) async fn start_moved(
         &self,
         host: &LocalMember,
         journal: &mut Journal,
-        cluster_id: ClusterId,
-    ) -> Result<(), Error> {
-        let peer_urls: Vec<_> = host.peer_urls.split(',').map(str::to_owned).collect();
-        self.update_serving_cluster(host, &peer_urls, cluster_id).await?;
-        if journal.done == RecoveryPhase::Decided {
-            self.hold_and_swap(host, journal.moved.as_ref()).await?;
-            journal.own_revision = revision_of(&host.data_dir.join(DATABASE));
-            journal.done = RecoveryPhase::Restored;
-            self.host_control.write_journal(journal)?;
-        }
-
+    ) -> Result<Done, Error> {
+        let cluster_id = journal.moved.as_ref().and_then(|record| record.kept_cluster);
+        let cluster_id = cluster_id.ok_or(RecoverError::NoSource)?;
         host.platform.start_restored().await?;
         let client = confirm::wait_for_etcd(host, self.context.on_event).await?;
         let revision = journal.own_revision.unwrap_or_default();
         confirm::check_cluster_identity(&client, cluster_id, revision).await?;
-        update_peer_urls(&host.connect, &host.name, &peer_urls, cluster_id).await?;
+        update_peer_urls(&host.connect, &host.name, &peer_urls(host), cluster_id).await?;
 
-        journal.done = RecoveryPhase::Confirmed;
-        self.host_control.write_journal(journal)?;
-        self.steps.record(format!("Started etcd on its existing data, at {}", host.peer_urls));
-        Ok(())
+        self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
+        Ok(Done::with(format!("Started etcd on its existing data, at {}", host.peer_urls)))
     }
 
-    /// Changes the member's peer URLs while a quorum exists, because the stop may end it.
-    async fn update_serving_cluster(
-        &self,
-        host: &LocalMember,
-        peer_urls: &[String],
-        cluster_id: ClusterId,
-    ) -> Result<(), Error> {
-        let (connect, _credentials) = connect_options(self.context, self.facts)?;
-        let connect = match self.facts.serving_peer() {
-            Some((peer, _)) => connect.with_endpoint(peer.client_url()),
-            None if self.facts.own_status_if_serving().is_some() => connect,
-            None => return Ok(()),
-        };
-        update_peer_urls(&connect, &host.name, peer_urls, cluster_id).await
-    }
-
-    /// Returns the host to its files and its peer URLs from before the move in `journal`.
-    pub(super) async fn undo_move(
+    /// Starts etcd with the files from before the move, and marks the journal as finished.
+    pub(super) async fn return_to_old_address(
         &mut self,
-        host: &LocalMember,
-        journal: Journal,
-        record: &MoveRecord,
-    ) -> Result<(), Error> {
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
         let Self { request, context, facts, .. } = *self;
-        let back = (record.to, record.from);
-        if let Some(cluster_id) = record.kept_cluster {
-            self.update_serving_cluster(host, &record.old_peer_urls, cluster_id).await?;
-            if facts.own_status_if_serving().is_some() && !host.platform.is_api_server_held() {
-                self.announce(host, back, DateTime::UNIX_EPOCH).await;
-            }
-        }
-        self.hold_and_swap(host, Some(record)).await?;
+        let record = journal.moved.take().ok_or(Error::NothingToUndo)?;
+        let old = detect(member_search(request, context), HostView::OnDisk)?.member;
 
         // Without data, etcd would start an empty cluster.
-        let old = detect(member_search(request, context), HostView::OnDisk)?.member;
-        if let Some(old) = old
-            && facts.database.is_some()
-            && !record.is_new_machine
-        {
-            old.platform.release().await?;
-            if old.lost_address().is_some() || old.peer_urls != record.old_peer_urls.join(",") {
-                let task =
-                    format!("Give this host and etcd's settings the address {} again", record.from);
-                self.report.next.push(task);
-            } else if let Some(cluster_id) = record.kept_cluster {
-                confirm::wait_for_etcd(&old, context.on_event).await?;
-                update_peer_urls(&old.connect, &old.name, &record.old_peer_urls, cluster_id)
-                    .await?;
-                self.steps
-                    .record(format!("Started etcd on its existing data, at {}", old.peer_urls));
-                self.confirm_platform(&old, false).await?;
-                self.report.instructions.clear();
-                self.announce(&old, back, journal.began_at).await;
-                self.report.running = true;
+        let done = match old.filter(|_| facts.database.is_some() && !record.is_new_machine) {
+            Some(old) => {
+                Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
             }
-        }
-
-        self.host_control.write_journal(&Journal {
-            done: RecoveryPhase::Started,
-            moved: None,
-            ..journal
-        })?;
+            None => Done::default(),
+        };
+        self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
         // The next move replaces a record that remains.
         let _ = record.swap.as_ref().map(fs::remove_file);
-        Ok(())
+        Ok(done)
+    }
+
+    async fn start_at_old_address(
+        &mut self,
+        old: &LocalMember,
+        record: &MoveRecord,
+        began_at: DateTime<Utc>,
+    ) -> Result<Done, Error> {
+        old.platform.release().await?;
+        if old.lost_address().is_some() || old.peer_urls != record.old_peer_urls.join(",") {
+            let task =
+                format!("Give this host and etcd's settings the address {} again", record.from);
+            return Ok(Done::default().and_tasks([task]));
+        }
+        let Some(cluster_id) = record.kept_cluster else { return Ok(Done::default()) };
+
+        confirm::wait_for_etcd(old, self.context.on_event).await?;
+        update_peer_urls(&old.connect, &old.name, &record.old_peer_urls, cluster_id).await?;
+        self.record(Done::with(format!("Started etcd on its existing data, at {}", old.peer_urls)));
+        let confirmed = self.confirm_platform(old, false).await?;
+
+        // This announcement repeats the steps of an earlier one.
+        self.follow_ups.retain(|it| !matches!(it, FollowUp::Offered(_)));
+        Ok(confirmed.and(self.announce(old, (record.to, record.from), began_at).await).running())
     }
 
     /// Tells the cluster the new address, and lists what only the operator can change.
-    pub(super) async fn finish_move(&mut self, host: &LocalMember, journal: &Journal) {
-        let Some(record) = &journal.moved else { return };
-        let MoveRecord { from, to, .. } = *record;
-        if from == to {
-            return;
-        }
-        if record.is_new_machine {
-            self.report.next.push(format!("Keep the old machine, which had {from}, powered off"));
-        }
-        self.announce(host, (from, to), journal.began_at).await;
+    pub(super) async fn announce_move(&self, host: &LocalMember, journal: &Journal) -> Done {
+        let Some(MoveRecord { from, to, is_new_machine, .. }) = journal.moved else {
+            return Done::default();
+        };
+        let fence = format!("Keep the old machine, which had {from}, powered off");
+        let fence = Done::default().and_tasks(is_new_machine.then_some(fence));
+        let announced = self.announce(host, (from, to), journal.began_at).await;
 
         let mut paths = host.profile.existing_host_files();
         paths.extend(
-            ["/etc/hosts", "/etc/default/kubelet", agent_config::CONFIG_PATH].map(Into::into),
+            FILES_WITH_ADDRESS.into_iter().chain([agent_config::CONFIG_PATH]).map(Into::into),
         );
         paths.extend(self.context.settings.config.files.iter().map(Into::into));
         let mut files = host_files::collect(&paths).files;
@@ -208,26 +197,30 @@ impl RecoveryRun<'_> {
             !path.starts_with(&host.profile.layout.journal_dir)
                 && contains_address(&text_of(file), from)
         });
-        if !files.is_empty() {
-            let names: Vec<_> = files.keys().map(|path| path.to_string_lossy()).collect();
-            self.report
-                .next
-                .push(format!("Update the files that contain {from}: {}", names.join(", ")));
-        }
-        self.report.next.push(format!("Replace {from} with {to} in firewalls and monitoring"));
+        let names: Vec<_> = files.keys().map(|path| path.to_string_lossy()).collect();
+        let edit = format!("Update the files that contain {from}: {}", names.join(", "));
+
+        let firewalls = format!("Replace {from} with {to} in firewalls and monitoring");
+        fence.and(announced).and_tasks((!files.is_empty()).then_some(edit)).and_tasks([firewalls])
     }
 
-    async fn announce(&mut self, host: &LocalMember, change: AddressChange, since: DateTime<Utc>) {
+    async fn announce(
+        &self,
+        host: &LocalMember,
+        change: AddressChange,
+        since: DateTime<Utc>,
+    ) -> Done {
         if change.0 == change.1 {
-            return;
+            return Done::default();
         }
         let moved = Moved { change, since, on_event: self.context.on_event };
-        let checklist = host.platform.announce_move(&moved).await;
-        if !checklist.done.is_empty() {
-            self.steps.record(format!("Announced {}: {}", change.1, checklist.done.join(", ")));
-        }
-        self.report.next.extend(checklist.tasks);
-        self.report.instructions.extend(checklist.instructions);
+        let MoveChecklist { done, tasks, instructions } = host.platform.announce_move(&moved).await;
+
+        let did =
+            (!done.is_empty()).then(|| format!("Announced {}: {}", change.1, done.join(", ")));
+        let steps = instructions.into_iter().map(|it| Step::from_instruction(it, &host.name));
+        let left = Done::leaving(steps.map(FollowUp::Offered)).and_tasks(tasks);
+        Done { did: Vec::from_iter(did), ..left }
     }
 
     /// Leaves another host's agent settings for `agent install`, if this machine has none.
@@ -241,6 +234,10 @@ impl RecoveryRun<'_> {
         });
         host.profile.layout.restore_missing_files(borrowed.as_slice()).map(drop)
     }
+}
+
+fn peer_urls(host: &LocalMember) -> Vec<String> {
+    host.peer_urls.split(',').map(str::to_owned).collect()
 }
 
 /// Sets the peer URLs of the member `name`, through a serving member of `cluster_id`.

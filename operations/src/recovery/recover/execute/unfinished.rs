@@ -56,11 +56,14 @@ impl Drop for UnfinishedRecovery<'_> {
             let is_same =
                 journal.request.is_some() && journal.request == request.action.journal_key();
             let action = if is_same { &request.action } else { &Action::Recover };
-            report(format!("To continue, run: {}", request.render_confirmed_command(action)));
+            report(format!(
+                "To continue, run: {}",
+                request.follow_up(action.clone()).confirmed().render()
+            ));
         }
         // After an interrupted undo, that command continues instead.
         if !has_left && request.action != Action::Undo {
-            report(format!("To go back, run: {}", request.render_command(Action::Undo.command())));
+            report(format!("To go back, run: {}", request.follow_up(Action::Undo).render()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Stores the journal. The public methods for static pods and host files wrap `platform`.
+//! Stores the journal, and the database that a recovery must not lose.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -10,8 +10,7 @@ use etcdr_restore_engine::{durable, outfile};
 
 use super::journal::{Journal, RecoveryPhase};
 use crate::Error;
-use crate::kubeadm::{ETCD, Host};
-use crate::platform::kubeadm::pods::StaticPods;
+use crate::platform::detect::default_layout;
 use crate::platform::layout::{HostLayout, host_file_error};
 use crate::platform::member::LocalMember;
 use crate::setup::state;
@@ -25,8 +24,8 @@ const RECOVERY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Recovery {
     pub(crate) layout: HostLayout,
-    /// The pods that the public methods control.
-    pub(crate) pods: StaticPods,
+    /// The directory of the manifests that the public methods control.
+    pub(crate) manifests: PathBuf,
 }
 
 impl Recovery {
@@ -38,18 +37,9 @@ impl Recovery {
 
     /// Creates a handle for the journal and the files of `member`, if that is known.
     pub(crate) fn of(member: Option<&LocalMember>, manifests: &Path) -> Self {
-        let pods = StaticPods::new(manifests);
-        let layout = member.map_or_else(|| pods.layout(), |member| member.profile.layout.clone());
-        Self { layout, pods }
-    }
-
-    /// Reads this host's configuration from its static pod manifests, whether they are parked or
-    /// not. Returns `None` if etcd has no manifest.
-    ///
-    /// # Errors
-    /// Returns an error if a manifest cannot be read or is not supported.
-    pub fn host(&self) -> Result<Option<Host>, Error> {
-        self.pods.host()
+        let layout =
+            member.map_or_else(|| default_layout(manifests), |it| it.profile.layout.clone());
+        Self { layout, manifests: manifests.to_owned() }
     }
 
     /// Reads the journal of this host's last recovery. Returns `None` if there is no journal.
@@ -115,18 +105,6 @@ impl Recovery {
         self.layout.restore_missing_files(files)
     }
 
-    /// Returns `true` if etcd's manifest is parked.
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.pods.is_parked(ETCD)
-    }
-
-    /// Returns `true` if the manifests are parked only because they were restored from a snapshot.
-    #[must_use]
-    pub fn has_restored_manifests(&self) -> bool {
-        self.is_stopped() && self.layout.restored_manifests_marker().exists()
-    }
-
     /// Copies a database of the stopped host into the journal's directory, and returns the path of
     /// the copy.
     ///
@@ -155,6 +133,16 @@ impl Recovery {
         self.layout.journal_dir.join("survivor.db")
     }
 
+    /// Records in the journal that `phase` has been completed.
+    pub(crate) fn complete_phase(
+        &self,
+        journal: &mut Journal,
+        phase: RecoveryPhase,
+    ) -> Result<(), Error> {
+        journal.done = phase;
+        self.write_journal(journal)
+    }
+
     /// Marks the journal as finished if its recovery has not replaced any data.
     pub(crate) fn finish_untouched_journal(&self) -> Result<(), Error> {
         match self.journal()? {
@@ -163,14 +151,5 @@ impl Recovery {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Terminates the controller manager and the scheduler, whose caches predate the restore. The
-    /// kubelet starts them again. Returns `false` if this host has neither.
-    ///
-    /// # Errors
-    /// Returns an error if a manifest cannot be read.
-    pub fn restart_controllers(&self) -> Result<bool, Error> {
-        self.pods.restart_controllers()
     }
 }

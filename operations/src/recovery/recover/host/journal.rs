@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
 use super::relocation::MoveRecord;
-use crate::kubeadm::Host;
 use crate::recovery::recover::request::JoinOptions;
 use crate::setup::settings::Settings;
 use crate::setup::state;
@@ -123,18 +122,6 @@ impl Journal {
         settings.at(self.repository.as_deref()?).ok()
     }
 
-    /// Creates the journal of a recovery that has changed nothing yet.
-    #[must_use]
-    pub fn new(
-        host: &Host,
-        request: Option<String>,
-        origin: Origin,
-        token: String,
-        began_at: DateTime<Utc>,
-    ) -> Self {
-        Self::for_data_dir(&host.data_dir, request, origin, token, began_at)
-    }
-
     pub(crate) fn for_data_dir(
         data_dir: &Path,
         request: Option<String>,
@@ -185,20 +172,8 @@ impl Journal {
             && receipt_in(data_dir, self).is_none()
     }
 
-    /// Returns `true` if the data directory still contains its original database.
-    #[must_use]
-    pub fn is_untouched(&self, host: &Host) -> bool {
-        self.is_untouched_in(&host.data_dir)
-    }
-
     pub(crate) fn is_untouched_in(&self, data_dir: &Path) -> bool {
         self.done == RecoveryPhase::Decided && self.inode == inode(&data_dir.join(DATABASE))
-    }
-
-    /// Returns the path of the database that this recovery has moved aside, if any.
-    #[must_use]
-    pub fn moved_aside(&self, host: &Host) -> Option<PathBuf> {
-        self.moved_aside_from(&host.data_dir)
     }
 
     pub(crate) fn moved_aside_from(&self, data_dir: &Path) -> Option<PathBuf> {
@@ -221,13 +196,6 @@ impl Journal {
 
 fn inode(path: &Path) -> Option<u64> {
     Some(path.metadata().ok()?.ino())
-}
-
-/// Returns the receipt of the restore that `journal` describes, or `None` if that restore has not
-/// finished.
-#[must_use]
-pub fn receipt(host: &Host, journal: &Journal) -> Option<RestoreReceipt> {
-    receipt_in(&host.data_dir, journal)
 }
 
 pub(crate) fn receipt_in(data_dir: &Path, journal: &Journal) -> Option<RestoreReceipt> {

@@ -9,7 +9,6 @@ use etcdr_schemas::message::quote;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::error::recover::RecoverError;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::request::{LeaseChoice, RecoveryRequest};
@@ -97,20 +96,20 @@ impl ClientImpact {
         })
     }
 
-    /// Returns an error if a decision or a declaration is missing.
-    pub(crate) fn check_consent(&self, request: &RecoveryRequest) -> Result<(), RecoverError> {
-        let missing = if self.needs_lease_choice(request) {
-            format!("--leases, because the source has leased keys: {}", self.describe_leased_keys())
+    /// Returns the flag of a decision or a declaration that is missing, with the reason for it.
+    pub(crate) fn missing_consent(&self, request: &RecoveryRequest) -> Option<String> {
+        if self.needs_lease_choice(request) {
+            let keys = self.describe_leased_keys();
+            Some(format!("--leases, because the source has leased keys: {keys}"))
         } else if let Some(clients) = self.clients_to_stop(request)
             && !request.clients_stopped
         {
-            format!("--clients-stopped, because {clients} must be stopped first")
+            Some(format!("--clients-stopped, because {clients} must be stopped first"))
         } else if self.has_v2_keys && !request.discard_v2_keys {
-            "--discard-v2-keys, because a restore loses the cluster's v2 keys".to_owned()
+            Some("--discard-v2-keys, because a restore loses the cluster's v2 keys".to_owned())
         } else {
-            return Ok(());
-        };
-        Err(RecoverError::ConsentRequired(missing))
+            None
+        }
     }
 }
 

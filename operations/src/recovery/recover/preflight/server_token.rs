@@ -5,7 +5,9 @@ use etcdr_node::{Client, ConnectOptions};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::member::LocalMember;
-use crate::platform::server_token::{BootstrapKeys, SavedToken, Token, TokenStore};
+use crate::platform::server_token::{
+    BootstrapKeys, NO_BOOTSTRAP_KEY, SavedToken, Token, TokenStore,
+};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 
@@ -34,8 +36,8 @@ pub(super) async fn find_token(
     keys: &BootstrapKeys,
 ) -> Result<Token, Error> {
     if keys.is_empty() {
-        let reason = "the data has no bootstrap key, so it is not from k3s or RKE2";
-        return Err(token_error(reason, "Check --repository and --cluster.".to_owned(), None));
+        let advice = "Check --repository and --cluster.".to_owned();
+        return Err(token_error(NO_BOOTSTRAP_KEY, advice, None));
     }
     let file = tokens.file.display();
     let settings = context.settings;

@@ -60,6 +60,23 @@ pub(crate) struct CheckedSource {
     pub(super) is_complete_file: bool,
 }
 
+impl CheckedSource {
+    /// Returns a source whose data has not been read.
+    pub(crate) fn unread(source: RestoreSource) -> Self {
+        Self {
+            source,
+            impact: ClientImpact::default(),
+            built: None,
+            accounts_warning: None,
+            token: None,
+            file_bytes: 0,
+            used_bytes: None,
+            is_point_in_time: false,
+            is_complete_file: false,
+        }
+    }
+}
+
 /// The search for a usable source.
 pub(super) struct SourceSearch<'a> {
     pub(super) context: &'a Context<'a>,
@@ -228,17 +245,7 @@ async fn check_source(
             *name = pinned;
         }
     }
-    Ok(CheckedSource {
-        token: None,
-        source,
-        impact: ClientImpact::default(),
-        built: None,
-        accounts_warning: None,
-        file_bytes: 0,
-        used_bytes: None,
-        is_point_in_time: false,
-        is_complete_file: false,
-    })
+    Ok(CheckedSource::unread(source))
 }
 
 /// Like [`verify_source`], but turns to the member's snapshot stream if a check has failed while

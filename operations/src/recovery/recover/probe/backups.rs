@@ -19,7 +19,6 @@ use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
     forked_changes, last_mass_deletion, read_loss_before,
 };
-use crate::kubeadm::Host;
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
 use crate::platform::SavedFiles;
@@ -647,9 +646,9 @@ async fn find_saved_host_files(
         if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
     let ids = snapshots.iter().copied().take(limit);
 
-    let is_this_host = |saved: &Host| match host {
-        Some(host) => saved.peer_urls == host.peer_urls,
-        None => saved.peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
+    let is_this_host = |saved_peer_urls: &str| match host {
+        Some(host) => saved_peer_urls == host.peer_urls,
+        None => saved_peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
     let Finder { repository, cluster, identities, .. } = *finder;
     let find = async |ids: Vec<SnapshotId>, search: &mut SavedHostSearch<'_>| {

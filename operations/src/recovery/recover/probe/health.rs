@@ -12,7 +12,7 @@ use crate::platform::agent_config;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::layout::HostLayout;
 use crate::platform::member::LocalMember;
-use crate::systemd::missing_mount;
+use crate::platform::missing_mount;
 
 /// Examines this host, and compares its files with the `saved` files from a snapshot.
 pub(super) fn read_host_health(

@@ -7,7 +7,7 @@ use super::backups::AvailableBackups;
 use super::facts::RecoveryFacts;
 use super::health::read_host_health;
 use crate::Error;
-use crate::platform::detect::{Detection, MemberSearch, detect};
+use crate::platform::detect::{Detection, MemberHints, MemberSearch, detect};
 use crate::platform::member::LocalMember;
 use crate::platform::saved::HostView;
 use crate::platform::unmanaged::default_data_dir;
@@ -17,23 +17,18 @@ use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::{self, LocalDatabase};
 use crate::recovery::recover::request::{Action, RecoveryRequest};
 use crate::snapshots::resolve::snapshot_in_backup_directory;
-use crate::systemd::{UnitSearch, is_systemd_running};
 
 pub(crate) fn member_search<'a>(
     request: &'a RecoveryRequest,
     context: &'a Context<'_>,
 ) -> MemberSearch<'a> {
-    let units = UnitSearch {
-        name: request.unit.as_deref(),
+    let hints = MemberHints {
+        manifests: &request.manifests,
+        unit: request.unit.as_deref(),
         data_dir: request.data_dir.as_deref(),
-        endpoint: Some(&context.settings.config.etcd.endpoint),
+        is_offline: request.ignores_units,
     };
-    MemberSearch {
-        host_name: &context.host_name,
-        manifests: Some(&request.manifests),
-        units: (!request.ignores_systemd && is_systemd_running()).then_some(units),
-        settings: Some(context.settings),
-    }
+    MemberSearch::on_this_host(&context.host_name, context.settings, hints)
 }
 
 /// Builds the facts from this host's manifests, data directory and journal.

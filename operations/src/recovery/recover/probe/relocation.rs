@@ -270,11 +270,11 @@ impl HostReader<'_> {
             facts.move_obstacle = Some(obstacle.with_command(command));
         }
         if !relocation.is_renewal {
-            // The move renews the certificates, and restarts the kubelet.
+            // The move renews the certificates, and restarts what starts etcd.
             let health = &mut facts.host_health;
             health.expired_certificates.clear();
             health.expired_member_certificates.clear();
-            health.is_kubelet_stopped = false;
+            health.stopped_manager = None;
         }
         facts.relocation = Some(relocation);
         Ok(facts)

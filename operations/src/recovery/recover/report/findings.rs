@@ -1,12 +1,13 @@
 //! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
 
 use etcdr_schemas::lineage::{BreakKind, State};
-use etcdr_schemas::report::{RecoverMember, RecoverReport};
+use etcdr_schemas::report::RecoverMember;
 
-use super::relocation::describe_move;
 use crate::backup::ancestor::REHEARSAL_GUIDE;
+use crate::platform::unmanaged::NO_MEMBER_FINDING;
 use crate::recovery::recover::host::journal::Origin;
 use crate::recovery::recover::host::local::LocalDatabase;
+use crate::recovery::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recovery::recover::omissions::Omissions;
 use crate::recovery::recover::plan::RestoreSource;
 use crate::recovery::recover::probe::addresses::Overlap;
@@ -15,18 +16,7 @@ use crate::recovery::recover::probe::facts::{
 };
 use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::probe::split::Split;
-use crate::support::instructions::format_paths;
-
-/// Builds the parts of the report that do not depend on the plan.
-pub(crate) fn build_diagnosis_report(facts: &RecoveryFacts, code: &str) -> RecoverReport {
-    RecoverReport {
-        host: facts.member_name.clone(),
-        situation: code.to_owned(),
-        found: describe_facts(facts),
-        members: member_reports(facts),
-        ..RecoverReport::default()
-    }
-}
+use crate::support::instructions::{capitalize, format_paths};
 
 /// Describes the members, the local database and the host, with one sentence per finding.
 pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
@@ -92,6 +82,25 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     findings
 }
 
+fn describe_move(facts: &RecoveryFacts) -> Vec<String> {
+    let Some(Relocation { record, changes, .. }) = &facts.relocation else { return Vec::new() };
+    let MoveRecord { host, from, to, .. } = record;
+    let mut findings = Vec::new();
+    if from != to {
+        findings.push(format!("The address of {host} was {from}, and this machine has {to}"));
+    }
+    for (name, (old, new)) in &record.peers {
+        findings.push(format!("The member list has {name} at {old}, but its address is now {new}"));
+    }
+    if !changes.expired.is_empty() {
+        findings.push(format!(
+            "Expired certificates, which the recovery renews: {}",
+            format_paths(&changes.expired)
+        ));
+    }
+    findings
+}
+
 /// Returns `true` if recent backups may be from other machines than this host's cluster.
 fn may_involve_rehearsal(facts: &RecoveryFacts) -> bool {
     let saved = facts.saved_addresses();
@@ -150,7 +159,7 @@ fn describe_loss(facts: &RecoveryFacts) -> Option<String> {
         format!("Between {time} and {}, {}", loss.seen_at.format("%F %T UTC"), loss.kind)
     } else {
         // If the cluster serves the backed-up data, only the member is at fault.
-        let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
+        let is_serving = facts.is_cluster_serving();
         let mut breaks = facts.member_states().filter_map(|state| facts.break_from_backups(state));
         format!("After {time}, {}", breaks.find(|kind| kind.is_loss() && !is_serving)?)
     };
@@ -183,18 +192,7 @@ fn describe_member(facts: &RecoveryFacts, state: &MemberState) -> String {
 /// Describes the problems of this host, with one sentence per problem.
 fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     let health = &facts.host_health;
-    let lists = [
-        ("Expired certificates", &health.expired_certificates),
-        ("Missing files that are not in any snapshot", &health.missing_files),
-        ("Missing files that can be restored from a snapshot", &health.restorable_files),
-        ("CA files or tokens that differ from the saved ones", &health.mismatched_ca_files),
-        ("Settings without peer URLs, unlike the saved ones", &health.default_settings),
-        ("Missing hostPath volumes of static pods", &health.missing_mounts),
-        ("Copies of static pod manifests that the kubelet also runs", &health.duplicate_manifests),
-    ];
-    let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
-    let mut findings: Vec<_> =
-        lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect();
+    let mut findings = health.describe_files();
 
     if let Some(free) = health.free_disk_bytes.filter(|_| health.is_disk_full()) {
         let directory = facts.data_dir.display();
@@ -206,13 +204,13 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     }
     let is_working = facts.own_member_state.status_if_serving().is_some()
         && facts.api_server_problems.is_empty();
-    if health.is_kubelet_stopped && !is_working {
-        findings.push("The kubelet is not running".to_owned());
-    }
+    findings.extend(
+        health.stopped_manager.iter().filter(|_| !is_working).map(|it| capitalize(&it.summary)),
+    );
     if let Some(problem) = &facts.unit_problem {
         findings.push(format!("etcdr cannot run the recovery on this host: {problem}"));
     } else if facts.member.is_none() {
-        findings.push("This host has no etcd.yaml from kubeadm".to_owned());
+        findings.push(NO_MEMBER_FINDING.to_owned());
     }
     findings
 }
@@ -295,7 +293,7 @@ pub(crate) fn describe_restore_source(
 }
 
 /// Returns the report entries for this host's member and its peers.
-fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
+pub(super) fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
     let describe = |name: &str, state: &MemberState| RecoverMember {
         name: name.to_owned(),
         state: state.code().to_owned(),

@@ -2,14 +2,14 @@
 
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::report::RecoverInstruction;
 use serde_json::Value;
 
+use crate::recovery::recover::step::{Place, Step};
 use crate::support::yaml_edit::get;
 
 /// Returns the step that supplies the secrets of the `restored` configuration. The repository is
 /// the one that the recovery `used`.
-pub(crate) fn reinstall_instruction(restored: &Value, used: &Config) -> RecoverInstruction {
+pub(crate) fn reinstall_step(restored: &Value, used: &Config) -> Step {
     let has = |key: &str| !get(restored, key).is_null();
     let mut command = Subcommand::AgentInstall.args(["--repository"]).value(&used.repository.url);
     if used.cluster != Config::default().cluster {
@@ -33,9 +33,9 @@ pub(crate) fn reinstall_instruction(restored: &Value, used: &Config) -> RecoverI
     } else {
         ("", "")
     };
-    RecoverInstruction {
-        host: None,
-        why: format!("This machine has no agent yet.{needs} Install it with its former settings:"),
-        commands: vec![format!("{command} {signing}{heartbeat} --yes")],
-    }
+    Step::new(
+        Place::Option,
+        format!("This machine has no agent yet.{needs} Install it with its former settings:"),
+        [format!("{command} {signing}{heartbeat} --yes")],
+    )
 }

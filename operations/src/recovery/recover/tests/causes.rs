@@ -3,14 +3,14 @@
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::report::RecoverCause;
 
-use super::super::cause::{find_blocker, find_cause};
+use super::super::assessment::faults::find_blockers;
 use super::super::probe::former_data::may_have_moved;
-use super::super::report::advice::RecoveryAdviser;
-use super::super::report::remedy::Remedy;
 use super::lineages::{split_from_backups, this_host};
 use super::*;
 use crate::platform::detect::saved_member;
-use crate::platform::status::{ProcessState, ServiceStatus};
+use crate::platform::kubeadm::obstacles::{duplicate_manifest, stopped_runtime, unavailable_image};
+use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
+use crate::platform::systemd::obstacles::{masked_unit, missing_user};
 
 const FLAGS: &str =
     "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";
@@ -60,6 +60,10 @@ fn fail_with(facts: &mut RecoveryFacts, error: &str) {
     set_process(facts, ProcessState::Failed(error.into()));
 }
 
+fn add_obstacle(facts: &mut RecoveryFacts, obstacle: StartObstacle) {
+    facts.service.as_mut().unwrap().obstacles.push(obstacle);
+}
+
 fn set_expired(facts: &mut RecoveryFacts, flag: &'static str) {
     facts.host_health.expired_member_certificates = vec![(flag, "/a.crt".into())];
 }
@@ -76,11 +80,15 @@ const BLOCKED: FactsChange = |f| {
     let peers = f.peers.iter().map(|it| (it.member.name.clone(), it.member.peer_urls.concat()));
     f.blocked_peer_urls = peers.collect();
 };
-const NO_RUNTIME: FactsChange = |f| f.service.as_mut().unwrap().stopped_runtime = Some("crio");
-const NO_KUBELET: FactsChange = |f| f.host_health.is_kubelet_stopped = true;
-const NO_IMAGE: FactsChange = |f| set_process(f, ProcessState::ImageUnavailable("etcd:9".into()));
-const MASKED: FactsChange = |f| f.service.as_mut().unwrap().masked_unit = Some("e".into());
-const NO_USER: FactsChange = |f| f.service.as_mut().unwrap().missing_user = Some("u".into());
+const NO_RUNTIME: FactsChange = |f| add_obstacle(f, stopped_runtime("crio", false));
+const NO_IMAGE: FactsChange =
+    |f| set_process(f, ProcessState::Obstructed(unavailable_image("etcd:9", "/m".as_ref())));
+const MASKED: FactsChange = |f| add_obstacle(f, masked_unit("e"));
+const NO_USER: FactsChange = |f| add_obstacle(f, missing_user("u", "/d".as_ref()));
+const DUPLICATE: FactsChange = |f| {
+    f.host_health.duplicate_manifests = vec!["/b".into()];
+    f.host_health.rival_definition = Some(duplicate_manifest("/b".as_ref(), MANIFESTS.as_ref()));
+};
 const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
 const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
 const HELD: FactsChange = |f| f.is_held = true;
@@ -113,7 +121,7 @@ const CAUSES: [(&str, &[FactsChange], &str); 25] = [
     ("user_missing", &[NO_USER], "useradd"),
     ("kubelet_stopped", &[NO_KUBELET], "systemctl"),
     ("certificates_expired", &[RUNNING, PEERS_WAIT, |f| set_expired(f, "peer-cert-file")], ""),
-    ("duplicate_manifest", &[|f| f.host_health.duplicate_manifests = vec!["/b".into()]], "mv "),
+    ("duplicate_manifest", &[DUPLICATE], "mv "),
     ("image_unavailable", &[NO_IMAGE], "grep -Hni -e etcd:9 "),
     ("flag_rejected", &[|f| fail_with(f, UNKNOWN_FLAG)], "grep -Hni -e new "),
     ("exited", &[|f| fail_with(f, "address already in use")], "journalctl"),
@@ -123,8 +131,7 @@ const CAUSES: [(&str, &[FactsChange], &str); 25] = [
 ];
 
 fn cause_of(facts: &RecoveryFacts) -> Option<RecoverCause> {
-    let request = &request(Action::Recover);
-    find_cause(facts, diagnose(facts)).map(|cause| Remedy { request, facts }.report(&cause))
+    preview(&request(Action::Recover), facts).cause
 }
 
 fn commands_of(cause: &RecoverCause) -> Vec<String> {
@@ -196,8 +203,7 @@ fn commands_for_all_hosts_name_the_credentials() {
     let facts = &Platform::Systemd.outage(&[]);
     let global_arguments = vec!["--credentials".into(), "store.env".into()];
     let request = &RecoveryRequest { global_arguments, ..request(Action::Recover) };
-    let steps =
-        instructions::plan_instructions(request, facts, &plan_recovery(request, facts).unwrap());
+    let steps = instructions(request, facts);
     let loads: Vec<_> =
         steps.iter().map(|it| it.commands[0].contains("--credentials store.env")).collect();
     assert_eq!(loads, [true; 3]);
@@ -207,14 +213,13 @@ fn commands_for_all_hosts_name_the_credentials() {
 fn cause_changes_neither_the_situation_nor_the_restore_commands() {
     let printed = |facts: &RecoveryFacts| {
         let request = &request(Action::Recover);
-        let plan = plan_recovery(request, facts).unwrap();
-        (plan.diagnosis, instructions::plan_instructions(request, facts, &plan))
+        (diagnose(facts), instructions(request, facts))
     };
     let changes: [FactsChange; 3] =
         [|f| fail_with(f, "in use"), |f| set_expired(f, "trusted-ca-file"), MOVED];
     for platform in PLATFORMS {
         let expected = printed(&platform.outage(&[|f| f.service = None]));
-        assert_eq!(expected.0, Diagnosis::QuorumLost);
+        assert_eq!(expected.0, Problem::QuorumLost);
         for change in changes {
             assert_eq!(printed(&platform.outage(&[change])), expected);
         }
@@ -339,7 +344,7 @@ fn stopped_kubelet_is_not_started_on_missing_or_old_data() {
     ];
     for (changes, command) in cases {
         let facts = Platform::Kubeadm.outage(&[&[NO_KUBELET], changes].concat());
-        assert_eq!(diagnose(&facts), Diagnosis::KubeletStopped);
+        assert_eq!(diagnose(&facts), Problem::ManagerStopped);
         assert_eq!(advice(&facts, &request(Action::Recover)), format!("cp1: {command}"));
     }
 }
@@ -364,7 +369,7 @@ fn member_is_stopped_before_a_repair_that_could_revive_an_old_cluster() {
         for (index, (changes, stops, has_condition)) in cases.into_iter().enumerate() {
             let facts = &Platform::Kubeadm.outage(&[&[repair], changes].concat());
             let request = &request(Action::Recover);
-            let steps = RecoveryAdviser { request, facts }.advise(diagnose(facts));
+            let steps = advise(request, facts);
             let first = &steps[0];
             assert_eq!(first.commands == ["etcdr recover --stop --yes"], stops, "row {index}");
             assert_eq!(first.why.contains("only if"), has_condition, "row {index}");
@@ -385,7 +390,7 @@ fn disk_of_a_removed_member_is_not_mounted_to_bring_it_back() {
 
 #[test]
 fn restore_and_join_are_refused_only_on_proof() {
-    let starts_runtime: FactsChange = |f| f.service.as_mut().unwrap().kubelet_starts_runtime = true;
+    let starts_runtime: FactsChange = |f| add_obstacle(f, stopped_runtime("crio", true));
     let both = |code| [Some(code); 2];
     // The changes, and the cause that blocks a restore and a join.
     let cases: [(&[FactsChange], [Option<&str>; 2]); 24] = [
@@ -399,7 +404,7 @@ fn restore_and_join_are_refused_only_on_proof() {
         (&[NO_DATA, NO_USER], both("user_missing")),
         (&[NO_DATA, NO_RUNTIME], both("runtime_stopped")),
         (&[RUNNING, NO_RUNTIME], both("runtime_stopped")),
-        (&[NO_RUNTIME, starts_runtime], [None; 2]),
+        (&[starts_runtime], [None; 2]),
         (&[NO_IMAGE], both("image_unavailable")),
         (&[|f| fail_with(f, UNKNOWN_FLAG)], both("flag_rejected")),
         (&[|f| fail_with(f, "flag provided but not defined: -removed")], [None; 2]),
@@ -420,7 +425,8 @@ fn restore_and_join_are_refused_only_on_proof() {
     for platform in PLATFORMS {
         for (index, (changes, expected)) in cases.into_iter().enumerate() {
             let facts = platform.outage(changes);
-            let found = [false, true].map(|is_join| Some(find_blocker(&facts, is_join)?.code()));
+            let found =
+                [false, true].map(|is_join| Some(find_blockers(&facts, is_join).first()?.code()));
             assert_eq!(found, expected, "{platform:?}, row {index}");
         }
     }

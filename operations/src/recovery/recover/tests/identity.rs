@@ -50,7 +50,7 @@ fn backups_of_another_cluster_are_set_aside() {
 #[test]
 fn backup_of_another_cluster_is_restored_only_by_choice() {
     let facts = facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]).without_foreign_backups();
-    let findings = super::super::report::findings::describe_facts(&facts).concat();
+    let findings = report::findings::describe_facts(&facts).concat();
     assert!(findings.contains("cp1:2382") && findings.contains("cp2:2380"), "{findings}");
 
     for (force, objection) in [(false, Some(TaskObjection::ForeignBackup)), (true, None)] {
@@ -96,8 +96,8 @@ fn default_settings_are_moved_aside_first() {
     let commands =
         "cp1: { [ ! -e /e ] || mv -T --backup=numbered /e /e.etcdr-before; }\ncp1: etcdr recover";
     check_diagnoses(&[
-        (&[NO_DATA, defaults], Diagnosis::SettingsDiffer, commands),
-        (&[EMPTY, PEERS_DOWN, defaults], Diagnosis::SettingsDiffer, commands),
+        (&[NO_DATA, defaults], Problem::SettingsDiffer, commands),
+        (&[EMPTY, PEERS_DOWN, defaults], Problem::SettingsDiffer, commands),
     ]);
 }
 

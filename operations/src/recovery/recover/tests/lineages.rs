@@ -65,7 +65,7 @@ const RECORDED_RESET: FactsChange = |f| {
 
 #[test]
 fn cluster_on_the_far_side_of_a_loss_is_never_healthy() {
-    use Diagnosis::*;
+    use Problem::*;
     let history = "cp1: etcdr stream history / --prefix --within 1h";
     let new_kubernetes: FactsChange = |f| {
         f.own_member_state =
@@ -147,7 +147,7 @@ fn several_lost_ends_are_all_offered_and_need_a_choice() {
 
         let planned = plan_recovery(&request, &facts).unwrap();
         assert_eq!(planned.objection, Some(TaskObjection::SourceChoiceRequired(reason)));
-        let choices = instructions::source_choice_instructions(&request, &facts, reason);
+        let choices = instructions(&request, &facts);
         let choices = format!("{choices:?}");
         assert!(choices.contains(LAST_POINT) && choices.contains(OTHER), "{choices}");
     }
@@ -160,8 +160,8 @@ fn raised_revision_does_not_outrank_writes() {
     let choice = format!("?: etcdr timeline\n{join}\n?: etcdr recover --from /d --restore");
     let both_wrote: FactsChange = |f| split_from_cp3(f, [986, 2]);
     check_diagnoses(&[
-        (&[replaced, |f| split_from_cp3(f, [0, 2])], Diagnosis::Replaced, join),
-        (&[replaced, both_wrote], Diagnosis::Replaced, &choice),
+        (&[replaced, |f| split_from_cp3(f, [0, 2])], Problem::Replaced, join),
+        (&[replaced, both_wrote], Problem::Replaced, &choice),
     ]);
 
     let facts = facts_with(&[replaced, both_wrote]);

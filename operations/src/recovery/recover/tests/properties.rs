@@ -1,8 +1,6 @@
 //! Checks the commands that a diagnosis prints, for every combination of some states of this host,
 //! its two peers and the backups. The generator knows which writes each of them has.
 
-use etcdr_schemas::report::RecoverInstruction;
-
 use super::super::probe::split::Holder;
 use super::identity::{NEIGHBORS_BACKUPS, PLAIN_ETCD, members_at};
 use super::lineages::{split_from_backups, split_from_cp3, this_host};
@@ -73,14 +71,8 @@ fn generate(mut seed: usize, unshared: u64) -> Option<RecoveryFacts> {
 fn printed(facts: &RecoveryFacts) -> (Vec<RecoverInstruction>, Option<RestoreSource>) {
     let request = &request(Action::Recover);
     let plan = plan_recovery(request, facts).unwrap();
-    let RecoveryTask::Restore(sources) = &plan.task else { panic!("{plan:?}") };
-    match plan.objection {
-        None => (instructions::plan_instructions(request, facts, &plan), sources.first().cloned()),
-        Some(TaskObjection::SourceChoiceRequired(reason)) => {
-            (instructions::source_choice_instructions(request, facts, reason), None)
-        }
-        Some(_) => (RecoveryAdviser { request, facts }.advise(plan.diagnosis), None),
-    }
+    let source = plan.task.sources().first().filter(|_| plan.objection.is_none());
+    (instructions(request, facts), source.cloned())
 }
 
 fn check_restore(facts: &RecoveryFacts, source: &RestoreSource) -> Result<(), &'static str> {

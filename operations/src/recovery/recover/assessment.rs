@@ -1,14 +1,41 @@
-//! Diagnoses the cluster and this host from the [`RecoveryFacts`], without side effects.
+//! Says what is wrong with the cluster and this host, and why, without side effects.
+
+pub(super) mod faults;
+pub(super) mod start;
 
 use etcdr_schemas::lineage::{BreakKind, relate};
 
+use self::faults::{Fault, find_fault};
+use self::start::{StartCheck, check_start};
 use super::probe::facts::RecoveryFacts;
 use super::probe::members::{MemberState, MemberStatus, Peer};
+
+/// The result of examining the facts. A run has exactly one.
+#[derive(Debug, Clone)]
+pub(crate) struct Assessment {
+    /// The problem that must be fixed first.
+    pub(crate) problem: Problem,
+    /// The same, once any move that the facts propose is part of the request.
+    pub(crate) after_move: Problem,
+    /// The same, without the findings that are more specific than the state of the cluster.
+    pub(crate) cluster: Problem,
+    /// The state of the members, whatever problems this host has.
+    pub(crate) members: Problem,
+    /// The reason why this host's etcd does not serve, unless its data or the problem explains it.
+    pub(crate) cause: Option<Cause>,
+}
+
+/// A fault, and whether etcd may run on this host's data once that is repaired.
+#[derive(Debug, Clone)]
+pub(crate) struct Cause {
+    pub(crate) fault: Fault,
+    pub(crate) start: StartCheck,
+}
 
 /// The problem that must be fixed first. The public `Situation` and `Verdict` describe each
 /// variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Diagnosis {
+pub(crate) enum Problem {
     // The cluster is serving, and so is this host's member.
     Healthy,
     ObjectsDeleted,
@@ -38,7 +65,8 @@ pub(crate) enum Diagnosis {
     FilesLost,
     FilesMissing,
     OtherAuthorities,
-    KubeletStopped,
+    /// The program that starts etcd is not running.
+    ManagerStopped,
     CertificatesExpired,
     DiskFull,
 
@@ -49,49 +77,98 @@ pub(crate) enum Diagnosis {
     SettingsDiffer,
 }
 
-impl Diagnosis {
+impl Problem {
     /// Returns `true` if a restore is the remedy.
     pub(crate) const fn needs_restore(self) -> bool {
         matches!(self, Self::QuorumLost | Self::EmptyCluster)
     }
-}
 
-/// Returns the problem that must be fixed first.
-pub(crate) fn diagnose(facts: &RecoveryFacts) -> Diagnosis {
-    let situation = diagnose_cluster(facts);
-    let is_etcd_healthy = matches!(situation, Diagnosis::Healthy | Diagnosis::ObjectsDeleted);
-    if !facts.host_health.default_settings.is_empty() {
-        Diagnosis::SettingsDiffer
-    } else if let Some(proposal) = &facts.proposal {
-        if proposal.is_bare { Diagnosis::NoSavedFiles } else { Diagnosis::AddressChanged }
-    } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
-        Diagnosis::AddressChanged
-    } else if situation == Diagnosis::MemberLost && facts.is_own_member_starting {
-        Diagnosis::MemberStarting
-    } else if is_etcd_healthy && !facts.api_server_problems.is_empty() {
-        Diagnosis::ApiServerDown
-    } else {
-        situation
+    /// Returns `true` if a fault on this host may be the reason for the problem.
+    const fn may_have_cause(self) -> bool {
+        match self {
+            Self::QuorumLost
+            | Self::EmptyCluster
+            | Self::MemberLost
+            | Self::MemberStarting
+            | Self::PeerIsNewer
+            | Self::PeersUnqueryable
+            | Self::ArchiveAdvancing
+            | Self::ManagerStopped
+            | Self::CertificatesExpired
+            | Self::DiskFull => true,
+            Self::Healthy
+            | Self::ObjectsDeleted
+            | Self::PeerDown
+            | Self::StalePeers
+            | Self::NoSpace
+            | Self::CorruptAlarm
+            | Self::Replaced
+            | Self::Stopped
+            | Self::Behind
+            | Self::OtherCluster
+            | Self::NoSavedFiles
+            | Self::FilesLost
+            | Self::FilesMissing
+            | Self::OtherAuthorities
+            | Self::ApiServerDown
+            | Self::AddressChanged
+            | Self::SettingsDiffer => false,
+        }
     }
 }
 
-/// Like [`diagnose`], without the findings that are more specific than the state of the cluster.
-pub(crate) fn diagnose_cluster(facts: &RecoveryFacts) -> Diagnosis {
+impl Cause {
+    pub(crate) fn new(facts: &RecoveryFacts, fault: Fault) -> Self {
+        Self { start: check_start(facts, &fault), fault }
+    }
+}
+
+pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {
+    let members = diagnose_members(facts);
     // Check this first, because the API server of a replaced host may be serving stale data.
-    if is_own_cluster_replaced(facts) {
-        return Diagnosis::Replaced;
-    }
-    diagnose_host(facts).unwrap_or_else(|| diagnose_members(facts))
+    let cluster = if is_own_cluster_replaced(facts) {
+        Problem::Replaced
+    } else {
+        diagnose_host(facts).unwrap_or(members)
+    };
+
+    let after_move = specify(facts, cluster);
+    let problem = match facts.proposal.as_ref().filter(|_| after_move != Problem::SettingsDiffer) {
+        Some(proposal) if proposal.is_bare => Problem::NoSavedFiles,
+        Some(_) => Problem::AddressChanged,
+        None => after_move,
+    };
+
+    let fault = problem.may_have_cause().then(|| find_fault(facts)).flatten();
+    let is_explained =
+        |fault: &Fault| problem == Problem::MemberStarting && *fault == Fault::Unknown;
+    let cause = fault.filter(|it| !is_explained(it)).map(|fault| Cause::new(facts, fault));
+    Assessment { problem, after_move, cluster, members, cause }
 }
 
-/// Diagnoses the members, whatever problems this host has.
-pub(crate) fn diagnose_members(facts: &RecoveryFacts) -> Diagnosis {
+/// Returns a finding that is more specific than the state of the `cluster`, or else that state.
+fn specify(facts: &RecoveryFacts, cluster: Problem) -> Problem {
+    let is_etcd_healthy = matches!(cluster, Problem::Healthy | Problem::ObjectsDeleted);
+    if !facts.host_health.default_settings.is_empty() {
+        Problem::SettingsDiffer
+    } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
+        Problem::AddressChanged
+    } else if cluster == Problem::MemberLost && facts.is_own_member_starting {
+        Problem::MemberStarting
+    } else if is_etcd_healthy && !facts.api_server_problems.is_empty() {
+        Problem::ApiServerDown
+    } else {
+        cluster
+    }
+}
+
+fn diagnose_members(facts: &RecoveryFacts) -> Problem {
     match (facts.own_status_if_serving(), facts.serving_peer()) {
         (Some(own_status), _) => diagnose_serving_cluster(facts, own_status),
         (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {
-            Diagnosis::Stopped
+            Problem::Stopped
         }
-        (None, Some(_)) => Diagnosis::MemberLost,
+        (None, Some(_)) => Problem::MemberLost,
         (None, None) => diagnose_new_lineage(facts).unwrap_or_else(|| diagnose_outage(facts)),
     }
 }
@@ -114,63 +191,63 @@ fn has_usable_data(facts: &RecoveryFacts) -> bool {
 }
 
 /// Returns the most urgent problem of the host itself, or `None` if there is none.
-fn diagnose_host(facts: &RecoveryFacts) -> Option<Diagnosis> {
+fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
     let health = &facts.host_health;
     let has_only_shared_files =
         facts.backups.host_files.as_ref().is_some_and(|saved| saved.is_from_other_host);
     // Without usable data, the host needs a restore or a join. Both also restore the host files and
-    // start the kubelet.
+    // start what runs etcd.
     let are_files_the_cause =
         has_usable_data(facts) && facts.moving().is_none() || !health.missing_files.is_empty();
-    let needs_kubelet =
+    let needs_manager =
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
-        (facts.member.is_none() && has_only_shared_files, Diagnosis::NoSavedFiles),
-        (health.lacks_shared_file(), Diagnosis::FilesMissing),
+        (facts.member.is_none() && has_only_shared_files, Problem::NoSavedFiles),
+        (health.lacks_shared_file(), Problem::FilesMissing),
         (
             !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none(),
-            Diagnosis::OtherAuthorities,
+            Problem::OtherAuthorities,
         ),
-        (health.needs_restorable_files && are_files_the_cause, Diagnosis::FilesLost),
-        (!health.missing_files.is_empty(), Diagnosis::FilesMissing),
-        (health.is_kubelet_stopped && needs_kubelet, Diagnosis::KubeletStopped),
-        (!health.expired_certificates.is_empty(), Diagnosis::CertificatesExpired),
-        (health.is_disk_full(), Diagnosis::DiskFull),
+        (health.needs_restorable_files && are_files_the_cause, Problem::FilesLost),
+        (!health.missing_files.is_empty(), Problem::FilesMissing),
+        (health.stopped_manager.is_some() && needs_manager, Problem::ManagerStopped),
+        (!health.expired_certificates.is_empty(), Problem::CertificatesExpired),
+        (health.is_disk_full(), Problem::DiskFull),
     ];
     problems.into_iter().find_map(|(applies, situation)| applies.then_some(situation))
 }
 
 /// Diagnoses a cluster in which this host's member serves the current data.
-fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) -> Diagnosis {
+fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) -> Problem {
     if running_former_peers(facts).next().is_some() {
-        Diagnosis::StalePeers
+        Problem::StalePeers
     } else if let Some(alarm) = diagnose_alarms(own_status) {
         alarm
     } else if failed_peers(facts).next().is_some() {
-        Diagnosis::PeerDown
+        Problem::PeerDown
     } else if facts.foreign_backups.is_some() {
-        Diagnosis::OtherCluster
+        Problem::OtherCluster
     } else if facts.backups.recent_mass_deletion.is_some() {
-        Diagnosis::ObjectsDeleted
+        Problem::ObjectsDeleted
     } else {
-        Diagnosis::Healthy
+        Problem::Healthy
     }
 }
 
-fn diagnose_alarms(status: &MemberStatus) -> Option<Diagnosis> {
-    let alarms = [("CORRUPT", Diagnosis::CorruptAlarm), ("NOSPACE", Diagnosis::NoSpace)];
+fn diagnose_alarms(status: &MemberStatus) -> Option<Problem> {
+    let alarms = [("CORRUPT", Problem::CorruptAlarm), ("NOSPACE", Problem::NoSpace)];
     let is_raised = |kind| status.alarms.iter().any(|alarm| alarm.kind == kind);
     alarms.into_iter().find_map(|(kind, situation)| is_raised(kind).then_some(situation))
 }
 
 /// Returns the problem of a cluster that clients use after a loss, if it has one. That cluster may
 /// be the right one, so it is repaired whichever side the operator chooses later.
-fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Diagnosis> {
+fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Problem> {
     facts.backup_splits.iter().find(|split| split.needs_choice())?;
     match facts.own_member_state.status_if_serving() {
         Some(own) => diagnose_alarms(own),
-        None => facts.serving_peer_after_loss().map(|_| Diagnosis::MemberLost),
+        None => facts.serving_peer_after_loss().map(|_| Problem::MemberLost),
     }
 }
 
@@ -186,7 +263,10 @@ pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
             facts.lacks_backed_up_data(&peer.state) || facts.is_excluded_by(status)
         }
         MemberState::Unqueryable(_) => false,
-        _ => true,
+        MemberState::NoQuorum(_)
+        | MemberState::NotReady
+        | MemberState::ConnectionRefused
+        | MemberState::Unreachable => true,
     })
 }
 
@@ -202,7 +282,7 @@ pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &Mem
 }
 
 /// Diagnoses a cluster in which no member is known to be serving the current data.
-fn diagnose_outage(facts: &RecoveryFacts) -> Diagnosis {
+fn diagnose_outage(facts: &RecoveryFacts) -> Problem {
     let serving = || facts.member_states().filter(|state| state.status_if_serving().is_some());
     let is_this_cluster = |state: &MemberState| {
         state.status().is_some_and(|status| match facts.cluster_uid() {
@@ -221,18 +301,18 @@ fn diagnose_outage(facts: &RecoveryFacts) -> Diagnosis {
             && facts.backup_revision().is_some_and(|revision| own.revision >= revision)
     };
     if facts.own_member_state.status_if_serving().is_some_and(is_unrelated) {
-        Diagnosis::OtherCluster
+        Problem::OtherCluster
     } else if serving().any(is_this_cluster) {
-        Diagnosis::Behind
+        Problem::Behind
     } else if facts.member_states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
-        Diagnosis::PeersUnqueryable
+        Problem::PeersUnqueryable
     } else if facts.is_archive_advancing {
-        Diagnosis::ArchiveAdvancing
+        Problem::ArchiveAdvancing
     } else if peer_with_newer_data(facts).is_some() {
-        Diagnosis::PeerIsNewer
+        Problem::PeerIsNewer
     } else if serving().next().is_some() {
-        Diagnosis::EmptyCluster
+        Problem::EmptyCluster
     } else {
-        Diagnosis::QuorumLost
+        Problem::QuorumLost
     }
 }

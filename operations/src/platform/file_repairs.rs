@@ -1,0 +1,73 @@
+//! The advice for host files that are missing, or that are in the way of the saved ones.
+
+use std::path::Path;
+
+use etcdr_schemas::message::quote;
+
+use super::health::HostHealth;
+use super::member::LocalMember;
+use super::status::ServiceCommands;
+use crate::support::instructions::quote_paths;
+
+/// Returns the advice and the command for files that no snapshot has.
+pub(crate) fn missing_files(
+    health: &HostHealth,
+    service: ServiceCommands,
+    manifests: &Path,
+) -> (&'static str, String) {
+    match service.create_certificates.filter(|_| !health.lacks_shared_file()) {
+        Some((advice, command)) => (advice, command.to_owned()),
+        None => (
+            "etcd and the API server cannot start without the missing files, and newly generated \
+             files would not match the cluster. Copy the missing files from another control-plane \
+             host or from a backup. To see which files remain:",
+            format!("ls -lR {}/pki", kubernetes_dir(manifests)),
+        ),
+    }
+}
+
+/// Returns the advice and the command that make way for the saved CAs or server token.
+pub(crate) fn other_authorities(health: &HostHealth, manifests: &Path) -> (&'static str, String) {
+    let (advice, path) = match health.mismatched_token() {
+        Some(token) => (
+            "This host's server token differs from the saved token, so it cannot decrypt the \
+             restored bootstrap data. Move this host's token aside so that the saved token can be \
+             restored:",
+            quote_paths(&[token]),
+        ),
+        None => (
+            "This host's CAs would reject the nodes and tokens of the restored cluster. Unless you \
+             replaced the CAs on purpose, move the whole Kubernetes directory aside, including the \
+             static pod manifests, so that the saved CAs can be restored:",
+            kubernetes_dir(manifests),
+        ),
+    };
+    (advice, format!("mv -T {path} {path}.new"))
+}
+
+/// Returns the advice and the commands that let the saved settings replace a package's defaults.
+pub(crate) fn default_settings(
+    health: &HostHealth,
+    member: Option<&LocalMember>,
+) -> (&'static str, Vec<String>) {
+    let unit = member.and_then(|member| member.profile.runner.unit.as_ref());
+    let stop = unit.map(|unit| format!("systemctl stop {}", quote(unit)));
+    let moves = health.default_settings.iter().map(|file| {
+        let file = file.to_string_lossy();
+        let aside = quote(&format!("{file}.etcdr-before"));
+        // The stop can delete a file, as SQLite does with its WAL.
+        format!("{{ [ ! -e {0} ] || mv -T --backup=numbered {0} {aside}; }}", quote(&file))
+    });
+    let advice = if health.has_sqlite_data {
+        "This server has started a cluster of its own on SQLite, but the backups are of etcd. If \
+         it is to get their data, set its state, token and credentials aside:"
+    } else {
+        "etcd's settings here do not describe a cluster member, but the saved ones do. etcdr \
+         overwrites no file, so move these aside. The recovery then restores the saved ones:"
+    };
+    (advice, stop.into_iter().chain(moves).collect())
+}
+
+fn kubernetes_dir(manifests: &Path) -> String {
+    quote_paths(&[manifests.parent().unwrap_or(manifests)])
+}

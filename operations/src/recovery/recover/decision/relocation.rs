@@ -1,0 +1,117 @@
+//! The steps that a move needs.
+
+use super::Case;
+use crate::platform::peer_urls::has_any_peer_url;
+use crate::platform::relocation::MoveObstacle;
+use crate::recovery::recover::host::relocation::{MoveRecord, Proposal};
+use crate::recovery::recover::plan::stages::describe_removal;
+use crate::recovery::recover::probe::members::MemberState;
+use crate::recovery::recover::request::{Action, RecoveryRequest};
+use crate::recovery::recover::step::{Place, Step};
+
+impl Case<'_> {
+    /// Offers `steps`, which include a move that was not asked for, as one of two options.
+    pub(super) fn propose_move(self, proposal: &Proposal, steps: Vec<Step>) -> Vec<Step> {
+        let obstacle = self.facts.move_obstacle.clone();
+        let mut steps = obstacle.map_or(steps, |obstacle| vec![self.overcome(obstacle)]);
+        if steps.iter().any(|step| !step.commands.is_empty()) {
+            steps.insert(0, introduce(proposal));
+        }
+        steps
+    }
+
+    fn overcome(self, MoveObstacle { reason, advice, mut commands }: MoveObstacle) -> Step {
+        let again = if commands.is_empty() { " Then run:" } else { "" };
+        commands.push(self.request.follow_up_with_move(self.request.action.clone()).render());
+        let why = format!("That is not possible yet: {reason}. {advice}{again}");
+        Step::new(Place::ThisHost, why, commands)
+    }
+
+    /// Returns the request for the new addresses of the peers that are silent at their old ones, if
+    /// this host has been renumbered and a restore would give them up.
+    pub(super) fn ask_for_peer_addresses(self) -> Option<Step> {
+        let Self { request, facts, .. } = self;
+        let record = facts.moving().filter(|it| !it.is_new_machine && it.from != it.to)?;
+        let silent = facts.current_peers().filter(|peer| peer.state == MemberState::Unreachable);
+        let mut names: Vec<_> = silent.map(|peer| peer.member.name.as_str()).collect();
+        names.retain(|it| !record.peers.contains_key(*it) && !request.declares_member_stopped(it));
+        if names.is_empty() {
+            return None;
+        }
+
+        let mut command = request.follow_up_with_move(request.action.clone()).to_command();
+        for name in &names {
+            command = command.args(["--peer-address"]).value(format!("{name}=IP"));
+        }
+        let why = format!(
+            "If the addresses of {} have changed too, do not give them up. Run this with their new \
+         addresses instead of the steps after it:",
+            names.join(" and ")
+        );
+        Some(Step::new(Place::Option, why, [request.render_command(command)]))
+    }
+
+    /// Returns this host's `join`. At an address that the cluster does not list, it must give up
+    /// the members that are down.
+    pub(super) fn own_join(self, join: Action, why: &str) -> Step {
+        let Self { request, facts, .. } = self;
+        let own_urls = facts.member.as_ref().map_or("", |member| &member.peer_urls);
+        let listed = facts.serving_peer().map_or(&[][..], |(_, status)| &status.members);
+        let is_unlisted = !listed.iter().any(|member| has_any_peer_url(member, own_urls));
+        let lost = facts.peers.iter().filter(|peer| {
+            let is_member = listed.iter().any(|member| member.name == peer.member.name);
+            is_unlisted && is_member && !peer.is_former_member && !peer.state.is_running()
+        });
+        let give_up: Vec<_> = lost.map(|peer| peer.member.name.clone()).collect();
+
+        let why = if give_up.is_empty() {
+            why.to_owned()
+        } else {
+            format!("{}. {why}", describe_removal(&give_up.join(" and ")))
+        };
+        let join = RecoveryRequest { give_up, ..request.follow_up_with_move(join).confirmed() };
+        Step::recover(Place::ThisHost, why, join)
+    }
+
+    /// Returns the advice for a move while only the change archive shows that the old site runs.
+    pub(super) fn fence_old_cluster(self) -> Step {
+        let why = "The change archive is still advancing, so the old cluster is running where this \
+            machine cannot reach it. Power its hosts off, or cut them off from their clients and \
+            revoke their storage credentials. Then check again. To move although it is running, \
+            and lose its further writes, start with this preview:";
+        self.option(why, Action::Recover, true)
+    }
+}
+
+/// Returns the advice that precedes the commands of a move that was not asked for.
+fn introduce(proposal: &Proposal) -> Step {
+    let Proposal { host, old_address, is_bare, alternatives } = proposal;
+    let old = old_address.map_or("the old address".to_owned(), |it| format!("the address {it}"));
+    let name = if *is_bare { format!("the name {host} and ") } else { String::new() };
+    let mut why = format!(
+        "If this machine can get {name}{old}, do that and check again, because nothing else must \
+         change then. Otherwise, move {host} as follows."
+    );
+    if !alternatives.is_empty() {
+        why += &format!(" To take over {} instead, pass --move-from.", alternatives.join(" or "));
+    }
+    Step::text(why)
+}
+
+/// Returns the step in which the peer `name` makes a `join`. After a move, that peer may be
+/// elsewhere too, and the flag for that has no effect if it is not.
+pub(crate) fn join_of_peer(
+    request: &RecoveryRequest,
+    join: &Action,
+    name: &str,
+    moved: Option<&MoveRecord>,
+    why: impl Into<String>,
+) -> Step {
+    let moved = moved.filter(|it| it.from != it.to || it.peers.contains_key(name));
+    let join = RecoveryRequest {
+        move_from: moved.map(|_| name.to_owned()),
+        address: moved.and_then(|record| record.peers.get(name)).map(|(_, address)| *address),
+        ..request.follow_up(join.clone()).confirmed()
+    };
+    Step::recover(Place::Member(name.to_owned()), why, join)
+}
