@@ -41,8 +41,8 @@ const SYSTEMD_HEADING: &str = "etcd under systemd";
 /// wrong, checks that the fix would work, and prints one command for each host. If the data is
 /// intact, it first prints why etcd does not serve, and the steps that need no restore.
 ///
-/// A restore verifies the source, stops etcd and the API server, replaces the data directory, and
-/// confirms that both serve the restored data. Nothing is deleted. To resume an interrupted
+/// A restore verifies the source, stops etcd and any API server next to it, replaces the data, and
+/// confirms that they serve the restored data. Nothing is deleted. To resume an interrupted
 /// recovery, run the same command again.
 ///
 /// Exit codes:
@@ -262,10 +262,6 @@ pub(super) struct Args {
     #[arg(value_parser = ["keep", "drop"])]
     leases: Option<String>,
 
-    /// Confirm that every kube-apiserver, or with --leases drop every lease holder, is stopped
-    #[arg(long, help_heading = SYSTEMD_HEADING)]
-    clients_stopped: bool,
-
     /// Accept that the restore loses the cluster's v2 keys
     #[arg(long, help_heading = SYSTEMD_HEADING)]
     discard_v2_keys: bool,
@@ -310,6 +306,13 @@ pub(super) struct Args {
     /// Confirm that etcd is stopped on all other hosts
     #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
     others_stopped: bool,
+
+    /// Confirm that every kube-apiserver, or with --leases drop every lease holder, is stopped
+    ///
+    /// A restore of Kubernetes data needs this flag if an API server runs on a host without a
+    /// member: if this host has none, or if k3s has a server without etcd.
+    #[arg(long, help_heading = MULTIPLE_HOSTS_HEADING)]
+    clients_stopped: bool,
 
     /// Confirm that HOST is lost and will stay powered off; repeatable
     ///

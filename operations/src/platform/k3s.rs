@@ -112,6 +112,7 @@ fn member(server: Server) -> LocalMember {
         host_files: server.host_files(),
         control_plane: Some(ControlPlane {
             has_api_server: !settings.is_enabled("disable-apiserver"),
+            member_label: Some("node-role.kubernetes.io/etcd"),
             encryption_config: Some(server.path("cred/encryption-config.json")),
             kubeconfig: settings.path("write-kubeconfig").unwrap_or(kubeconfig),
         }),

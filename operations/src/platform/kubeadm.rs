@@ -86,6 +86,7 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
     host_files.extend(KUBEADM_FILES.map(|name| pods.kubernetes_dir().join(name)));
     host_files.extend(KUBELET_FILES.map(|name| Path::new("/var/lib/kubelet").join(name)));
 
+    let has_api_server = host.api_server.is_some();
     let profile = Profile {
         runner: Runner { name: "static pod".to_owned(), unit: None },
         is_configured: true,
@@ -95,7 +96,8 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
         client_certificate: connect.cert.clone().zip(connect.key.clone()),
         host_files,
         control_plane: Some(ControlPlane {
-            has_api_server: host.api_server.is_some(),
+            has_api_server,
+            member_label: None,
             encryption_config: host.encryption_config_on_host(),
             kubeconfig: pods.kubernetes_dir().join("admin.conf"),
         }),
@@ -103,9 +105,13 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
         copies_database: false,
         manual_commands: None,
         phrases: Phrases {
-            hold: "Move the manifests away, restart the kubelet, and stop etcd and the API server",
+            hold: if has_api_server {
+                "Move the manifests away, restart the kubelet, and stop etcd and the API server"
+            } else {
+                "Move the manifest away, restart the kubelet, and stop etcd"
+            },
             release: "Move the manifests back unchanged",
-            control_plane: CONTROL_PLANE_STEPS.to_vec(),
+            control_plane: if has_api_server { CONTROL_PLANE_STEPS.to_vec() } else { Vec::new() },
             manager: "the kubelet",
             caveat: None,
         },
@@ -180,8 +186,8 @@ impl Platform for Kubeadm {
     }
 
     async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {
-        self.pods.stop_pods(&self.host, on_event).await?;
-        Ok("Stopped etcd and the API server".to_owned())
+        let stopped = self.pods.stop_pods(&self.host, on_event).await?;
+        Ok(format!("Stopped {}", stopped.join(" and ")))
     }
 
     fn is_held(&self) -> bool {

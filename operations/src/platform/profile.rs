@@ -54,6 +54,8 @@ pub(crate) struct Runner {
 #[derive(Debug, Clone)]
 pub(crate) struct ControlPlane {
     pub(crate) has_api_server: bool,
+    /// The label of the Nodes that run a member, if the platform also has servers without one.
+    pub(crate) member_label: Option<&'static str>,
     /// The API server's `EncryptionConfiguration`, if it has one.
     pub(crate) encryption_config: Option<PathBuf>,
     /// The administrator's kubeconfig.

@@ -31,9 +31,6 @@ use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
 use crate::support::wait::EventCallback;
 
-const KUBERNETES_ADVICE: &str = "Start the API servers. Then restart every controller manager, \
-    scheduler and kubelet, because their caches are newer than the restored data";
-
 #[derive(Debug)]
 struct Systemd {
     unit: Unit,
@@ -204,9 +201,9 @@ impl Platform for Systemd {
         self.control.failure(format!("etcd did not become ready: {reason}"))
     }
 
-    async fn confirm(&self, recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
+    async fn confirm(&self, _recovered: &Recovered<'_>) -> Result<Vec<String>, Error> {
         self.control.remove_join_settings().await?;
-        Ok(Vec::from_iter(recovered.is_kubernetes_restore.then(|| KUBERNETES_ADVICE.to_owned())))
+        Ok(Vec::new())
     }
 
     fn plan_move(&self, planned: &Move<'_>) -> Result<FileChanges, MoveObstacle> {

@@ -68,12 +68,12 @@ impl StaticPods {
         self.recovery_dir.join(name).exists() && !self.manifests_dir.join(name).exists()
     }
 
-    /// Stops the API server and etcd, and returns once both have exited.
+    /// Stops any API server and etcd, and returns the names of those that are then seen not to run.
     pub(crate) async fn stop_pods(
         &self,
         host: &Host,
         on_event: EventCallback<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<&'static str>, Error> {
         // Ignore errors, because the marker usually does not exist.
         let _ = fs::remove_file(self.layout().restored_manifests_marker());
         for name in [API_SERVER, ETCD] {
@@ -86,18 +86,21 @@ impl StaticPods {
         let restart = self.restart_kubelet();
         PollTimer::start(on_event).run_attempt("the kubelet to restart", restart).await;
 
+        let mut stopped = Vec::new();
         if let Some(process) = host.api_server_process_filter() {
             stop_process(&process, API_SERVER_GRACE_PERIOD, || false, "kube-apiserver", on_event)
                 .await?;
+            stopped.push("the API server");
         }
         let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
         stop_process(&host.etcd_process_filter(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event)
             .await?;
+        stopped.insert(0, "etcd");
 
         // A leader keeps its caches until its lease expires, and would apply them to the restored
         // cluster as soon as any API server is back. The restart after that reports any error.
         let _ = self.restart_controllers();
-        Ok(())
+        Ok(stopped)
     }
 
     /// Restarts the kubelet, if this host has one.

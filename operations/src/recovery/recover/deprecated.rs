@@ -438,7 +438,7 @@ impl Recovery {
     /// process does not exit.
     #[deprecated(note = "use `recover::run`")]
     pub async fn stop(&self, host: &Host) -> Result<(), Error> {
-        self.pods().stop_pods(host, &|_| {}).await
+        self.pods().stop_pods(host, &|_| {}).await.map(drop)
     }
 
     /// Starts etcd as the only member, and compares its HashKV with `restored`.

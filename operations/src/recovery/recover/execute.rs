@@ -232,7 +232,7 @@ impl<'a> RecoveryRun<'a> {
 
     /// Reports the verified source, and keeps what the restore needs of it.
     fn accept_source(&mut self, checked: CheckedSource) -> Result<(), Error> {
-        let verified = Done::with("Verified the source, the encryption keys and the disk space");
+        let verified = Done::with(checked.describe_checks());
         let CheckedSource { source, impact, built, accounts_warning, token, .. } = checked;
         if let Some((tokens, token)) = self.facts.tokens().zip(token) {
             tokens.keep(&token)?;

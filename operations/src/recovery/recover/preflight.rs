@@ -106,7 +106,7 @@ async fn check_task(
     }
 
     check_replaceable(&host.restore_target()?)?;
-    let (checked, checks_space) = if let RecoveryTask::ResumeInterrupted(journal) = task {
+    let (mut checked, checks_space) = if let RecoveryTask::ResumeInterrupted(journal) = task {
         // After the stop, the restore checks for itself, once it has removed its leftovers.
         (search.source_of(journal).await?, facts.own_member_state.is_running())
     } else {
@@ -114,6 +114,7 @@ async fn check_task(
     };
     if checks_space {
         check_space_for_restore(request, host, &checked)?;
+        checked.verified.push("the disk space");
     }
     Ok(Some(checked))
 }

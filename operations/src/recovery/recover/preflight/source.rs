@@ -51,6 +51,8 @@ pub(crate) struct CheckedSource {
     pub(crate) accounts_warning: Option<String>,
     /// The server token that the data needs.
     pub(crate) token: Option<Token>,
+    /// The subjects of the checks that have passed, apart from the source itself.
+    pub(crate) verified: Vec<&'static str>,
     /// The size of the database file, or 0 if it was not read.
     pub(super) file_bytes: u64,
     /// The size without the space that etcd has preallocated, if that differs.
@@ -69,11 +71,26 @@ impl CheckedSource {
             built: None,
             accounts_warning: None,
             token: None,
+            verified: Vec::new(),
             file_bytes: 0,
             used_bytes: None,
             is_point_in_time: false,
             is_complete_file: false,
         }
+    }
+
+    /// Says which checks have passed, and that the keys of the Secrets were not among them if only
+    /// other hosts have those.
+    pub(crate) fn describe_checks(&self) -> String {
+        let text = match self.verified.as_slice() {
+            [] => "Verified the source".to_owned(),
+            [only] => format!("Verified the source and {only}"),
+            [others @ .., last] => format!("Verified the source, {} and {last}", others.join(", ")),
+        };
+        if self.impact.has_api_servers_elsewhere() && self.token.is_none() {
+            return format!("{text}, but not the encryption keys, which the API servers have");
+        }
+        text
     }
 }
 
@@ -285,23 +302,26 @@ async fn verify_source_or_copy(
     Ok(checked)
 }
 
-/// Checks that the control plane can decrypt the data, and returns any server token that it needs.
+/// Checks that the control plane on this host can decrypt the data. Returns what was checked, and
+/// any server token that the data needs.
 async fn check_keys(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     data: impl Future<Output = Result<KeySource, Error>>,
-) -> Result<Option<Token>, Error> {
+) -> Result<(Option<&'static str>, Option<Token>), Error> {
     // With its token, such a server takes the keys of the Secrets from the data itself.
     if let Some(tokens) = facts.tokens() {
         let data = data.await?;
         let keys = BootstrapKeys::of_database(move || data.open_mvcc_records()).await?;
-        return find_token(context, facts, tokens, &keys).await.map(Some);
+        let token = find_token(context, facts, tokens, &keys).await?;
+        return Ok((Some("the server token"), Some(token)));
     }
-    if facts.control_plane().is_some_and(|it| it.has_api_server) {
-        let config = encryption::load_encryption_config(facts)?;
-        encryption::check_decryptable(config, data.await?).await?;
+    if !facts.has_api_server() {
+        return Ok((None, None));
     }
-    Ok(None)
+    let config = encryption::load_encryption_config(facts)?;
+    encryption::check_decryptable(config, data.await?).await?;
+    Ok((Some("the encryption keys"), None))
 }
 
 /// Verifies every record of a source, and checks the encryption keys. Returns the source with its
@@ -354,23 +374,20 @@ async fn verify_source(
         resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
     };
 
-    let token = Box::pin(check_keys(context, facts, open_keys())).await?;
+    let (verified, token) = Box::pin(check_keys(context, facts, open_keys())).await?;
     let revision = match source.location {
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
     };
     let source =
         RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
-    let impact = if facts.has_remote_clients() {
-        ClientImpact::read(facts, &source, open_keys().await?).await?
-    } else {
-        ClientImpact::default()
-    };
+    let impact = Box::pin(ClientImpact::read(facts, &source, open_keys())).await?;
     let is_point_in_time = matches!(built, resolve::Source::PointInTime(..));
     let is_reusable = data_dir.is_some() && is_point_in_time;
     let accounts_warning = accounts_warning(&built)?;
     Ok(CheckedSource {
         token,
+        verified: Vec::from_iter(verified),
         source,
         impact,
         built: is_reusable.then_some(built),

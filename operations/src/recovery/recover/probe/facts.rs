@@ -212,6 +212,11 @@ impl RecoveryFacts {
         self.member.as_ref()?.profile.control_plane.as_ref()
     }
 
+    /// Returns `true` if an API server runs next to this host's member.
+    pub(crate) fn has_api_server(&self) -> bool {
+        self.control_plane().is_some_and(|it| it.has_api_server)
+    }
+
     /// Returns `true` if a recovery controls this host's member, but not that member's clients.
     pub(crate) fn has_remote_clients(&self) -> bool {
         self.member.is_some() && self.control_plane().is_none()
