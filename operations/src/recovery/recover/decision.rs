@@ -5,6 +5,7 @@ mod choice;
 mod instructions;
 mod relocation;
 mod repairs;
+mod vetting;
 
 use etcdr_schemas::ExitCode;
 
@@ -91,6 +92,7 @@ pub(crate) fn decide(case: Case<'_>, plan: &RecoveryPlan, checks: &Checks) -> De
         && !request.force
         && !checks.omissions.need_attention();
     let steps = case.fix_cause(&cause);
+    let steps = case.vet(&steps, None).unwrap_or(steps);
     Decision::FixCause { cause, steps, is_enough, otherwise: Box::new(decision) }
 }
 
@@ -189,6 +191,13 @@ impl Case<'_> {
             steps.insert(0, self.upload_step());
         }
 
+        // The steps that fix a cause precede these.
+        let cause = assessment.cause.as_ref().filter(|_| request.action == Action::Recover);
+        let repaired = cause.filter(|it| it.start.allows_start()).map(|it| &it.fault);
+        let detour = self.vet(&steps, repaired);
+        let is_requested = detour.is_none();
+        let steps = detour.unwrap_or(steps);
+
         if let Some(proposal) = &facts.proposal {
             return Decision::Choose(self.propose_move(proposal, steps));
         }
@@ -203,7 +212,7 @@ impl Case<'_> {
             None if checks.impact_of(&plan.task).needs_lease_choice(request) => {
                 Decision::Choose(steps)
             }
-            None => Decision::Type { steps, is_requested: true },
+            None => Decision::Type { steps, is_requested },
         }
     }
 

@@ -390,7 +390,12 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
             Ok(RecoveryTask::Restore(vec![RestoreSource { location, revision: name.revision() }]))
         }
         Action::RestoreDirectory(directory) => {
-            restore_requested(requested.ok_or(RecoverError::NoDatabase(directory.clone()))?)
+            // The facts of a diagnosis have only this host's own database.
+            let own = facts
+                .database
+                .as_ref()
+                .filter(|it| *directory == it.path || directory == it.directory());
+            restore_requested(requested.or(own).ok_or(RecoverError::NoDatabase(directory.clone()))?)
         }
         Action::Undo if has_only_moved(facts) => Ok(RecoveryTask::UndoMove),
         Action::Undo if facts.is_stopped_with_original_data => Ok(RecoveryTask::StartPods),

@@ -77,8 +77,8 @@ pub(crate) async fn run_preflight_checks(
 
     let result = if !plan.needs_checks(request) {
         Ok(None)
-    } else if let Some(veto) = find_vetoes(facts, &plan.task).into_iter().next() {
-        Err(veto.into())
+    } else if let Some(veto) = find_vetoes(request, facts, &plan.task).into_iter().next() {
+        Err(veto.error)
     } else {
         Box::pin(check_task(request, &mut search, &plan.task)).await
     };

@@ -209,9 +209,9 @@ fn plan_recovery(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Rec
 /// Returns the checks of a plan as they are if everything beyond the facts is in order.
 fn check(case: Case<'_>, plan: RecoveryPlan) -> (RecoveryPlan, Checks) {
     let Case { request, facts, .. } = case;
-    let result = match find_vetoes(facts, &plan.task).into_iter().next() {
+    let result = match find_vetoes(request, facts, &plan.task).into_iter().next() {
         _ if !plan.needs_checks(request) => Ok(None),
-        Some(veto) => Err(veto.into()),
+        Some(veto) => Err(veto.error),
         None => Ok(plan.task.sources().first().cloned().map(CheckedSource::unread)),
     };
     Checks::conclude(request, facts, plan, result, &[])

@@ -100,6 +100,19 @@ impl Case<'_> {
         }
     }
 
+    /// Returns the steps that repair a fault, if a restore or a join is to start etcd.
+    pub(super) fn repair_without_start(self, fault: &Fault) -> Vec<Step> {
+        match self.find_repair(fault) {
+            Repair::Elsewhere | Repair::Start(Removal::Start(_)) => Vec::new(),
+            Repair::Start(Removal::Command { action, command }) => {
+                vec![Step::here(format!("{action}:"), command)]
+            }
+            Repair::Start(Removal::Manual { advice, command })
+            | Repair::Explained(advice, command) => vec![Step::here(advice, command)],
+            Repair::Steps(steps) => steps,
+        }
+    }
+
     fn find_repair(self, fault: &Fault) -> Repair {
         let service = self.service();
         let by_hand = |advice, command| Repair::Start(Removal::Manual { advice, command });
@@ -181,7 +194,8 @@ impl Case<'_> {
         let start = "Then start etcd. Restart any clients that have seen an empty cluster:";
         vec![
             Step::here(edit, search_command(&service.settings_files, &current)),
-            self.order(start, Action::Undo),
+            // The edit changes the facts, so this command cannot be checked against them.
+            Step::here(start, self.request.follow_up(Action::Undo).confirmed().render()),
         ]
     }
 

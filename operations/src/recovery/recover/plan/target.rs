@@ -6,10 +6,14 @@ use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
 use crate::error::recover::RecoverError;
-use crate::recovery::recover::probe::addresses::{Overlap, PeerAddresses};
+use crate::platform::member::LocalMember;
+use crate::recovery::recover::probe::addresses::{Overlap, PeerAddresses, is_loopback_url};
 use crate::recovery::recover::probe::facts::{RecoveryFacts, was_restored_after_revision};
 use crate::recovery::recover::probe::members::MemberStatus;
 use crate::recovery::recover::request::JoinOptions;
+
+/// The peer URL of an etcd without settings.
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The criteria that a cluster must meet before this host joins it.
 #[derive(Debug, Clone, Default)]
@@ -81,6 +85,20 @@ impl ExpectedCluster {
             wal_revision: facts.local_restorable_revision(),
             local_cluster_id: facts.own_cluster_id(),
         }
+    }
+
+    /// Checks what does not depend on the state of the cluster at `url`.
+    pub(crate) fn check_request(&self, host: &LocalMember, url: &str) -> Result<(), RecoverError> {
+        if host.client_url == url {
+            let reason = "that URL belongs to this host's own member".to_owned();
+            return Err(RecoverError::CannotJoin { url: url.to_owned(), reason });
+        }
+        // The cluster would keep a learner that it cannot reach, and admit no other member.
+        if host.peer_urls == DEFAULT_PEER_URL && !is_loopback_url(url) {
+            return Err(RecoverError::NoPeerUrl);
+        }
+        self.check_no_newer_local_writes(self.join_options.seed_revision)
+            .map_err(|rejection| self.rejection_error(rejection, url))
     }
 
     /// Converts the rejection of the cluster at `url` into an error.

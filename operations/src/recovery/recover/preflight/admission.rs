@@ -10,12 +10,9 @@ use crate::error::recover::RecoverError;
 use crate::platform::member::LocalMember;
 use crate::recovery::member::join::{Obstacle, OtherMembers, RejoiningMember};
 use crate::recovery::recover::plan::target::{ExpectedCluster, JoinRejection};
-use crate::recovery::recover::probe::addresses::is_loopback_url;
 use crate::recovery::recover::probe::members::{self, MemberState, MemberStatus};
 use crate::support::wait::{EventCallback, PollTimer};
 
-/// The peer URL of an etcd without settings.
-const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 /// The maximum time that `--wait` waits for the restored cluster to appear.
 const RESTORED_CLUSTER_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// The maximum time that a learner, on this host or another, may take to receive all data.
@@ -33,17 +30,7 @@ pub(crate) async fn check_can_join_cluster(
 ) -> Result<(), Error> {
     let connect = connect.with_endpoint(url);
     connect.check()?;
-    if host.client_url == url {
-        return Err(cannot_join_error(url, "that URL belongs to this host's own member"));
-    }
-    // The cluster would keep a learner that it cannot reach, and admit no other member.
-    if host.peer_urls == DEFAULT_PEER_URL && !is_loopback_url(url) {
-        return Err(RecoverError::NoPeerUrl.into());
-    }
-
-    let local_writes_check =
-        expectation.check_no_newer_local_writes(expectation.join_options.seed_revision);
-    local_writes_check.map_err(|rejection| expectation.rejection_error(rejection, url))?;
+    expectation.check_request(host, url)?;
     if expectation.join_options.wait {
         let state = members::query_member_state(&connect).await;
         let checked = state.status().map_or(Ok(()), |it| expectation.check_not_a_neighbor(it));
