@@ -63,7 +63,7 @@ pub(crate) fn print_result_to_stderr<T: Serialize + DeserializeOwned>(
 }
 
 /// Escapes every string in a report for display on a terminal.
-fn escape_report_strings<T: Serialize + DeserializeOwned>(body: T) -> T {
+pub(crate) fn escape_report_strings<T: Serialize + DeserializeOwned>(body: T) -> T {
     let escaped_body: serde_json::Result<T> = serde_json::to_value(&body).and_then(|mut value| {
         escape_all(&mut value);
         serde_json::from_value(value)

@@ -26,13 +26,24 @@ pub(super) fn format_list_item(text: &str) -> String {
 
 /// Renders the instructions for each host. Commands are never wrapped, so that they can be copied.
 pub(super) fn render_instructions(instructions: &[RecoverInstruction]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for RecoverInstruction { host, why, commands } in instructions {
-        let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
-        lines.push(text_wrap::wrap_indented_for_stdout(&format!("{host_label}{why}"), 0));
-        if !commands.is_empty() {
-            lines.push(format!("  {}", commands.join(" &&\n  ")));
-        }
+    instructions.iter().flat_map(|instruction| render_instruction("", instruction)).collect()
+}
+
+/// Like [`render_instructions`], with a number in front of each.
+pub(super) fn render_numbered(instructions: &[RecoverInstruction]) -> Vec<String> {
+    let numbered = instructions.iter().zip(1..);
+    numbered.flat_map(|(it, number)| render_instruction(&format!("{number}. "), it)).collect()
+}
+
+fn render_instruction(marker: &str, instruction: &RecoverInstruction) -> Vec<String> {
+    let RecoverInstruction { host, why, commands } = instruction;
+    let host_label = host.as_ref().map(|host| format!("[{host}] ")).unwrap_or_default();
+    let text = format!("{marker}{host_label}{why}");
+    let mut lines = vec![text_wrap::wrap_indented_for_stdout(&text, marker.len())];
+
+    let indent = " ".repeat(marker.len() + 2);
+    if !commands.is_empty() {
+        lines.push(format!("{indent}{}", commands.join(&format!(" &&\n{indent}"))));
     }
     lines
 }

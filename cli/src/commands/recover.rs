@@ -409,7 +409,7 @@ impl Args {
         };
         let Conclusion {
             outcome,
-            verdict,
+            briefing,
             cause,
             is_fix_enough,
             unevaluated,
@@ -417,6 +417,7 @@ impl Args {
             ..
         } = recover::run_to_conclusion(&request, &options, &context).await?;
 
+        let briefing = output::escape_report_strings(briefing);
         let mut result = RecoverWithCause::new(outcome.report, cause);
         (result.unevaluated, result.abandoned_recovery) = (unevaluated, abandoned_recovery);
         let report = &mut result.report;
@@ -424,7 +425,7 @@ impl Args {
             report.milliseconds = started.elapsed().as_millis().try_into().ok();
             let undo = outcome.undo_command;
             output::print(global.output, result, |result| {
-                render::render_recovery_result(&result.report, undo.as_deref())
+                render::render_result(&result.report, &briefing, undo.as_deref())
             })?;
             return Ok(outcome.code);
         }
@@ -439,16 +440,14 @@ impl Args {
                 comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
-        if is_fix_enough {
-            // The fix stays the last thing on the screen.
-            outcome.warning.iter().for_each(output::print_notice);
-            output::print(global.output, result, |report| render::render_fix(report, verdict))?;
-            return Ok(outcome.code);
-        }
-        output::print(global.output, result, |report| {
-            render::render_recovery_preview(report, verdict)
+        // A fix stays the last thing on the screen.
+        let (before, after) =
+            if is_fix_enough { (outcome.warning, None) } else { (None, outcome.warning) };
+        before.iter().for_each(output::print_notice);
+        output::print(global.output, result, |preview| {
+            render::render_preview(preview, &briefing, is_fix_enough)
         })?;
-        outcome.warning.iter().for_each(output::print_notice);
+        after.iter().for_each(output::print_notice);
         outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
     }
 

@@ -339,6 +339,6 @@ impl Platform for K3s {
         let why = "On each agent node that was installed with K3S_URL, within five minutes:";
         let edit = replacement_command(moved.change, "/etc/systemd/system/k3s-agent.service.env");
         let step = instruction_without_host(why, [edit, "systemctl restart k3s-agent".to_owned()]);
-        MoveChecklist { tasks: vec![task], instructions: vec![step], done: Vec::new() }
+        MoveChecklist { redirections: vec![task], instructions: vec![step], ..Default::default() }
     }
 }

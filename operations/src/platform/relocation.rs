@@ -71,8 +71,12 @@ pub(crate) struct Moved<'a> {
 #[derive(Default)]
 pub(crate) struct MoveChecklist {
     pub(crate) done: Vec<String>,
-    pub(crate) tasks: Vec<String>,
+    /// The tasks that lead the clients to the new address.
+    pub(crate) redirections: Vec<String>,
+    /// The steps that do so.
     pub(crate) instructions: Vec<RecoverInstruction>,
+    /// The tasks that can wait.
+    pub(crate) tasks: Vec<String>,
 }
 
 impl MoveObstacle {

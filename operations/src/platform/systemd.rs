@@ -232,7 +232,7 @@ impl Platform for Systemd {
             "Replace {old} with {new} in DNS and in the endpoints of etcd's clients, such as the \
              --etcd-servers of each kube-apiserver"
         );
-        MoveChecklist { tasks: vec![task], ..MoveChecklist::default() }
+        MoveChecklist { redirections: vec![task], ..MoveChecklist::default() }
     }
 }
 

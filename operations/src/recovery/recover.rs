@@ -23,6 +23,7 @@ pub use crate::snapshots::resolve::DATABASE;
 pub use crate::support::wait::Event;
 
 // Inputs and shared types.
+mod briefing;
 mod context;
 mod host;
 mod outcomes;
@@ -48,6 +49,7 @@ mod tests;
 mod verdict;
 
 pub use api::{Options, Request, run, run_to_conclusion, run_with_diagnosis};
+pub use briefing::{Briefing, BriefingSection};
 pub use context::{AgentFailure, Context, NewFile, SaveWithAgent};
 #[expect(deprecated, reason = "kept for compatibility")]
 pub use deprecated::{
@@ -65,7 +67,7 @@ pub use request::{Action, JoinOptions, LeaseChoice, Mode};
 pub use verdict::{Situation, Verdict};
 
 use assessment::{Assessment, assess};
-use decision::{Case, Decision, Refusal, decide};
+use decision::{Case, Decision, OLD_CLUSTER_RUNS, Refusal, decide};
 use execute::RecoveryRun;
 use plan::{RecoveryPlan, plan_recovery};
 use preflight::{Checks, run_preflight_checks};
@@ -98,6 +100,8 @@ pub struct Outcome {
 pub struct Conclusion {
     /// The report and the exit code.
     pub outcome: Outcome,
+    /// The same report, arranged for a person.
+    pub briefing: Briefing,
     /// The diagnosis.
     pub verdict: Verdict,
     /// The reason why this host's etcd does not serve its data, if the run looked for one.
@@ -158,10 +162,16 @@ fn announce(case: Case<'_>, context: &Context<'_>) {
     for finding in report::list_findings(case) {
         (context.on_event)(Event::Info(&finding));
     }
-    for name in &case.request.give_up {
+    let Case { request, facts, .. } = case;
+    let mut condition = "";
+    if facts.is_archive_advancing {
+        (context.on_event)(Event::Info(OLD_CLUSTER_RUNS));
+        condition = "unless this is a rehearsal, ";
+    }
+    for name in request.give_up.iter().map(|name| facts.label_of(name)) {
         context.report_notice(&NoticeKind::RecoverFenceHost.with(format!(
-            "keep {name} off the network until you can run `etcdr recover` on it. With its old \
-             data, that host could serve stale objects or form a second cluster"
+            "{condition}keep {name} off the network until you can run `etcdr recover` on it. With \
+             its old data, that host could serve stale objects or form a second cluster"
         )));
     }
 }
@@ -172,13 +182,12 @@ async fn report_execution(
     outcomes: outcomes::Outcomes,
 ) -> Conclusion {
     let Case { request, facts, .. } = case;
-    let mut offers =
+    let choices =
         Box::pin(copies::find_backup_choices(request, context, facts, Some(&outcomes))).await;
     let restored = agent_config::awaiting_installation().filter(|_| outcomes.is_running);
-    offers.extend(
-        restored.map(|it| report::reinstall::reinstall_step(&it, &context.settings.config)),
-    );
-    report::of_execution(case, outcomes, &offers)
+    let reinstall =
+        restored.map(|it| report::reinstall::reinstall_step(&it, &context.settings.config));
+    report::of_execution(case, outcomes, choices, reinstall)
 }
 
 /// Reports a run that has changed nothing. An order that fails its checks ends with their error.

@@ -56,14 +56,14 @@ pub(super) async fn announce(
     let api_server = match ApiServerClient::new(host, kubernetes_dir) {
         Ok(api_server) => api_server,
         Err(error) => {
-            checklist.tasks.extend(host.api_server.is_some().then(|| by_hand(error)));
+            checklist.redirections.extend(host.api_server.is_some().then(|| by_hand(error)));
             return checklist;
         }
     };
 
     let mut announcement = Announcement { api_server, moved, checklist };
     if let Err(error) = announcement.update_endpoint().await {
-        announcement.checklist.tasks.push(by_hand(error));
+        announcement.checklist.redirections.push(by_hand(error));
     }
     announcement.wait_for_lease(&host.name).await;
     announcement.list_old_address().await;
@@ -113,7 +113,7 @@ impl Announcement<'_> {
         if is_endpoint {
             return self.instruct_workers().await;
         }
-        self.checklist.tasks.push(format!(
+        self.checklist.redirections.push(format!(
             "Point the DNS name or the load balancer of the control-plane endpoint to {new} \
              instead of {old}, within five minutes, or Kubernetes evicts the workers' pods"
         ));

@@ -121,6 +121,18 @@ impl Cause {
     pub(crate) fn new(facts: &RecoveryFacts, fault: Fault) -> Self {
         Self { start: check_start(facts, &fault), fault }
     }
+
+    /// Returns `true` if `problem` is this very fault, so that its fix leaves nothing to advise.
+    pub(crate) const fn solves(&self, problem: Problem) -> bool {
+        self.start.allows_start()
+            && matches!(
+                (problem, &self.fault),
+                (Problem::ManagerStopped, Fault::CannotStart(_))
+                    | (Problem::CertificatesExpired, Fault::CertificatesExpired(_))
+                    | (Problem::DiskFull, Fault::DiskFull)
+                    | (Problem::MemberStarting, Fault::Starting(_))
+            )
+    }
 }
 
 pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {

@@ -9,7 +9,7 @@ mod vetting;
 
 use etcdr_schemas::ExitCode;
 
-pub(crate) use self::relocation::join_of_peer;
+pub(crate) use self::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use super::assessment::{Assessment, Cause, Problem};
 use super::plan::stages::{Stage, list_stages};
 use super::plan::{RecoveryPlan, TaskObjection};

@@ -52,8 +52,8 @@ pub(crate) struct RecoveryRun<'a> {
     facts: &'a RecoveryFacts,
     host_control: &'a Recovery,
     steps: StepRecorder<'a>,
-    follow_ups: Vec<FollowUp>,
-    is_running: bool,
+    /// The sum of what the stages have returned, apart from the `steps`.
+    total: Done,
 
     // What one stage hands to a later one.
     has_saved_current_data: bool,
@@ -106,8 +106,7 @@ impl<'a> RecoveryRun<'a> {
             facts,
             host_control: recovery,
             steps: StepRecorder::start(context.on_event),
-            follow_ups: Vec::new(),
-            is_running: false,
+            total: Done::default(),
             has_saved_current_data: false,
             impact: ClientImpact::default(),
             omissions: Omissions::default(),
@@ -173,17 +172,17 @@ impl<'a> RecoveryRun<'a> {
         self.guard.is_finished = true;
 
         let can_undo = self.host_control.journal()?.is_some_and(|last| can_undo(task, &last));
-        let Self { steps, follow_ups, is_running, omissions, .. } = self;
+        let Self { steps, total, omissions, .. } = self;
+        let (is_running, follow_ups) = (total.is_running, total.into_follow_ups());
         Ok(Outcomes { steps: steps.finish(), follow_ups, is_running, source, omissions, can_undo })
     }
 
     /// Reports the result of a stage, as soon as that has finished.
-    fn record(&mut self, Done { did, left, is_running }: Done) {
-        for sentence in did {
+    fn record(&mut self, mut done: Done) {
+        for sentence in done.did.drain(..) {
             self.steps.record(sentence);
         }
-        self.follow_ups.extend(left);
-        self.is_running |= is_running;
+        self.total = std::mem::take(&mut self.total).and(done);
     }
 
     async fn run_stage(&mut self, task: &RecoveryTask, stage: Stage) -> Result<Done, Error> {

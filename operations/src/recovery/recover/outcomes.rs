@@ -10,6 +10,7 @@ use super::step::Step;
 pub(crate) struct Outcomes {
     /// What the stages have done, in order.
     pub(crate) steps: Vec<RecoverStep>,
+    /// What is left to the operator, most urgent first.
     pub(crate) follow_ups: Vec<FollowUp>,
     /// `true` if this host's member, and whatever depends on it, was confirmed to work.
     pub(crate) is_running: bool,
@@ -25,6 +26,8 @@ pub(crate) struct Outcomes {
 pub(crate) struct Done {
     /// What the stage has done and observed, in sentences. Empty if there was nothing to do.
     pub(crate) did: Vec<String>,
+    /// What is left to the operator and cannot wait, because clients have no cluster until then.
+    pub(crate) urgent: Vec<FollowUp>,
     pub(crate) left: Vec<FollowUp>,
     /// `true` if the stage completes a recovery whose result has been confirmed.
     pub(crate) is_running: bool,
@@ -42,6 +45,13 @@ pub(crate) enum FollowUp {
 }
 
 impl FollowUp {
+    pub(crate) fn to_step(&self) -> Step {
+        match self {
+            Self::Task(task) => Step::text(task),
+            Self::Required(step) | Self::Offered(step) => step.clone(),
+        }
+    }
+
     /// Returns `true` if the recovery is not complete without this.
     pub(crate) const fn is_required(&self) -> bool {
         matches!(self, Self::Task(_) | Self::Required(_))
@@ -63,9 +73,23 @@ impl Done {
         self
     }
 
+    /// Adds tasks that cannot wait.
+    pub(crate) fn and_urgent_tasks(mut self, tasks: impl IntoIterator<Item = String>) -> Self {
+        self.urgent.extend(tasks.into_iter().map(FollowUp::Task));
+        self
+    }
+
+    /// Returns all that is left: what cannot wait, the steps that complete the cluster, and the rest.
+    pub(crate) fn into_follow_ups(self) -> Vec<FollowUp> {
+        let Self { urgent, mut left, .. } = self;
+        left.sort_by_key(|it| !matches!(it, FollowUp::Required(_)));
+        [urgent, left].concat()
+    }
+
     /// Adds the result of a later part of the same stage.
     pub(crate) fn and(mut self, later: Self) -> Self {
         self.did.extend(later.did);
+        self.urgent.extend(later.urgent);
         self.left.extend(later.left);
         Self { is_running: self.is_running || later.is_running, ..self }
     }

@@ -21,7 +21,7 @@ pub(super) mod members;
 mod new_address;
 mod obstacles;
 pub(super) mod overtaken;
-mod relocation;
+pub(super) mod relocation;
 pub(super) mod replay;
 pub(super) mod spare_dir;
 pub(super) mod split;

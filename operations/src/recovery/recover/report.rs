@@ -2,6 +2,7 @@
 
 pub(super) mod findings;
 pub(super) mod reinstall;
+mod summary;
 
 use etcdr_schemas::report::{Instead, RecoverCause, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
@@ -9,7 +10,8 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 use self::findings::{describe_facts, describe_local_databases, describe_restore_source};
 use super::assessment::Cause;
 use super::assessment::faults::Fault;
-use super::decision::{Case, Decision};
+use super::briefing::Briefing;
+use super::decision::{Case, Decision, OLD_CLUSTER_RUNS};
 use super::host::local::LocalDatabase;
 use super::omissions::Omissions;
 use super::outcomes::{FollowUp, Outcomes};
@@ -22,6 +24,9 @@ use super::verdict::to_verdict;
 use super::{Conclusion, Outcome};
 use crate::Error;
 use crate::exit_code::with_warnings;
+
+const REPLACEMENT_CONDITION: &str =
+    "The remaining steps apply only if this cluster replaces the other one";
 
 /// Returns the findings that do not depend on the plan.
 pub(super) fn list_findings(case: Case<'_>) -> Vec<String> {
@@ -64,36 +69,71 @@ pub(super) fn of_preview(
         ..diagnosis_report(case)
     };
 
+    let mut sections = summary::preview_sections(case, decision);
+    sections.extend((!offers.is_empty()).then(|| summary::section(facts, None, offers)));
+    let restored = source.filter(|_| !decision.replaces_request() || request.force);
+    let briefing = Briefing {
+        headline: summary::headline(case),
+        other_databases: report
+            .survivors
+            .iter()
+            .skip(facts.database.iter().len())
+            .cloned()
+            .collect(),
+        risk: summary::describe_risk(facts, restored, &checks.omissions),
+        sections,
+    };
+
     let code = decision.exit_code(checks.omissions.need_attention() || accounts_warning.is_some());
     let Checks { mut failure, omissions, .. } = checks;
     let warning = failure.take_if(|_| !is_dry_run).map(|error| failure_warning(&error));
     let outcome =
         Outcome { report, code, is_executed: false, undo_command: None, failure, warning };
-    let conclusion = conclude(case, outcome, &omissions);
+    let conclusion = conclude(case, outcome, briefing, &omissions);
     let Decision::FixCause { cause, steps, is_enough, .. } = decision else { return conclusion };
     let cause = Some(describe_cause(cause, to_instructions(case, steps)));
     Conclusion { cause, is_fix_enough: *is_enough, ..conclusion }
 }
 
-/// Reports an execution. `offers` follow what its stages have left to the operator.
-pub(super) fn of_execution(case: Case<'_>, outcomes: Outcomes, offers: &[Step]) -> Conclusion {
+/// Reports an execution. `choices` are the options if the cluster that was restored still runs, and
+/// `reinstall` installs the agent, which saves a snapshot and so comes last.
+pub(super) fn of_execution(
+    case: Case<'_>,
+    outcomes: Outcomes,
+    mut choices: Vec<Step>,
+    reinstall: Option<Step>,
+) -> Conclusion {
     let Case { request, facts, .. } = case;
-    let Outcomes { steps, follow_ups, is_running, source, omissions, can_undo } = outcomes;
-
-    let (mut next, mut to_type) = (Vec::new(), Vec::new());
-    for follow_up in follow_ups {
-        match follow_up {
-            FollowUp::Task(task) => next.push(task),
-            FollowUp::Required(step) => {
-                let host = step.to_instruction(&facts.member_name).host;
-                let place = host.as_deref().unwrap_or("the host to restore");
-                next.push(format!("on {place}: {}", step.commands.join(" && ")));
-                to_type.push(step);
-            }
-            FollowUp::Offered(step) => to_type.push(step),
-        }
+    let Outcomes { steps, mut follow_ups, is_running, source, omissions, can_undo } = outcomes;
+    follow_ups.extend(repetition_step(case).into_iter().chain(reinstall).map(FollowUp::Offered));
+    if choices.is_empty() && facts.is_archive_advancing {
+        choices.push(Step::text(OLD_CLUSTER_RUNS));
     }
-    to_type.extend(repetition_step(case).into_iter().chain(offers.iter().cloned()));
+
+    let mut next: Vec<_> = follow_ups.iter().filter_map(|it| to_line(case, it)).collect();
+    if let Some(finding) = choices.first().filter(|_| !next.is_empty()) {
+        next.insert(0, format!("{} {REPLACEMENT_CONDITION}", finding.why));
+    }
+    let remaining: Vec<_> = follow_ups.iter().map(FollowUp::to_step).collect();
+    let has_commands = remaining.iter().filter(|step| !step.commands.is_empty());
+    let to_type: Vec<_> = choices.iter().chain(has_commands).cloned().collect();
+
+    let introduction = if choices.is_empty() {
+        "Remaining steps, most urgent first"
+    } else {
+        REPLACEMENT_CONDITION
+    };
+    let introduction = is_running.then(|| format!("{introduction}:"));
+    let sections = [
+        summary::section(facts, None, &choices),
+        summary::section(facts, introduction, &remaining),
+    ];
+    let briefing = Briefing {
+        headline: summary::headline(case),
+        risk: source.iter().map(|source| summary::describe_result(facts, source)).collect(),
+        sections: sections.into_iter().filter(|it| !it.steps.is_empty()).collect(),
+        ..Briefing::default()
+    };
 
     let code = with_warnings(ExitCode::Done, is_running && !next.is_empty());
     let report = RecoverReport {
@@ -108,7 +148,20 @@ pub(super) fn of_execution(case: Case<'_>, outcomes: Outcomes, offers: &[Step]) 
     let undo_command = can_undo.then(|| request.follow_up(Action::Undo).render());
     let outcome =
         Outcome { report, code, is_executed: true, undo_command, failure: None, warning: None };
-    conclude(case, outcome, &omissions)
+    conclude(case, outcome, briefing, &omissions)
+}
+
+/// Returns the entry in the report's `next`, unless the recovery is complete without it.
+fn to_line(case: Case<'_>, follow_up: &FollowUp) -> Option<String> {
+    match follow_up {
+        FollowUp::Task(task) => Some(task.clone()),
+        FollowUp::Required(step) => {
+            let host = step.to_instruction(&case.facts.member_name).host;
+            let place = host.as_deref().unwrap_or("the host to restore");
+            Some(format!("on {place}: {}", step.commands.join(" && ")))
+        }
+        FollowUp::Offered(_) => None,
+    }
 }
 
 /// Returns the parts of the report that every run has.
@@ -121,8 +174,14 @@ fn diagnosis_report(Case { facts, assessment, .. }: Case<'_>) -> RecoverReport {
     }
 }
 
-fn conclude(case: Case<'_>, outcome: Outcome, omissions: &Omissions) -> Conclusion {
+fn conclude(
+    case: Case<'_>,
+    outcome: Outcome,
+    briefing: Briefing,
+    omissions: &Omissions,
+) -> Conclusion {
     Conclusion {
+        briefing,
         outcome,
         verdict: to_verdict(case.assessment.problem),
         cause: None,

@@ -156,7 +156,8 @@ impl Case<'_> {
 
     /// Returns the step that makes `peer` rejoin the cluster through this host's member.
     fn rejoin_peer(self, peer: &Peer, why: &str, rollback: bool) -> Step {
-        let why = format!("{} {}. {why}", peer.member.name, peer.state.describe());
+        let why =
+            format!("{} {}. {why}", self.facts.label_of(&peer.member.name), peer.state.describe());
         self.rejoin(Some(&peer.member.name), &self.own_client_url(), &why, rollback)
     }
 
@@ -238,7 +239,9 @@ impl Case<'_> {
         let why = format!(
             "{0} has newer data than {1} and the backups, up to revision {2}. Start the recovery \
              on {0}:",
-            peer.member.name, self.facts.member_name, status.revision
+            self.facts.label_of(&peer.member.name),
+            self.facts.own_label(),
+            status.revision
         );
         Some(Step::recover(Place::Member(peer.member.name.clone()), why, self.diagnosis()))
     }

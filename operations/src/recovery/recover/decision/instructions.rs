@@ -3,7 +3,7 @@
 use etcdr_schemas::Subcommand;
 
 use super::Case;
-use super::relocation::join_of_peer;
+use super::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use crate::platform::manual::ManualRestore;
 use crate::recovery::recover::assessment::Problem;
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
@@ -53,7 +53,11 @@ impl Case<'_> {
         let Self { request, facts, .. } = self;
         let why = match task {
             RecoveryTask::Restore(sources) => {
-                return sources.first().map_or_else(Vec::new, |it| self.restore_steps(it, impact));
+                let condition = format!("{OLD_CLUSTER_RUNS} Only a replacement stops it.");
+                let condition = facts.is_archive_advancing.then(|| Step::text(condition));
+                let steps =
+                    sources.first().into_iter().flat_map(|it| self.restore_steps(it, impact));
+                return condition.into_iter().chain(steps).collect();
             }
             RecoveryTask::AlreadyJoined => return Vec::new(),
             RecoveryTask::JoinCluster(url, _) if !facts.is_automated() => {
@@ -134,7 +138,9 @@ impl Case<'_> {
 
         let join = Action::Join(host.client_url.clone(), join_options(request, facts, source));
         for name in joining.iter().map(|peer| &peer.member.name) {
-            let why = format!("Stop {name}, wait for the restored cluster, and join that cluster:");
+            let label = facts.label_of(name);
+            let why =
+                format!("Stop {label}, wait for the restored cluster, and join that cluster:");
             steps.push(join_of_peer(request, &join, name, facts.moving(), why));
         }
 
@@ -153,14 +159,15 @@ impl Case<'_> {
 
     fn explain_restore(self, impact: &ClientImpact, give_up: &[&Peer], has_joins: bool) -> String {
         let caveat = self.facts.member.as_ref().and_then(|member| member.profile.phrases.caveat);
-        let names: Vec<_> = give_up.iter().map(|peer| peer.member.name.as_str()).collect();
+        let names: Vec<_> =
+            give_up.iter().map(|peer| self.facts.label_of(&peer.member.name)).collect();
         let partition = format!(
             "An unreachable host may still be running behind a network partition. Make sure that \
              {} cannot be running etcd.",
             names.join(" and ")
         );
         let after_joins =
-            format!("Once the other hosts have stopped, restore {}:", self.facts.member_name);
+            format!("Once the other hosts have stopped, restore {}:", self.facts.own_label());
 
         let sentences = [
             impact.has_v2_keys.then_some("The cluster has v2 keys, which the restore loses."),

@@ -9,12 +9,20 @@ use crate::recovery::recover::probe::members::MemberState;
 use crate::recovery::recover::request::{Action, RecoveryRequest};
 use crate::recovery::recover::step::{Place, Step};
 
+/// The finding and the choice that precede any step that stops a running cluster.
+pub(crate) const OLD_CLUSTER_RUNS: &str = "The change archive is still advancing, so the old \
+    cluster is running where this machine cannot reach it. For a rehearsal, leave it running, and \
+    see docs/how-to/rehearse.md.";
+
 impl Case<'_> {
     /// Offers `steps`, which include a move that was not asked for, as one of two options.
     pub(super) fn propose_move(self, proposal: &Proposal, steps: Vec<Step>) -> Vec<Step> {
         let obstacle = self.facts.move_obstacle.clone();
         let mut steps = obstacle.map_or(steps, |obstacle| vec![self.overcome(obstacle)]);
-        if steps.iter().any(|step| !step.commands.is_empty()) {
+        // The name and the address of a machine that runs are not available.
+        let is_alive =
+            self.facts.is_archive_advancing || self.facts.running_old_machine().is_some();
+        if !is_alive && steps.iter().any(|step| !step.commands.is_empty()) {
             steps.insert(0, introduce(proposal));
         }
         steps
@@ -67,7 +75,8 @@ impl Case<'_> {
         let why = if give_up.is_empty() {
             why.to_owned()
         } else {
-            format!("{}. {why}", describe_removal(&give_up.join(" and ")))
+            let labels: Vec<_> = give_up.iter().map(|name| facts.label_of(name)).collect();
+            format!("{}. {why}", describe_removal(&labels.join(" and ")))
         };
         let join = RecoveryRequest { give_up, ..request.follow_up_with_move(join).confirmed() };
         Step::recover(Place::ThisHost, why, join)
@@ -75,11 +84,12 @@ impl Case<'_> {
 
     /// Returns the advice for a move while only the change archive shows that the old site runs.
     pub(super) fn fence_old_cluster(self) -> Step {
-        let why = "The change archive is still advancing, so the old cluster is running where this \
-            machine cannot reach it. Power its hosts off, or cut them off from their clients and \
-            revoke their storage credentials. Then check again. To move although it is running, \
-            and lose its further writes, start with this preview:";
-        self.option(why, Action::Recover, true)
+        let why = format!(
+            "{OLD_CLUSTER_RUNS} If this machine replaces it, power its hosts off, or cut them off \
+             from their clients and revoke their storage credentials. Then check again. To move \
+             although it is running, and lose its further writes, start with this preview:"
+        );
+        self.option(&why, Action::Recover, true)
     }
 }
 

@@ -67,7 +67,7 @@ impl RecoveryRun<'_> {
                 let is_kubernetes = Kind::of(journal) == Kind::Restore && !journal.is_plain_etcd;
                 let confirmed = self.confirm_platform(host, is_kubernetes).await?;
                 let is_elsewhere = is_kubernetes && self.has_api_servers_elsewhere();
-                Ok(confirmed.and_tasks(is_elsewhere.then(|| KUBERNETES_ADVICE.to_owned())))
+                Ok(confirmed.and_urgent_tasks(is_elsewhere.then(|| KUBERNETES_ADVICE.to_owned())))
             }
             JournaledStage::AnnounceMove => Ok(Box::pin(self.announce_move(host, journal)).await),
             JournaledStage::AwaitPeers => Ok(Box::pin(self.await_peers(host, journal)).await),

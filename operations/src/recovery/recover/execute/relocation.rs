@@ -174,7 +174,7 @@ impl RecoveryRun<'_> {
         let confirmed = self.confirm_platform(old, false).await?;
 
         // This announcement repeats the steps of an earlier one.
-        self.follow_ups.retain(|it| !matches!(it, FollowUp::Offered(_)));
+        self.total.urgent.clear();
         Ok(confirmed.and(self.announce(old, (record.to, record.from), began_at).await).running())
     }
 
@@ -184,7 +184,6 @@ impl RecoveryRun<'_> {
             return Done::default();
         };
         let fence = format!("Keep the old machine, which had {from}, powered off");
-        let fence = Done::default().and_tasks(is_new_machine.then_some(fence));
         let announced = self.announce(host, (from, to), journal.began_at).await;
 
         let mut paths = host.profile.existing_host_files();
@@ -201,7 +200,10 @@ impl RecoveryRun<'_> {
         let edit = format!("Update the files that contain {from}: {}", names.join(", "));
 
         let firewalls = format!("Replace {from} with {to} in firewalls and monitoring");
-        fence.and(announced).and_tasks((!files.is_empty()).then_some(edit)).and_tasks([firewalls])
+        announced
+            .and_urgent_tasks(is_new_machine.then_some(fence))
+            .and_tasks((!files.is_empty()).then_some(edit))
+            .and_tasks([firewalls])
     }
 
     async fn announce(
@@ -214,13 +216,15 @@ impl RecoveryRun<'_> {
             return Done::default();
         }
         let moved = Moved { change, since, on_event: self.context.on_event };
-        let MoveChecklist { done, tasks, instructions } = host.platform.announce_move(&moved).await;
+        let MoveChecklist { done, redirections, instructions, tasks } =
+            host.platform.announce_move(&moved).await;
 
         let did =
             (!done.is_empty()).then(|| format!("Announced {}: {}", change.1, done.join(", ")));
         let steps = instructions.into_iter().map(|it| Step::from_instruction(it, &host.name));
-        let left = Done::leaving(steps.map(FollowUp::Offered)).and_tasks(tasks);
-        Done { did: Vec::from_iter(did), ..left }
+        let urgent = steps.map(FollowUp::Offered).collect();
+        let announced = Done { did: Vec::from_iter(did), urgent, ..Done::default() };
+        announced.and_urgent_tasks(redirections).and_tasks(tasks)
     }
 
     /// Leaves another host's agent settings for `agent install`, if this machine has none.

@@ -77,7 +77,9 @@ pub(crate) fn watch_duration(
     let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
         && facts.serving_peer().is_none()
         && (unreachable().next().is_some() || facts.moving().is_some());
-    let may_restore = !request.force
+    // A rehearsal on another machine is forced, and its steps depend on the answer.
+    let is_new_machine = facts.moving().is_some_and(|record| record.is_new_machine);
+    let may_restore = (!request.force || is_new_machine)
         && !facts.are_backups_from_clone
         && matches!(
             request.action,

@@ -67,8 +67,8 @@ impl<'a> RecordReader<'a> {
         let own_records = self.own_records(facts).await;
         let peer_records = self.peer_records(peer).await;
 
-        let own = observe(Holder::ThisHost(facts.member_name.clone()), own_state, &own_records);
-        let holder = Holder::Peer(peer.member.name.clone());
+        let own = observe(Holder::ThisHost(facts.own_label()), own_state, &own_records);
+        let holder = Holder::Peer(facts.label_of(&peer.member.name));
         Some(Split::between(&own, &observe(holder, peer.state.lineage_state()?, &peer_records)).0)
     }
 
@@ -83,7 +83,7 @@ impl<'a> RecordReader<'a> {
             && (is_own_apart || facts.own_member_state.status().is_none())
         {
             others.push((
-                Holder::ThisHost(facts.member_name.clone()),
+                Holder::ThisHost(facts.own_label()),
                 state,
                 self.own_records(facts).await,
                 is_own_apart,
@@ -97,7 +97,7 @@ impl<'a> RecordReader<'a> {
         let peer = peers.max_by_key(|peer| peer.state.status().map(|status| status.revision));
         if let Some((peer, state)) = peer.and_then(|peer| Some((peer, peer.state.lineage_state()?)))
         {
-            let holder = Holder::Peer(peer.member.name.clone());
+            let holder = Holder::Peer(facts.label_of(&peer.member.name));
             others.push((holder, state, self.peer_records(peer).await, true));
         }
 

@@ -12,7 +12,7 @@ use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
-use super::addresses::{Overlap, PeerAddresses};
+use super::addresses::{Overlap, PeerAddresses, split_url};
 use super::backups::AvailableBackups;
 use super::declarations::StopDeclarations;
 use super::members::{MemberState, MemberStatus, Peer};
@@ -40,6 +40,11 @@ const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
 /// cluster.
 pub(crate) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
     revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
+}
+
+fn label(name: &str, peer_url: Option<&str>) -> String {
+    let host = peer_url.and_then(split_url).map(|(host, _)| host);
+    host.map_or_else(|| name.to_owned(), |host| format!("{name} at {host}"))
 }
 
 /// The state of this host, the cluster and the backups.
@@ -167,9 +172,32 @@ impl RecoveryFacts {
         }
     }
 
+    /// Returns the peer that has the name of this host's member, as after a move.
+    pub(crate) fn namesake(&self) -> Option<&Peer> {
+        self.peers.iter().find(|peer| peer.member.name == self.member_name)
+    }
+
+    /// Returns the name of this host in messages, with its address if another machine has that name.
+    pub(crate) fn own_label(&self) -> String {
+        let url = self.own_peer_urls().next().filter(|_| self.namesake().is_some());
+        label(&self.member_name, url)
+    }
+
+    /// Like [`Self::own_label`], for the peer `name`.
+    pub(crate) fn label_of(&self, name: &str) -> String {
+        let namesake = self.namesake().filter(|peer| peer.member.name == name);
+        label(name, namesake.and_then(|peer| peer.member.peer_urls.first()).map(String::as_str))
+    }
+
     /// Returns the move that this run makes or continues.
     pub(crate) fn moving(&self) -> Option<&MoveRecord> {
         self.relocation.as_ref().filter(|it| !it.is_renewal).map(|it| &it.record)
+    }
+
+    /// Returns the old machine of the member that is to move, if it still runs that member.
+    pub(crate) fn running_old_machine(&self) -> Option<&Peer> {
+        let record = self.moving().filter(|record| record.swap.is_none())?;
+        self.peers.iter().find(|peer| peer.member.name == record.host && peer.state.is_running())
     }
 
     /// Returns the description of a move for the platform of `member`.
@@ -348,9 +376,11 @@ impl RecoveryFacts {
         match holder {
             Holder::Backup(..) => None,
             Holder::ThisHost(_) => Some(&self.own_member_state),
-            Holder::Peer(name) => {
-                self.peers.iter().find(|peer| peer.member.name == *name).map(|peer| &peer.state)
-            }
+            Holder::Peer(name) => self
+                .peers
+                .iter()
+                .find(|peer| self.label_of(&peer.member.name) == *name)
+                .map(|peer| &peer.state),
         }
     }
 

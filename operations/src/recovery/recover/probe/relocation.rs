@@ -388,12 +388,11 @@ async fn check_names_lead_here(
 }
 
 /// Returns an obstacle if the member that is to move still runs on another machine.
-pub(super) fn find_running_old_machine(facts: &RecoveryFacts) -> Option<MoveObstacle> {
-    let record = facts.moving().filter(|record| record.swap.is_none())?;
-    let mut namesakes = facts.peers.iter().filter(|peer| peer.member.name == record.host);
-    let peer = namesakes.find(|peer| peer.state.is_running())?;
+pub(crate) fn find_running_old_machine(facts: &RecoveryFacts) -> Option<MoveObstacle> {
+    let peer = facts.running_old_machine()?;
     Some(MoveObstacle::new(
-        format!("{} at {} {}", record.host, peer.client_url(), peer.state.describe()),
-        "Power that machine off first. For a rehearsal, see docs/how-to/rehearse.md.",
+        format!("{} at {} {}", peer.member.name, peer.client_url(), peer.state.describe()),
+        "For a rehearsal, leave it running, and see docs/how-to/rehearse.md. If this machine \
+         replaces that one, power that one off first.",
     ))
 }

@@ -41,9 +41,9 @@ pub(crate) struct Side {
 pub(crate) enum Holder {
     /// A recovery point, with its pinned name and its time.
     Backup(String, DateTime<Utc>),
-    /// This host's member or data directory, with the member's name.
+    /// This host's member or data directory, with its label.
     ThisHost(String),
-    /// The member with this name on another host.
+    /// The member with this label on another host.
     Peer(String),
 }
 

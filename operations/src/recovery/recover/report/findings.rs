@@ -25,10 +25,9 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     for peer in &facts.peers {
         let former_clause =
             if peer.is_former_member { ", which is outside the current cluster," } else { "" };
-        let old = if peer.member.name == facts.member_name { "The other " } else { "" };
         findings.push(format!(
-            "{old}{}{former_clause} {}",
-            peer.member.name,
+            "{}{former_clause} {}",
+            facts.label_of(&peer.member.name),
             describe_member(facts, &peer.state)
         ));
     }
