@@ -16,6 +16,8 @@ pub(crate) struct ManualRestore<'a> {
     /// The name of this host.
     pub(crate) host_name: &'a str,
     pub(crate) data_dir: &'a Path,
+    /// The systemd unit that runs etcd, if the operator has named it.
+    pub(crate) unit: Option<&'a str>,
     /// The URL at which other hosts reach this host's etcd.
     pub(crate) client_url: &'a str,
     /// The command that verifies the source, or `None` if the source is known to be corrupt.
@@ -37,7 +39,7 @@ pub(crate) struct ManualRestore<'a> {
 impl ManualRestore<'_> {
     /// Returns the restore steps for a `server` of k3s or RKE2, or else for a plain etcd.
     pub(crate) fn instructions(&self, server: Option<&ServerCommands>) -> Vec<RecoverInstruction> {
-        server.map_or_else(|| self.systemd_steps(), |server| self.server_steps(server))
+        server.map_or_else(|| self.etcd_steps(), |server| self.server_steps(server))
     }
 
     fn instruction_for_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
@@ -52,35 +54,44 @@ impl ManualRestore<'_> {
         (self.render_command)(restore.args(["--replace", "--warnings-ok"]))
     }
 
-    /// Returns the steps for an etcd that runs as its own systemd service.
-    fn systemd_steps(&self) -> Vec<RecoverInstruction> {
+    /// Returns the steps for an etcd that is a program of its own.
+    fn etcd_steps(&self) -> Vec<RecoverInstruction> {
         let directory = quote(&self.data_dir.to_string_lossy());
         let verify = self
             .verify_command
             .clone()
             .map(|verify| (self.render_command)(verify.args(["--warnings-ok"])));
-        let commands = self.restore_files_command.iter().cloned().chain(verify).chain([
-            "systemctl stop etcd".to_owned(),
-            self.restore_command(),
-            format!("test -d {directory}/member"),
-            "systemctl start etcd".to_owned(),
-        ]);
+        let prepare: Vec<_> = self.restore_files_command.iter().cloned().chain(verify).collect();
+
+        let unit = self.unit.map(|unit| quote(unit.trim_end_matches(".service")));
+        let systemctl = |verb| unit.as_ref().map(|unit| format!("systemctl {verb} {unit}"));
+        let restore = [self.restore_command(), format!("test -d {directory}/member")];
+        let commands = systemctl("stop").into_iter().chain(restore).chain(systemctl("start"));
+        let (stop, start) = if unit.is_some() {
+            ("On every other etcd host:", None)
+        } else {
+            (
+                "Stop etcd on every host, including this one, and keep it from restarting. If a \
+                 unit runs it, pass --unit to get the commands.",
+                Some("Start etcd on this host."),
+            )
+        };
 
         let stop_kubernetes = "If Cluster API manages this cluster, pause the Cluster object. Then \
                                stop every kube-apiserver.";
         let start_kubernetes = "Start the API servers. Restart every controller manager, \
             scheduler and kubelet, because their caches are newer than the restored data.";
         let steps = [
+            (!prepare.is_empty())
+                .then(|| self.instruction_for_this_host("Prepare the restore:", prepare)),
             self.is_kubernetes.then(|| instruction_without_host(stop_kubernetes, [])),
-            Some(instruction_without_host(
-                "On every other etcd host:",
-                ["systemctl stop etcd".to_owned()],
-            )),
+            Some(instruction_without_host(stop, systemctl("stop"))),
             Some(self.instruction_for_this_host(
                 "Restore this member. If etcd does not run as root, make sure that its user \
                  owns the data directory:",
                 commands.collect(),
             )),
+            start.map(|why| instruction_without_host(why, [])),
             Some(instruction_without_host(
                 "Add the other members with the commands that the restore prints. Start each one \
                  with an empty data directory, and promote it before you add the next.",
@@ -148,8 +159,8 @@ pub(crate) fn rejoin_steps(
 ) -> RecoverInstruction {
     let Some(server) = server else {
         let why = format!(
-            "Replace only the member {host}: follow docs/how-to/restore-one-member.md, or use \
-             `kubeadm join --control-plane` on a kubeadm host. To list the members:"
+            "Replace only the member {host}: follow docs/how-to/restore-one-member.md. To list \
+             the members:"
         );
         let command = format!("etcdctl --endpoints {} member list", quote(url));
         return host_instruction(host, why, command);

@@ -39,11 +39,16 @@ fn systemd_steps_restore_the_chosen_source_and_stop_at_the_first_failure() {
         let args =
             ["recover", "--manifests", &missing_dir, "--data-dir", &data_dir, "--config", &config];
         host.backup.run(&[&args[..], &["--yes"]].concat()).assert_code(21);
+        let steps = host.backup.run_json(&args)["instructions"].to_string();
+        assert!(!steps.contains("systemctl") && steps.contains("first try to start"), "{steps}");
+
+        let args = [&args[..], &["--unit", "etcd"]].concat();
 
         let cases: [(&[&str], _); 3] =
             [(&["--to", "latest~7"], None), (&[], Some("two")), (&["--to", "now"], Some("one"))];
         for (source, value) in cases {
-            let output = run_printed_steps(&host, &host.backup.run_json(&[&args, source].concat()));
+            let output =
+                run_printed_steps(&host, &host.backup.run_json(&[&args[..], source].concat()));
             assert_eq!(output.contains("<stop etcd>"), value.is_some(), "{output}");
             assert_eq!(output.contains("<start etcd>"), value.is_some(), "{output}");
 

@@ -1,6 +1,6 @@
 //! The commands that carry out a task, on this host and on the others.
 
-use etcdr_schemas::Subcommand;
+use etcdr_schemas::{Revision, Subcommand};
 
 use super::Case;
 use super::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
@@ -116,7 +116,8 @@ impl Case<'_> {
             return self.lease_choices(&action, impact);
         }
         let (Some(host), true) = (&facts.member, facts.is_automated()) else {
-            return self.manual_restore_steps(source);
+            let steps = self.manual_restore_steps(source);
+            return self.suggest_start().into_iter().chain(steps).collect();
         };
 
         let is_joining = |peer: &&Peer| {
@@ -178,6 +179,20 @@ impl Case<'_> {
         sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 
+    /// Returns the advice to try a start first, if the data is intact but its member is unknown, so
+    /// that etcdr cannot look for a cause.
+    fn suggest_start(self) -> Option<Step> {
+        let Self { request, facts, .. } = self;
+        let is_unasked = request.action == Action::Recover && !request.force;
+        let is_current = facts.local_revision().is_some_and(|revision| {
+            revision > Revision::FIRST && Some(revision) >= facts.backup_revision()
+        });
+        let why = "The data is intact. Unless the cluster has been restored elsewhere, first try to \
+                   start etcd on a majority of its hosts. Continue only if that fails.";
+        (is_unasked && is_current && facts.member.is_none() && !facts.serves_wrong_data())
+            .then(|| Step::text(why))
+    }
+
     /// Returns the restore steps for a host whose etcd only the operator can control.
     fn manual_restore_steps(self, source: &RestoreSource) -> Vec<Step> {
         let Self { request, facts, .. } = self;
@@ -219,6 +234,7 @@ impl Case<'_> {
         let restore = ManualRestore {
             host_name: &facts.member_name,
             data_dir: &facts.data_dir,
+            unit: request.unit.as_deref(),
             client_url: &self.own_client_url(),
             verify_command: verify,
             base_restore_command: restore,
