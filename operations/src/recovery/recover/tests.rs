@@ -38,6 +38,9 @@ use crate::platform::member::LocalMember;
 use crate::recovery::records::RecordEvidence;
 
 mod causes;
+mod command_line;
+mod discards;
+mod generator;
 mod identity;
 mod lineages;
 mod moves;
@@ -756,7 +759,7 @@ fn manual_steps_match_platform() {
     let cases: [(&str, &[&str]); 3] = [
         (
             "/var/lib/etcd",
-            &["kube-apiserver", "systemctl stop etcd", "verify", "--kubernetes", "start etcd"],
+            &["verify", "kube-apiserver", "systemctl stop e1", "--kubernetes", "start e1"],
         ),
         (
             "/var/lib/rancher/k3s/server/db/etcd",
@@ -783,8 +786,11 @@ fn manual_steps_match_platform() {
             data_dir: data_dir.into(),
             ..facts_with(&[NO_DATA, PEERS_DOWN])
         };
-        let request =
-            RecoveryRequest { data_dir: Some(data_dir.into()), ..request(Action::Recover) };
+        let request = RecoveryRequest {
+            data_dir: Some(data_dir.into()),
+            unit: Some("e1".into()),
+            ..request(Action::Recover)
+        };
         let steps = instructions(&request, &facts);
         let text: String =
             steps.into_iter().map(|step| step.why + &step.commands.join("\n")).collect();

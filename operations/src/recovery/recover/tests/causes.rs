@@ -12,18 +12,18 @@ use crate::platform::kubeadm::obstacles::{duplicate_manifest, stopped_runtime, u
 use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
 use crate::platform::systemd::obstacles::{masked_unit, missing_user};
 
-const FLAGS: &str =
+pub(super) const FLAGS: &str =
     "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";
-const UNKNOWN_FLAG: &str = "flag provided but not defined: -new";
+pub(super) const UNKNOWN_FLAG: &str = "flag provided but not defined: -new";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Platform {
+pub(super) enum Platform {
     Kubeadm,
     Systemd,
 }
 
 impl Platform {
-    fn member(self, flags: &str) -> LocalMember {
+    pub(super) fn member(self, flags: &str) -> LocalMember {
         if self == Self::Kubeadm {
             return kubeadm_member(&format!("['{}']", flags.replace(' ', "', '")));
         }
@@ -52,7 +52,7 @@ impl Platform {
 
 const PLATFORMS: [Platform; 2] = [Platform::Kubeadm, Platform::Systemd];
 
-fn set_process(facts: &mut RecoveryFacts, process: ProcessState) {
+pub(super) fn set_process(facts: &mut RecoveryFacts, process: ProcessState) {
     facts.service = Some(ServiceStatus { process, ..facts.service.take().unwrap_or_default() });
 }
 
@@ -60,11 +60,11 @@ fn fail_with(facts: &mut RecoveryFacts, error: &str) {
     set_process(facts, ProcessState::Failed(error.into()));
 }
 
-fn add_obstacle(facts: &mut RecoveryFacts, obstacle: StartObstacle) {
+pub(super) fn add_obstacle(facts: &mut RecoveryFacts, obstacle: StartObstacle) {
     facts.service.as_mut().unwrap().obstacles.push(obstacle);
 }
 
-fn set_expired(facts: &mut RecoveryFacts, flag: &'static str) {
+pub(super) fn set_expired(facts: &mut RecoveryFacts, flag: &'static str) {
     facts.host_health.expired_member_certificates = vec![(flag, "/a.crt".into())];
 }
 
@@ -80,19 +80,20 @@ const BLOCKED: FactsChange = |f| {
     let peers = f.peers.iter().map(|it| (it.member.name.clone(), it.member.peer_urls.concat()));
     f.blocked_peer_urls = peers.collect();
 };
-const NO_RUNTIME: FactsChange = |f| add_obstacle(f, stopped_runtime("crio", false));
-const NO_IMAGE: FactsChange =
+pub(super) const NO_RUNTIME: FactsChange = |f| add_obstacle(f, stopped_runtime("crio", false));
+pub(super) const NO_IMAGE: FactsChange =
     |f| set_process(f, ProcessState::Obstructed(unavailable_image("etcd:9", "/m".as_ref())));
-const MASKED: FactsChange = |f| add_obstacle(f, masked_unit("e"));
-const NO_USER: FactsChange = |f| add_obstacle(f, missing_user("u", "/d".as_ref()));
-const DUPLICATE: FactsChange = |f| {
+pub(super) const MASKED: FactsChange = |f| add_obstacle(f, masked_unit("e"));
+pub(super) const NO_USER: FactsChange = |f| add_obstacle(f, missing_user("u", "/d".as_ref()));
+pub(super) const DUPLICATE: FactsChange = |f| {
     f.host_health.duplicate_manifests = vec!["/b".into()];
     f.host_health.rival_definition = Some(duplicate_manifest("/b".as_ref(), MANIFESTS.as_ref()));
 };
-const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
+pub(super) const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
 const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
-const HELD: FactsChange = |f| f.is_held = true;
-const LOCKED: FactsChange = |f| f.service.as_mut().unwrap().lock_holder = Some((7, "bbolt".into()));
+pub(super) const HELD: FactsChange = |f| f.is_held = true;
+pub(super) const LOCKED: FactsChange =
+    |f| f.service.as_mut().unwrap().lock_holder = Some((7, "bbolt".into()));
 const YOUNG: FactsChange =
     |f| f.service.as_mut().unwrap().time_to_start = Some(std::time::Duration::from_secs(25));
 const WRONG_CERTIFICATE: FactsChange =

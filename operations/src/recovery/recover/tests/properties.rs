@@ -1,136 +1,376 @@
-//! Checks the commands that a diagnosis prints, for every combination of some states of this host,
-//! its two peers and the backups. The generator knows which writes each of them has.
+//! The five properties of every report, checked on generated facts.
 
-use super::super::probe::split::Holder;
-use super::identity::{NEIGHBORS_BACKUPS, PLAIN_ETCD, members_at};
-use super::lineages::{split_from_backups, split_from_cp3, this_host};
+use proptest::prelude::*;
+use proptest::test_runner::{Config, TestRunner};
+
+use super::super::decision::Decision;
+use super::super::omissions::Omissions;
+use super::super::outcomes::{FollowUp, Outcomes};
+use super::command_line::parse;
+use super::generator::{Machine, Platform, World, worlds};
 use super::*;
+use crate::platform::status::ProcessState;
+use crate::support::skipped::SkippedData;
 
-const OWN_STATES: [FactsChange; 9] = [
-    |_| {},
-    DOWN,
-    NO_DATA,
-    EMPTY,
-    |f| f.own_member_state = NoQuorum(status(100)),
-    |f| f.own_member_state = NotReady,
-    |f| (f.own_member_state, f.database) = (NotReady, Some(database("/d", 1))),
-    |f| (f.own_member_state, f.database) = (ConnectionRefused, Some(database("/d", 60))),
-    |f| [DOWN, CORRUPT].iter().for_each(|change| change(f)),
+/// `Ok(false)` means that the property says nothing about the case.
+type Verdict = Result<bool, String>;
+type Property = fn(&Run) -> Verdict;
+
+const PROPERTIES: [(&str, Property); 5] = [
+    ("each printed command is accepted", commands_are_accepted),
+    ("the first step spares intact data", first_step_spares_intact_data),
+    ("steps name only facts", steps_name_only_facts),
+    ("a live cluster is named before it is stopped", live_cluster_comes_first),
+    ("ignorance does no harm", ignorance_does_no_harm),
 ];
-const BACKUPS: [FactsChange; 5] = [
-    |_| {},
-    NO_BACKUPS,
-    NEIGHBORS_BACKUPS,
-    |f| f.backups.recovery_points[0].revision = Some(Revision(100)),
-    |f| f.backups.recovery_points[0].revision = Some(Revision(1)),
-];
-const PEER_STATES: usize = 9;
 
-fn peer_state(choice: usize, number: u64) -> super::super::probe::members::MemberState {
-    match choice {
-        0 => Serving(status(100)),
-        1 => NoQuorum(status(100)),
-        2 => NoQuorum(status(120)),
-        3 => Serving(empty_cluster_status(number)),
-        4 if number == 3 => Serving(restored_cluster_status(number)),
-        5 => NotReady,
-        6 => Unqueryable(String::new()),
-        7 => Unreachable,
-        _ => ConnectionRefused,
+/// A run that changes nothing, and its report.
+struct Run {
+    world: World,
+    request: RecoveryRequest,
+    facts: RecoveryFacts,
+    conclusion: Conclusion,
+}
+
+impl Run {
+    fn new(world: &World, request: RecoveryRequest, change: FactsChange) -> Self {
+        let request = world.request(request);
+        let facts = world.probe(&request, change);
+        let request = request.with_proposal(facts.proposal.as_ref().map(|it| &it.host));
+        Self { conclusion: preview(&request, &facts), world: world.clone(), request, facts }
+    }
+
+    fn is_plain_diagnosis(&self) -> bool {
+        self.request.action == Action::Recover && !self.request.force
+    }
+
+    fn steps(&self) -> impl Iterator<Item = &RecoverInstruction> {
+        self.conclusion.briefing.sections.iter().flat_map(|section| &section.steps)
     }
 }
 
-/// Builds one combination, and completes it as the probe would. `unshared` is the number of changes
-/// that only this host has, if a break separates it from anything.
-fn generate(mut seed: usize, unshared: u64) -> Option<RecoveryFacts> {
-    let mut choose = |count| (seed % count, seed /= count).0;
-    let mut facts = facts_with(&[OWN_STATES[choose(9)], BACKUPS[choose(5)]]);
-    for (peer, number) in facts.peers.iter_mut().zip(2..) {
-        peer.state = peer_state(choose(PEER_STATES), number);
-    }
-    [|_: &mut RecoveryFacts| {}, PLAIN_ETCD][choose(2)](&mut facts);
-    let mut facts = facts.without_foreign_backups();
-
-    let own_changes =
-        if facts.own_state().is_some_and(|it| it.revision.0 > 1) { unshared } else { 0 };
-    if facts.own_state().is_some() && facts.is_rival(&facts.peers[1]) {
-        split_from_cp3(&mut facts, [own_changes, 2]);
-    }
-    let is_serving = facts.own_status_if_serving().is_some() || facts.serving_peer().is_some();
-    let apart = facts.peers.iter().find(|peer| facts.break_from_backups(&peer.state).is_some());
-    if !is_serving && facts.break_from_backups(&facts.own_member_state).is_some() {
-        split_from_backups(&mut facts, this_host(), [40, own_changes]);
-    } else if let Some(peer) = apart.filter(|_| !is_serving) {
-        let holder = Holder::Peer(peer.member.name.clone());
-        split_from_backups(&mut facts, holder, [40, unshared]);
-    }
-    (seed == 0).then_some(facts)
+fn commands(step: &RecoverInstruction) -> impl Iterator<Item = &str> {
+    step.commands.iter().flat_map(|line| line.split(" && "))
 }
 
-/// Returns what `etcdr recover` prints, and the source that its commands restore.
-fn printed(facts: &RecoveryFacts) -> (Vec<RecoverInstruction>, Option<RestoreSource>) {
-    let request = &request(Action::Recover);
-    let plan = plan_recovery(request, facts).unwrap();
-    let source = plan.task.sources().first().filter(|_| plan.objection.is_none());
-    (instructions(request, facts), source.cloned())
+fn is_here(step: &RecoverInstruction) -> bool {
+    matches!(step.host.as_deref(), Some("cp1" | "this machine"))
 }
 
-fn check_restore(facts: &RecoveryFacts, source: &RestoreSource) -> Result<(), &'static str> {
-    let statuses = facts.member_states().filter(|state| !facts.lacks_backed_up_data(state));
-    let revisions = statuses.filter_map(|state| Some(state.status()?.revision));
-    let newest = revisions.max().max(facts.max_restorable_revision());
-    let discards_writes = source.discarded_side(facts).is_some_and(|it| it.has_client_writes);
-    let problems = [
-        (source.revision <= Some(Revision::FIRST), "restores data without writes"),
-        (facts.foreign_backups.is_some() && !source.is_data_dir(facts), "restores foreign data"),
-        (facts.splits().next().is_none() && source.revision < newest, "restores older data"),
-        (discards_writes && source.discarded_revision_count(facts) == 0, "counts no loss"),
-        (facts.serving_peer().is_some(), "restores a cluster that serves"),
-    ];
-    problems.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, text)| Err(text))
+/// Returns everything that the operator reads after the findings, in order.
+fn text_of(conclusion: &Conclusion) -> String {
+    let mut text = String::new();
+    for section in &conclusion.briefing.sections {
+        text += &section.introduction.clone().unwrap_or_default();
+        for step in &section.steps {
+            text += &format!("\n{}\n  {}\n", step.why, step.commands.join("\n  "));
+        }
+    }
+    text
 }
 
-fn check_step(facts: &RecoveryFacts, step: &RecoverInstruction) -> Result<(), &'static str> {
-    let (command, host) = (step.commands.concat(), step.host.as_deref());
-    let gives_up = |peer: &Peer| command.contains(&format!("--give-up {}", peer.member.name));
-    let is_rollback = command.contains("--rollback") && !command.contains("--wait");
-    let sides = facts.peer_split.iter().flat_map(|split| &split.sides);
-    let discarded = sides.filter(|it| is_rollback && Some(&*it.name()) == host);
-    let uncounted = discarded.filter(|it| it.has_client_writes).any(|side| {
-        !step.why.contains(&format!("discard {} on {}", side.describe_changes(), side.name()))
+/// Returns the task that `request` executes, or the reason why it executes none.
+fn execute(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryTask, String> {
+    let case = Case { request, facts, assessment: &assess(facts) };
+    let (plan, checks) = check(case, plan_recovery(request, facts).map_err(|it| it.to_string())?);
+    if let Some(error) = &checks.failure {
+        return Err(error.to_string());
+    }
+    if !matches!(decide(case, &plan, &checks), Decision::Execute(_)) {
+        return Err(format!("not executed: {:?}", plan.objection));
+    }
+    check_no_split_brain(request, facts, &plan.task).map_err(|it| it.to_string())?;
+    Ok(plan.task)
+}
+
+/// The effects of the steps that the operator has typed so far.
+struct Progress {
+    world: World,
+    stopped_peers: Vec<String>,
+    is_held: bool,
+    is_archive_advancing: bool,
+}
+
+impl Progress {
+    fn apply(&self, facts: &mut RecoveryFacts) {
+        facts.is_held |= self.is_held;
+        for peer in &mut facts.peers {
+            if self.stopped_peers.contains(&peer.member.name) {
+                peer.state = ConnectionRefused;
+            }
+        }
+    }
+
+    fn type_here(&mut self, command: &str) -> Verdict {
+        let Some(order) = parse(command) else {
+            self.world = self.world.repaired();
+            return Ok(false);
+        };
+        let mut facts = self.world.probe(&order, |facts| self.apply(facts));
+        facts.is_archive_advancing = self.is_archive_advancing;
+        let result = if order.mode == Mode::Execute {
+            execute(&order, &facts).map(drop)
+        } else {
+            plan_recovery(&order, &facts).map(drop).map_err(|it| it.to_string())
+        };
+        result.map_err(|reason| format!("`{command}` is refused: {reason}"))?;
+
+        self.is_held |= order.action == Action::Stop;
+        if order.action == Action::RestoreFiles {
+            self.world = self.world.repaired();
+        }
+        Ok(true)
+    }
+}
+
+/// Each printed `etcdr` command is accepted, once the steps printed before it are done. The facts
+/// are those of one host, so a command for another host only takes effect.
+fn commands_are_accepted(run: &Run) -> Verdict {
+    let mut progress = Progress {
+        world: run.world.clone(),
+        stopped_peers: Vec::new(),
+        is_held: false,
+        is_archive_advancing: run.facts.is_archive_advancing,
+    };
+    let mut has_command = false;
+    for step in run.steps() {
+        for command in commands(step) {
+            if is_here(step) {
+                has_command |= progress.type_here(command)?;
+            } else if command.contains(" --wait") || command.contains(" --stop") {
+                progress.stopped_peers.extend(step.host.clone());
+            }
+        }
+    }
+    Ok(has_command)
+}
+
+fn is_destructive(command: &str) -> bool {
+    let replaces = |it: RecoveryRequest| it.mode == Mode::Execute && it.action.replaces_data();
+    let words = ["--replace", "--cluster-reset", "member remove", "delete node", "rm "];
+    parse(command).is_some_and(replaces) || words.iter().any(|word| command.contains(word))
+}
+
+/// If the data is intact, and a start could bring the cluster back, the first step destroys nothing.
+fn first_step_spares_intact_data(run: &Run) -> Verdict {
+    let facts = &run.facts;
+    let is_intact = facts
+        .database
+        .as_ref()
+        .is_some_and(|data| data.corruption.is_none() && data.revision == Some(Revision(100)));
+    let could_start = facts.member_states().all(|state| match state {
+        Serving(_) | Unqueryable(_) => false,
+        NoQuorum(_) | NotReady | ConnectionRefused | Unreachable => true,
     });
-    let problems = [
-        (
-            facts.peers.iter().any(|it| it.state.is_running() && gives_up(it)),
-            "gives up a live host",
-        ),
-        (uncounted, "discards writes without counting them"),
-        (host.is_some_and(|it| it != "cp1") && step.why.contains("this host"), "names no host"),
-        (facts.foreign_backups.is_some() && command.contains("--to"), "offers foreign data"),
+    let is_in_place = run.world.machine == Machine::Same && !facts.is_held;
+    if !(run.is_plain_diagnosis() && is_intact && could_start && is_in_place) {
+        return Ok(false);
+    }
+
+    let first = run.steps().next().ok_or("there is no step")?;
+    let is_start_offered = first.why.contains("first try to start");
+    let is_manual_restore = run.steps().any(|step| step.why.starts_with("Restore this member"));
+    if commands(first).any(is_destructive) || is_manual_restore && !is_start_offered {
+        return Err("the first step belongs to a restore".to_owned());
+    }
+    Ok(true)
+}
+
+/// No step names a unit, container, path, host or component that is not among the facts.
+fn steps_name_only_facts(run: &Run) -> Verdict {
+    let Run { world, request, facts, conclusion } = run;
+    let text = text_of(conclusion);
+    let has_api_server = matches!(world.platform, Platform::Kubeadm | Platform::K3s)
+        || facts.cluster_uid().is_some();
+    let components = [
+        ("kubeadm", world.platform == Platform::Kubeadm),
+        ("crictl", world.platform == Platform::Kubeadm),
+        ("k3s", world.platform == Platform::K3s),
+        ("systemctl", world.platform != Platform::Unknown),
+        ("journalctl", world.platform != Platform::Unknown),
+        ("kubelet", has_api_server),
+        ("kubectl", has_api_server),
+        ("kube-apiserver", has_api_server),
+        ("API server", has_api_server),
     ];
-    problems.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, text)| Err(text))
+    if let Some((name, _)) = components.iter().find(|(it, exists)| !exists && text.contains(it)) {
+        return Err(format!("{name} is not among the facts"));
+    }
+
+    let known = format!("{request:?} {facts:?}");
+    let words = text.split(|it: char| it.is_whitespace() || "'\",;()=".contains(it));
+    let mut names = words.map(|word| word.trim_end_matches(['.', ':'])).filter(|word| {
+        word.starts_with('/') || word.starts_with("cp") || word.ends_with(".service")
+    });
+    // etcd and the kubelet choose these paths below the directories that they are given.
+    let is_known = |name: &str| {
+        let directory = name.trim_end_matches("/member").trim_end_matches("/etcd.yaml");
+        known.contains(directory) || name.starts_with("/var/log/pods/") && text.contains("kubelet")
+    };
+    match names.find(|name| !is_known(name)) {
+        Some(name) => Err(format!("{name} is not among the facts")),
+        None => Ok(true),
+    }
+}
+
+/// If the old cluster may be alive, no step that stops it or redirects its clients comes before
+/// that finding and the choice that it needs.
+fn live_cluster_comes_first(run: &Run) -> Verdict {
+    const FENCE: &str = "Keep the old machine powered off";
+    let Run { request, facts, conclusion, .. } = run;
+    if !facts.is_archive_advancing {
+        return Ok(false);
+    }
+
+    let case = Case { request, facts, assessment: &assess(facts) };
+    let follow_ups = vec![FollowUp::Task(FENCE.to_owned())];
+    let outcomes = Outcomes {
+        steps: Vec::new(),
+        follow_ups,
+        is_running: true,
+        source: None,
+        omissions: Omissions::default(),
+        can_undo: true,
+    };
+    let executed = report::of_execution(case, outcomes, Vec::new(), None);
+
+    let harms = [
+        FENCE,
+        "power its",
+        "--give-up",
+        "--wait",
+        "--others-stopped --yes",
+        "Stop etcd on",
+        "can get",
+    ];
+    for text in [text_of(conclusion), text_of(&executed), executed.outcome.report.next.concat()] {
+        let before = text.split_once("For a rehearsal").map_or(&*text, |(before, _)| before);
+        if let Some(harm) = harms.iter().find(|harm| before.contains(*harm)) {
+            return Err(format!("`{harm}` comes before the finding in: {text}"));
+        }
+    }
+    Ok(true)
+}
+
+/// Each turns a known fact into an unknown one, as a failed read does.
+const BLIND_SPOTS: [(&str, FactsChange); 6] = [
+    ("the repository is unreachable", |f| {
+        NO_BACKUPS(f);
+        f.backups.skipped.push(SkippedData::unreachable("bucket", &Error::NoCondition));
+    }),
+    ("the peers are unreachable", PEERS_LOST),
+    ("the peers cannot be queried", |f| {
+        let running = f.peers.iter_mut().filter(|peer| peer.state.is_running());
+        running.for_each(|peer| peer.state = Unqueryable(String::new()));
+    }),
+    ("this member cannot be queried", |f| {
+        if f.own_member_state.is_running() {
+            f.own_member_state = Unqueryable(String::new());
+        }
+    }),
+    ("the database cannot be read", |f| {
+        f.database = f.database.take().map(|data| LocalDatabase {
+            path: data.path,
+            corruption: Some("I/O error".into()),
+            skipped: vec![SkippedData::unreadable_file("db", "I/O error")],
+            ..LocalDatabase::default()
+        });
+    }),
+    ("the process is not found", |f| {
+        f.service.iter_mut().for_each(|service| service.process = ProcessState::Unknown);
+    }),
+];
+
+/// Returns `true` if `recover --yes`, which confirms no loss, executes a restore on `facts` that
+/// discards writes of this host or starts a second cluster. `truth` has no blind spot.
+fn does_harm(world: &World, facts: &RecoveryFacts, truth: &RecoveryFacts) -> bool {
+    let Ok(task) = execute(&world.request(request(Action::Recover)).confirmed(), facts) else {
+        return false;
+    };
+    task.sources().first().is_some_and(|source| {
+        let discards = source.revision < truth.local_restorable_revision();
+        discards || truth.peers.iter().any(|peer| peer.state.is_running())
+    })
+}
+
+/// Returns the printed commands that execute a restore.
+fn printed_restores(run: &Run) -> impl Iterator<Item = RecoveryRequest> {
+    let orders = run.steps().flat_map(commands).filter_map(parse);
+    orders.filter(|it| {
+        it.mode == Mode::Execute
+            && matches!(it.action, Action::RestoreBackup(_) | Action::RestoreDirectory(_))
+    })
+}
+
+/// Returns `true` if a printed restore neither declares anything nor follows a warning or a repair.
+fn restores_unconfirmed(run: &Run) -> bool {
+    let briefing = &run.conclusion.briefing;
+    let is_warned = briefing.risk.starts_with("Data is at risk") || briefing.sections.len() > 1;
+    !is_warned && printed_restores(run).any(|it| it.give_up.is_empty() && !it.others_stopped)
+}
+
+/// Turning a known fact into an unknown one never leads to a more destructive step without a
+/// confirmation.
+fn ignorance_does_no_harm(run: &Run) -> Verdict {
+    let Run { world, facts: truth, .. } = run;
+    if !run.is_plain_diagnosis() || does_harm(world, truth, truth) {
+        return Ok(false);
+    }
+
+    for (blind_spot, blind) in BLIND_SPOTS {
+        let blinded = Run::new(world, request(Action::Recover), blind);
+        if does_harm(world, &blinded.facts, truth) {
+            return Err(format!("if {blind_spot}, --yes does harm"));
+        }
+        if restores_unconfirmed(&blinded) && printed_restores(run).next().is_none() {
+            return Err(format!(
+                "if {blind_spot}, the steps are: {}",
+                text_of(&blinded.conclusion)
+            ));
+        }
+    }
+    Ok(true)
+}
+
+fn requests() -> impl Strategy<Value = RecoveryRequest> {
+    let join = Action::Join("https://cp2:2379".into(), JoinOptions::default());
+    prop_oneof![
+        5 => Just(request(Action::Recover)),
+        1 => Just(request(Action::Recover).forced(true)),
+        1 => Just(request(Action::RestoreBackup("now".parse().unwrap()))),
+        1 => Just(request(join)),
+        1 => Just(request(Action::Stop)),
+    ]
+}
+
+/// Checks the properties on the first `cases` cases of a fixed sequence.
+fn check_properties(cases: u32) {
+    let config = Config { cases, failure_persistence: None, ..Config::default() };
+    let rng = TestRunner::deterministic().new_rng();
+    let applied = std::cell::RefCell::new([0; PROPERTIES.len()]);
+
+    let result =
+        TestRunner::new_with_rng(config, rng).run(&(worlds(), requests()), |(world, request)| {
+            let run = Run::new(&world, request, |_| {});
+            for (index, (name, property)) in PROPERTIES.into_iter().enumerate() {
+                let explain = |reason| format!("{name}: {reason}\n{}", text_of(&run.conclusion));
+                let applies =
+                    property(&run).map_err(|reason| TestCaseError::fail(explain(reason)))?;
+                applied.borrow_mut()[index] += u32::from(applies);
+            }
+            Ok(())
+        });
+    result.unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(applied.borrow().iter().all(|count| *count > cases / 100), "{applied:?}");
 }
 
 #[test]
-fn no_command_discards_uncounted_writes_or_involves_another_cluster() {
-    let neighbor =
-        MemberStatus { members: members_at("cp1 cp2", 2382), ..restored_cluster_status(2) };
-    let (mut restores, mut rollbacks) = (0, 0);
-    for unshared in [0, 5] {
-        for (seed, facts) in (0..).map_while(|seed| Some((seed, generate(seed, unshared)?))) {
-            let (steps, source) = printed(&facts);
-            let results = steps.iter().map(|step| check_step(&facts, step));
-            let mut results = results.chain(source.iter().map(|it| check_restore(&facts, it)));
-            let problem = results.find_map(Result::err);
-            assert_eq!(problem, None, "seed {seed}, {unshared} unshared: {steps:#?}");
+fn properties_hold_for_a_sample() {
+    check_properties(2_000);
+}
 
-            let options = JoinOptions { rollback: true, ..JoinOptions::default() };
-            let joined =
-                ExpectedCluster::new(&facts, options, false).check_cluster(&neighbor, None);
-            assert!(joined.is_err(), "seed {seed}");
-            restores += usize::from(source.is_some());
-            rollbacks += steps.iter().filter(|it| it.why.contains(" and discard ")).count();
-        }
-    }
-    assert!(restores > 500 && rollbacks > 500, "{restores} restores, {rollbacks} rollbacks");
+#[test]
+#[ignore = "extended: randomized loop"]
+fn properties_hold_for_100_000_cases() {
+    check_properties(100_000);
 }
