@@ -1,7 +1,9 @@
 //! Checks that the contract crates do no I/O, and that one module makes local writes durable.
 
 use super::tokens::tokenize;
-use super::{apply_rule, assert_no_findings, library_sources, read_files, without_tests};
+use super::{
+    apply_rule, assert_no_findings, code_lines, library_sources, read_files, without_tests,
+};
 
 /// The names through which the standard library reaches files, the network, threads and the clock.
 /// Names are matched rather than paths, so that no form of `use` hides them.
@@ -92,6 +94,24 @@ fn only_the_platform_module_names_a_platform() {
     };
     assert_no_findings(apply_rule(sources, findings));
     assert_eq!(findings("cli/src/x.rs", "let host = Host::read(&[]);").len(), 1);
+}
+
+#[test]
+fn recover_names_no_platform() {
+    let mut sources = read_files("operations/src/recovery/recover", ".rs");
+    // The public API has such names.
+    let exempt = ["tests", "deprecated", "host/static_pods", "api.rs"];
+    sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
+    let findings = |path: &str, text: &str| -> Vec<String> {
+        let names = ["kubeadm", "k3s", "rke2", "systemd", "systemctl", "journalctl", "static pod"];
+        let hits = code_lines(text).filter_map(|(number, line)| {
+            let name = names.iter().find(|name| line.to_lowercase().contains(**name))?;
+            Some(format!("{path}:{number}: only platform may name {name}"))
+        });
+        hits.collect()
+    };
+    assert_no_findings(apply_rule(sources, findings));
+    assert_eq!(findings("x.rs", "let command = \"systemctl stop etcd\";").len(), 1);
 }
 
 #[test]

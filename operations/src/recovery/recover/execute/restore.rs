@@ -80,7 +80,7 @@ pub(crate) async fn restore_in_place(
     let progress = Arc::clone(&resolver.progress);
     let receipt = opened.plan(options)?.carry_out(clock, progress, &context.stop).await?;
 
-    // Drop the notices that the old WAL may be elsewhere. The static pod manifest specifies the WAL
+    // Drop the notices that the old WAL may be elsewhere. The member's settings specify the WAL
     // directory, so there is no other place where it could be.
     let mut notices = receipt.plan.notices();
     let wal_notice_kinds = [NoticeKind::RestoreOldWalElsewhere, NoticeKind::RestoreOldWalNotFound];

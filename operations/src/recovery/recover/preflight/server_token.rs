@@ -1,4 +1,4 @@
-//! Finds the server token without which k3s or RKE2 cannot use the data that a host is to get.
+//! Finds the server token without which a server cannot use the data that its host is to get.
 
 use etcdr_node::{Client, ConnectOptions};
 

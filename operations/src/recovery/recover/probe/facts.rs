@@ -55,7 +55,7 @@ pub(crate) struct RecoveryFacts {
     /// The settings of this host's member, from the files on disk or in a snapshot. `None` if they
     /// cannot be determined.
     pub(crate) member: Option<LocalMember>,
-    /// The reason why the systemd unit that runs etcd cannot be used.
+    /// The reason why the unit that runs etcd cannot be used.
     pub(crate) unit_problem: Option<String>,
     pub(crate) host_health: HostHealth,
     /// The state of etcd's service, or `None` if this host has no known member.
@@ -224,7 +224,7 @@ impl RecoveryFacts {
         self.member.as_ref().is_some_and(|member| member.profile.manual_commands.is_none())
     }
 
-    /// Returns the commands of the k3s or RKE2 server that the operator recovers by hand.
+    /// Returns the commands of the Kubernetes server that the operator recovers by hand.
     pub(crate) fn manual_commands(&self) -> Option<ServerCommands> {
         match &self.member {
             Some(member) => member.profile.manual_commands.clone(),

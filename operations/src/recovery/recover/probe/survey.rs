@@ -86,7 +86,7 @@ pub(super) async fn read_members(
     let known = known.with_urls(listed.iter().flat_map(|it| &it.peer_urls).map(String::as_str));
     peers.extend(members::query_peers(connect, added, &known, &request.give_up).await);
 
-    // On a host without static pod manifests, the peers may include this host's member under
+    // On a host whose member is unknown, the peers may include this host's member under
     // another address.
     let own_ids = own_state.status().map(|status| (status.cluster_id, status.member_id));
     peers.retain(|peer| {
