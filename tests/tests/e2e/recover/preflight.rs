@@ -110,3 +110,27 @@ fn dry_run_checks_encryption_keys_by_their_secret_values() {
         assert!(host.manifest().exists());
     });
 }
+
+#[test]
+fn api_servers_on_other_hosts_are_left_to_the_operator() {
+    run_isolated(|| {
+        let host = Host::new();
+        let object = b"k8s\0\n\t\n\x02v1\x12\x03Foo";
+        host.ctl_with_input(&["put", "/registry/configmaps/default/a"], object).assert_ok();
+        host.put("one");
+        host.save();
+        host.put("two");
+
+        let rollback = ["--to", "latest", "--restore"];
+        host.run(&[&rollback[..], &["--yes"]].concat()).assert_code(21);
+        assert_eq!(host.value(), "two");
+
+        let preview = host.report(&rollback, 0);
+        let first = preview["instructions"][0]["why"].as_str().unwrap();
+        assert!(first.contains("kube-apiserver"), "{preview:#}");
+
+        let text = host.run_suggested_command(&preview).assert_code(3).stdout_text();
+        assert!(text.contains("Start the API servers") && !text.contains("and the API"), "{text}");
+        assert_eq!(host.value(), "one");
+    });
+}
