@@ -49,7 +49,7 @@ async fn list_both_ways(page: &str) -> Option<Vec<ObjectMeta>> {
     let prefix = Path::from("p");
     let expected: Option<Vec<_>> = store.list(Some(&prefix)).try_collect().await.ok();
     let found: Option<Vec<_>> =
-        FastListingStore(store).list(Some(&prefix)).try_collect().await.ok();
+        with_fast_listings(store).list(Some(&prefix)).try_collect().await.ok();
     assert_eq!(found, expected, "{page}");
     found
 }
