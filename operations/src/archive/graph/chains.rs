@@ -38,7 +38,7 @@ pub(super) fn segments_between(
         segments.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect()
     };
 
-    let likely = candidate_segments(listed, base, to);
+    let likely = competing_segments(cache, listed, base, to)?;
     let unmerged = without_merged_segments(cache, &undamaged(likely.clone()))?;
     let chain = read_chain(cache, &unmerged, base, to)?;
     if chain.reached >= to {
@@ -53,6 +53,24 @@ pub(super) fn segments_between(
     Ok(chain)
 }
 
+/// Like [`candidate_segments`], but includes what a spooled segment at the start may overlap.
+pub(in crate::archive) fn competing_segments(
+    cache: &ClusterBackupCache,
+    listed: &[ListedSegment],
+    base: Revision,
+    to: Revision,
+) -> Result<Range<usize>, UncachedObjects> {
+    let mut indexes = candidate_segments(listed, base, to);
+    while indexes.start > 0
+        && let Some(first) = listed.get(indexes.start).filter(|it| it.kind == SegmentKind::Pack)
+        && !cache.is_merged(first)?
+    {
+        let before = Revision(first.first.0.saturating_sub(1));
+        indexes.start = candidate_segments(listed, before, to).start.min(indexes.start - 1);
+    }
+    Ok(indexes)
+}
+
 /// Leaves out each short segment if the next one starts within the same intact merged segment.
 fn without_merged_segments<'a>(
     cache: &ClusterBackupCache,
@@ -64,9 +82,11 @@ fn without_merged_segments<'a>(
     let mut merged_until = None;
     let mut kept = Vec::new();
     for (index, segment) in listed.iter().enumerate() {
-        if segment.kind == SegmentKind::Pack {
+        if cache.is_merged(segment)? {
             merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
-        } else if listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until) {
+        } else if segment.kind == SegmentKind::Live
+            && listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until)
+        {
             continue;
         }
         kept.push(*segment);

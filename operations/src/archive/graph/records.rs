@@ -12,6 +12,7 @@ use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
 
 use super::CacheQueryResult;
+use super::rivals::find_outranking;
 use super::timelines::Timeline;
 use crate::backup_cache::{
     ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
@@ -160,8 +161,14 @@ fn newest_records(
         if index == 1 {
             // Few keys change, so the other segments are likely to be needed too.
             let small = segments.clone().filter(|it| it.size <= MAX_PREFETCHED_SEGMENT_BYTES);
+            UncachedObjects::collect_all(small.clone().map(|it| cache.segment_header(it)))?;
             UncachedObjects::collect_all(small.map(|it| cache.last_mvcc_records(it, up_to)))?;
         }
+        let rival = match cache.segment_header(segment)? {
+            Ok(head) => find_outranking(cache, head, head.last.min(up_to))?,
+            Err(_) => None,
+        };
+        let segment = rival.as_ref().unwrap_or(segment);
         let last_rows = match cache.last_mvcc_records(segment, up_to)? {
             Ok(last_rows) => last_rows,
             Err(error) if is_unreadable(error) || is_unavailable(error) => continue,

@@ -6,10 +6,11 @@ use etcdr_schemas::stream::TimelineAnswer;
 
 use super::etcd::Data;
 use super::invariants::{Trial, alarms, fork_alarms, lineages};
-use super::restore::{Failure, restore_now, restore_printed};
+use super::restore::{Failure, restore_now, restore_point, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
 use super::world::World;
+use crate::archive::{MomentName, SearchScope};
 
 /// Applies `steps`, and checks the invariants after each of them without any exception.
 #[track_caller]
@@ -459,4 +460,58 @@ fn late_uploads_overwrite_nothing_without_conditional_writes() {
         assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{stall:?}");
         assert_eq!(world.store.records().len(), 1, "{stall:?}");
     }
+}
+
+#[test]
+fn late_upload_from_another_history_changes_no_archived_state() {
+    let stall = [Run(0), Split, Write(0, 3), StallAfter(0), Run(0)];
+    let rollback = [Run(0), Write(0, 3), StallAfter(0), Run(0), Stop(0), Break(RevertDisk)];
+    let merged = [Write(1, 3), Run(1), Merge(1)];
+    tell_each(&[
+        ("a merge has freed its key", &[&stall, &merged, &[Deliver(0)]]),
+        ("after a rollback", &[&rollback, &merged, &[Deliver(0)], &more(1)]),
+        ("a save compares it", &[&stall, &merged, &[Deliver(0), Save(1)]]),
+        ("its writer returns", &[&stall, &merged, &more(1), &[Deliver(0), EndSplit(1), Run(0)]]),
+        (
+            "it precedes the records that place a snapshot",
+            &[&stall, &merged, &[Write(1, 2), Save(1), Deliver(0)], &more(1)],
+        ),
+        (
+            "an older version has sent it",
+            &[&[Run(0), SwitchVersion(0)], &stall[1..], &merged, &[Deliver(0)]],
+        ),
+        (
+            "it overlaps the timeline, and comes from a spool",
+            &[
+                &[Run(0), Write(0, 1), Run(1), CopyDisk, Split, CutOff(0), Write(0, 3), Run(0)],
+                &[Write(1, 3), StallAfter(0), Run(2), Reconnect(0), StallAfter(0), Run(0), Run(2)],
+                &[Deliver(0), Deliver(0)],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn late_upload_that_goes_beyond_another_history_is_refused() {
+    let mut world = World::new();
+    let steps = [
+        &[Run(0), Split, Write(0, 8), StallAfter(0), Run(0)][..],
+        &[Write(1, 2), Run(1), Merge(1), Deliver(0)],
+    ];
+    steps.concat().into_iter().for_each(|step| world.apply(step));
+
+    let restore = |name| restore_printed(&world.store, name);
+    assert_eq!(restore("@r3@0000000000000001-0000").unwrap().data, world.sides[1].data);
+    assert!(matches!(restore("@r9@0000000000000001-0000"), Err(Failure::Refused(_))));
+    assert!(matches!(restore_now(&world.store), Err(Failure::Refused(_))));
+}
+
+#[test]
+fn time_is_not_resolved_by_a_late_upload_from_before_a_rollback() {
+    let before = [Run(0), Write(0, 3), StallAfter(0), Run(0), Stop(0)];
+    let after = [Break(RevertDisk), Write(1, 5), Run(1), Merge(1), Deliver(0)];
+    let time = MomentName::At(tell(&[&before]).store.now);
+    let world = tell(&[&before, &after]);
+    let restored = restore_point(&world.store, time, SearchScope::Cluster(None)).unwrap();
+    assert_eq!(restored.data, Data::default());
 }
