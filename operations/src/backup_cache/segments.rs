@@ -304,10 +304,25 @@ impl ClusterBackupCache {
             }
         }
 
-        let short = find_uncovered(spans.into_iter(), &revisions)
-            .into_iter()
-            .map(|(floor, gap)| self.list_back(history, SegmentKind::Live, floor, &gap));
+        let short =
+            find_uncovered(spans.into_iter(), &revisions).into_iter().map(|(floor, gap)| {
+                self.list_back(history, SegmentKind::Live, self.lowered_floor(packs, floor)?, &gap)
+            });
         Ok(merge(UncachedObjects::collect_all(short.chain([Ok(packs)]))?))
+    }
+
+    /// Returns `floor`, the start of one of `packs`, or the start of the one before it. An older
+    /// version merges without noticing that an earlier short segment spans its own.
+    fn lowered_floor(
+        &self,
+        packs: &[ListedSegment],
+        floor: Revision,
+    ) -> Result<Revision, UncachedObjects> {
+        let (earlier, later) = packs.split_at(packs.partition_point(|pack| pack.first < floor));
+        let Some(pack) = later.first().filter(|pack| pack.first == floor) else { return Ok(floor) };
+        let is_old =
+            self.segment_header(pack)?.as_ref().is_ok_and(|it| it.start_position().is_none());
+        Ok(if is_old { earlier.last().map(|it| it.first).unwrap_or_default() } else { floor })
     }
 
     /// Lists the segments of one kind that start within `revisions`, and enough earlier ones, but

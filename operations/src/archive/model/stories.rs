@@ -515,3 +515,24 @@ fn time_is_not_resolved_by_a_late_upload_from_before_a_rollback() {
     let restored = restore_point(&world.store, time, SearchScope::Cluster(None)).unwrap();
     assert_eq!(restored.data, Data::default());
 }
+
+#[test]
+fn segment_of_an_older_agent_that_is_two_merges_behind_is_found() {
+    let mut world = World::new();
+    let steps = [
+        &[SwitchVersion(1), Run(1), Write(0, 1), Run(2), Merge(2)][..],
+        &[Write(0, 2), Run(2), Merge(2)],
+        &more(1).repeat(2),
+    ];
+    steps.concat().into_iter().for_each(|step| world.apply(step));
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+#[test]
+fn late_merge_of_an_older_agent_hides_no_segment() {
+    tell(&[
+        &[Run(0), SwitchVersion(1), StallAfter(0), Write(0, 1), Run(2), Write(0, 5), Run(1)],
+        &[Stop(1), Deliver(0), StallAfter(1), Write(0, 1), Run(1), Merge(1), StallAfter(0)],
+        &[Write(0, 8), Run(1), Run(2), Deliver(0)],
+    ]);
+}
