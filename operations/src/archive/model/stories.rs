@@ -536,3 +536,23 @@ fn late_merge_of_an_older_agent_hides_no_segment() {
         &[Write(0, 8), Run(1), Run(2), Deliver(0)],
     ]);
 }
+
+#[test]
+fn late_timeline_record_hides_no_state() {
+    tell_each(&[
+        (
+            "the other side has saved since, and the first snapshot is pruned",
+            &[
+                &[IgnoreConditions, Write(0, 3), Split, Write(1, 2), Run(1), Run(0), StallAfter(4)],
+                &[Run(1), Run(0), EndSplit(1), Save(0), WaitDays(10), Prune(2)],
+            ],
+        ),
+        (
+            "a wrong clock dates it before the last snapshot",
+            &[
+                &[Run(2), WaitDays(10), Write(0, 2), Save(0), Prune(1), SetClock(0, -120)],
+                &[StallAfter(1), Run(0), Break(RevertDisk), Run(0), Deliver(0)],
+            ],
+        ),
+    ]);
+}
