@@ -556,3 +556,14 @@ fn late_timeline_record_hides_no_state() {
         ),
     ]);
 }
+
+#[test]
+fn listing_omits_changes_whose_only_base_a_restore_rejects() {
+    let misdated = [SetClock(1, 120), Write(0, 5), Save(1), Run(0)];
+    let spooled = [Write(0, 20), CompactKeeping(0, 2), StallAfter(0), Run(0)];
+    let pruned = [WaitDays(10), Save(0), Prune(1), Run(0)];
+    tell_each(&[
+        ("within the timeline", &[&[Run(0)], &misdated, &spooled, &pruned]),
+        ("at its start", &[&[HotKeys], &misdated, &spooled, &pruned]),
+    ]);
+}
