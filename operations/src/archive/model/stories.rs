@@ -567,3 +567,12 @@ fn listing_omits_changes_whose_only_base_a_restore_rejects() {
         ("at its start", &[&[HotKeys], &misdated, &spooled, &pruned]),
     ]);
 }
+
+#[test]
+fn end_that_a_spool_adds_to_a_much_earlier_timeline_is_kept() {
+    tell(&[
+        &[NoHashes, Write(0, 20), CompactKeeping(0, 2), StallAfter(0), Run(1), Run(0), CopyDisk],
+        &[Split, Write(0, 8), StallAfter(0), Run(0), Write(2, 8), Run(2), Write(1, 2), Run(1)],
+        &[EndSplit(1), Write(0, 5), Run(0), WaitDays(10), CopyRecent],
+    ]);
+}
