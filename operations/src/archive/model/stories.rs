@@ -576,3 +576,12 @@ fn end_that_a_spool_adds_to_a_much_earlier_timeline_is_kept() {
         &[EndSplit(1), Write(0, 5), Run(0), WaitDays(10), CopyRecent],
     ]);
 }
+
+#[test]
+fn changes_expire_after_the_cluster_has_returned_to_an_earlier_lineage() {
+    tell(&[
+        &[Write(0, 5), Run(0), Break(DiskComesBack), Write(0, 5), Run(0), Break(DiskComesBack)],
+        &[Run(0), Write(0, 5), Run(0), Write(0, 8), CompactKeeping(0, 2), StallAfter(0), Run(1)],
+        &[WaitDays(10), Save(0), Prune(2)],
+    ]);
+}
