@@ -585,3 +585,30 @@ fn changes_expire_after_the_cluster_has_returned_to_an_earlier_lineage() {
         &[WaitDays(10), Save(0), Prune(2)],
     ]);
 }
+
+#[test]
+fn loss_of_data_that_the_cluster_has_is_not_called_proved() {
+    tell_each(&[
+        (
+            "only a compaction is lost",
+            &[
+                &[HotKeys, Write(0, 20), CopyDisk, Compact(0), Save(0)],
+                &[Break(RevertDisk), Write(0, 2), Save(0)],
+            ],
+        ),
+        (
+            "a wrong clock dates a change before the restore",
+            &[
+                &[Write(0, 20), Run(0), CopyDisk, SetClock(1, -2), Break(StockRestore)],
+                &[StallAfter(0), Run(0), Write(1, 1), Run(1)],
+            ],
+        ),
+        (
+            "an answer is repeated across a break that left no evidence",
+            &[
+                &[HotKeys, Run(0), CopyDisk, Split, Write(0, 20), Run(0), Write(1, 20), Save(1)],
+                &[EndSplit(0), Write(0, 5), CompactKeeping(0, 20), Save(0)],
+            ],
+        ),
+    ]);
+}
