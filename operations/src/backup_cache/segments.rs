@@ -311,8 +311,9 @@ impl ClusterBackupCache {
         Ok(merge(UncachedObjects::collect_all(short.chain([Ok(packs)]))?))
     }
 
-    /// Returns `floor`, the start of one of `packs`, or the start of the one before it. An older
-    /// version merges without noticing that an earlier short segment spans its own.
+    /// Returns `floor`, the start of one of `packs`, or the start of the one before it if the short
+    /// segments in between were never merged. An older version merges without noticing that one of
+    /// them spans its own.
     fn lowered_floor(
         &self,
         packs: &[ListedSegment],
@@ -320,9 +321,14 @@ impl ClusterBackupCache {
     ) -> Result<Revision, UncachedObjects> {
         let (earlier, later) = packs.split_at(packs.partition_point(|pack| pack.first < floor));
         let Some(pack) = later.first().filter(|pack| pack.first == floor) else { return Ok(floor) };
-        let is_old =
-            self.segment_header(pack)?.as_ref().is_ok_and(|it| it.start_position().is_none());
-        Ok(if is_old { earlier.last().map(|it| it.first).unwrap_or_default() } else { floor })
+        if !self.segment_header(pack)?.as_ref().is_ok_and(|it| it.start_position().is_none()) {
+            return Ok(floor);
+        }
+
+        let Some(previous) = earlier.last() else { return Ok(Revision(0)) };
+        let head = self.segment_header(previous)?.as_ref();
+        let leaves_gap = head.is_ok_and(|head| head.last.0.saturating_add(1) < floor.0);
+        Ok(if leaves_gap { previous.first } else { floor })
     }
 
     /// Lists the segments of one kind that start within `revisions`, and enough earlier ones, but
