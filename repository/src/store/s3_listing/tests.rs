@@ -1,5 +1,6 @@
 //! Compares each listing with the one that object_store makes of the same pages.
 
+use async_trait::async_trait;
 use object_store::ClientOptions;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpService};
