@@ -334,7 +334,7 @@ impl Lineages {
     fn ended_runs(&self) -> impl Iterator<Item = (usize, &Run)> {
         // With a wrong clock, an ended lineage can look like the newest.
         let has_successor = |(index, own): &(usize, &Run)| {
-            self.runs.iter().any(|run| run.parent == Some(*index) && !own.was_saved_after(run))
+            self.runs.iter().any(|run| run.parent == Some(*index) && !own.has_returned_from(run))
         };
         let current = self.latest_run(|_| true).filter(|it| !has_successor(it));
         let current = current.map(|(index, _)| index);
@@ -374,11 +374,12 @@ impl Run {
         self.tip().time()
     }
 
-    /// Returns `true` if the newest save read the last snapshot of `other`, which orders the two
-    /// without a clock.
-    fn was_saved_after(&self, other: &Self) -> bool {
+    /// Returns `true` if this etcd cluster was last saved after it had been in the lineage `other`.
+    /// That save read the last snapshot of `other`, which orders the two without a clock.
+    fn has_returned_from(&self, other: &Self) -> bool {
         let mut checks = self.tip().state.record().into_iter().flat_map(|record| &record.checks);
-        checks.any(|check| check.snapshot == other.tip().candidate.id)
+        !self.tip().state.is_other_cluster(&other.tip().state)
+            && checks.any(|check| check.snapshot == other.tip().candidate.id)
     }
 
     fn find_last_healthy(&self, accepts: impl Fn(&Member) -> bool) -> Option<SnapshotId> {
