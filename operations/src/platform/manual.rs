@@ -176,7 +176,7 @@ pub(crate) fn rejoin_steps(
     }
 }
 
-/// Returns the steps that rebuild the control-plane host `name` from the files that all hosts share.
+/// Returns the steps that rebuild the control-plane host `name` from the files that hosts share.
 /// They remove its `old_member` and its Node through a `serving` member, and add the host again.
 pub(crate) fn rebuild_steps(
     name: &str,

@@ -79,7 +79,7 @@ impl Done {
         self
     }
 
-    /// Returns all that is left: what cannot wait, the steps that complete the cluster, and the rest.
+    /// Returns what cannot wait, then the steps that complete the cluster, and then the rest.
     pub(crate) fn into_follow_ups(self) -> Vec<FollowUp> {
         let Self { urgent, mut left, .. } = self;
         left.sort_by_key(|it| !matches!(it, FollowUp::Required(_)));

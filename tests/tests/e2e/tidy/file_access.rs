@@ -84,8 +84,9 @@ fn archive_graph_does_no_io() {
 #[test]
 fn only_the_platform_module_names_a_platform() {
     let mut sources = [read_files("operations/src", ".rs"), read_files("cli/src", ".rs")].concat();
-    // `static_pods` and `deprecated` keep the public API for static pods.
-    let exempt = ["src/platform", "tests", "deprecated", "host/static_pods"];
+    // The last three keep the public API for static pods.
+    let exempt =
+        ["src/platform", "tests", "deprecated", "host/static_pods", "operations/src/lib.rs"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["platform::kubeadm", "Host::read", "find_on_host", "\"k3s\"", "\"rke2\""];

@@ -263,7 +263,8 @@ impl Case<'_> {
             return self.fence_old_cluster();
         }
         let why = "The change archive is still advancing, so the cluster is running somewhere that \
-                   this host cannot reach. Check the network, and run this command on another host:";
+                   this host cannot reach. Check the network, and run this command on another \
+                   host:";
         Step::recover(Place::Described, why, self.diagnosis())
     }
 

@@ -34,16 +34,16 @@ impl Case<'_> {
                 "The newest backups are from a clone at other addresses."
             }
             SourceChoiceReason::WalNeedsEmptyBase => {
-                "The database is lost, but its WAL seems to contain the cluster's whole history. Use \
-             the WAL only if no data was ever restored into this cluster."
+                "The database is lost, but its WAL seems to contain the cluster's whole history. \
+                 Use the WAL only if no data was ever restored into this cluster."
             }
             SourceChoiceReason::EtcdReplaysMore => {
                 "A restore cannot replay the last writes in the WAL. To keep them, copy the data \
              directory, and start etcd once with --force-new-cluster instead."
             }
             SourceChoiceReason::LockedWal => {
-                let why = "etcd is running on a corrupt database, and its WAL may contain writes that \
-                       are not in any backup. Stop etcd so that the WAL can be examined:";
+                let why = "etcd is running on a corrupt database, and its WAL may contain writes \
+                           that are not in any backup. Stop etcd so that the WAL can be examined:";
                 return vec![self.order(why, Action::Stop).and_then(&self.diagnosis().render())];
             }
         };
@@ -74,9 +74,9 @@ impl Case<'_> {
             )
         };
         let keep = format!(
-            "The source may be older than the cluster's last state, and has leased keys: {}. A kept \
-         lease gets its full TTL again, which can revive a lock that had expired. To keep the \
-         keys, start with this preview:",
+            "The source may be older than the cluster's last state, and has leased keys: {}. A \
+             kept lease gets its full TTL again, which can revive a lock that had expired. To keep \
+             the keys, start with this preview:",
             impact.describe_leased_keys()
         );
         let drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
@@ -134,8 +134,8 @@ impl Case<'_> {
     ) -> Vec<Step> {
         for join in &mut joins {
             join.why = format!(
-                "To keep the data of {} and discard {}, join that cluster. The discarded data stays \
-                 in the old data directory:",
+                "To keep the data of {} and discard {}, join that cluster. The discarded data \
+                 stays in the old data directory:",
                 kept.name(),
                 describe_loss(discarded)
             );

@@ -187,8 +187,8 @@ impl Case<'_> {
         let is_current = facts.local_revision().is_some_and(|revision| {
             revision > Revision::FIRST && Some(revision) >= facts.backup_revision()
         });
-        let why = "The data is intact. Unless the cluster has been restored elsewhere, first try to \
-                   start etcd on a majority of its hosts. Continue only if that fails.";
+        let why = "The data is intact. Unless the cluster has been restored elsewhere, first try \
+                   to start etcd on a majority of its hosts. Continue only if that fails.";
         (is_unasked && is_current && facts.member.is_none() && !facts.serves_wrong_data())
             .then(|| Step::text(why))
     }
@@ -199,8 +199,9 @@ impl Case<'_> {
         let server = facts.manual_commands();
         let is_guessed = facts.unit_problem.is_some() || facts.database.is_none();
         if server.is_none() && request.data_dir.is_none() && is_guessed {
-            let why = "etcdr cannot determine etcd's data directory, and etcd would start empty after \
-                   a restore into another one. To get the steps, pass etcd's --data-dir as DIR:";
+            let why = "etcdr cannot determine etcd's data directory, and etcd would start empty \
+                       after a restore into another one. To get the steps, pass etcd's --data-dir \
+                       as DIR:";
             let preview = request.follow_up(request.action.clone()).forced(request.force);
             let command = request.render_command(preview.to_command().args(["--data-dir", "DIR"]));
             return vec![Step::new(Place::Option, why, [command])];

@@ -177,7 +177,7 @@ impl RecoveryFacts {
         self.peers.iter().find(|peer| peer.member.name == self.member_name)
     }
 
-    /// Returns the name of this host in messages, with its address if another machine has that name.
+    /// Returns the name of this host in messages, with its address if another machine shares it.
     pub(crate) fn own_label(&self) -> String {
         let url = self.own_peer_urls().next().filter(|_| self.namesake().is_some());
         label(&self.member_name, url)

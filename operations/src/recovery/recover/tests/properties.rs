@@ -151,7 +151,8 @@ fn is_destructive(command: &str) -> bool {
     parse(command).is_some_and(replaces) || words.iter().any(|word| command.contains(word))
 }
 
-/// If the data is intact, and a start could bring the cluster back, the first step destroys nothing.
+/// If the data is intact, and a start could bring the cluster back, the first step destroys
+/// nothing.
 fn first_step_spares_intact_data(run: &Run) -> Verdict {
     let facts = &run.facts;
     let is_intact = facts
