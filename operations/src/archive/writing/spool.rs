@@ -242,7 +242,7 @@ impl SegmentSpool {
 
     /// Moves spooled segments to the repository for as long as the storage backend accepts them.
     /// `later` are the changes that follow them, or `None` if no more can arrive. The signer of
-    /// `repository` signs each header again.
+    /// `repository` signs a segment that is stored under another key.
     ///
     /// # Errors
     /// Returns [`Error::NoBase`] if the timeline is left with a gap, because a file is unreadable
@@ -432,9 +432,10 @@ impl SegmentSpool {
 
         let is_stored = match free_kind {
             _ if decision == SpoolDecision::Delete => Some(true),
-            Some(kind) => {
-                let sent = segment.into_sent(kind, now, repository.signer())?;
-                self.attempts.write_segment(repository, &sent).await?
+            Some(SegmentKind::Live) => self.attempts.write_segment(repository, &segment).await?,
+            Some(SegmentKind::Pack) => {
+                let pack = segment.into_pack(repository.signer())?;
+                self.attempts.write_segment(repository, &pack).await?
             }
             None => {
                 let store = Box::pin(forks.store(segment, differs, now));
@@ -550,15 +551,13 @@ fn decode_sums(bytes: &[u8], head: &SegmentHead) -> Option<RevisionSums> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::ops::RangeInclusive;
 
     use SegmentKind::{Live, Pack};
-    use etcdr_repository::{Location, SigningKey, StoreOptions, sign};
+    use etcdr_repository::{Location, StoreOptions};
 
     use super::*;
     use crate::archive::reading::joins::fixtures::{Side, head};
-    use crate::archive::retention::merged::delete_merged_segments;
     use crate::archive::writing::changes::MvccRecordBuffer;
 
     /// The records of the spool's history, and of another one. Both start after revision 9.
@@ -700,33 +699,6 @@ mod tests {
             assert!(spool.is_empty());
             assert_eq!(list(&repository).await, (vec![10], forks));
         }
-    }
-
-    #[tokio::test]
-    async fn spooled_segment_under_a_merged_key_replaces_no_short_segment() {
-        let dir = tempfile::tempdir().unwrap();
-        let repository = empty_repository().await;
-        repository.write_segment(&seal((OWN, Live, 10..=12)).await.0).await.unwrap();
-        let (segment, sums) = seal((OWN, Live, 10..=13)).await;
-        assert!(open(dir.path()).push(&segment, &sums));
-        open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
-
-        let SegmentHead { cluster, history, .. } = segment.head();
-        let packs = repository.segments_of(cluster, *history, Pack).await.unwrap();
-        let (timeline, pack) = ((cluster, *history), (&packs[0], Revision(13)));
-        delete_merged_segments(&repository, timeline, pack, &BTreeMap::new()).await.unwrap();
-        assert_eq!(list(&repository).await, (vec![10, 10], vec![]));
-    }
-
-    #[tokio::test]
-    async fn upload_without_the_signing_key_keeps_the_signature() {
-        let key = SigningKey::parse(&sign::generate().unwrap().secret_file, "a test").unwrap();
-        let rows = MvccRecordBuffer::from_leased_puts(10..=13, OWN);
-        let head = head((Side::East, None, 1, 1));
-        let signed = rows.into_segment(head, String::new(), None, Some(&key)).await.unwrap();
-
-        let bytes = signed.bytes().clone();
-        assert_eq!(*signed.into_sent(Live, DateTime::UNIX_EPOCH, None).unwrap().bytes(), bytes);
     }
 
     #[tokio::test]

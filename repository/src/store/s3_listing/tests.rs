@@ -1,6 +1,5 @@
 //! Compares each listing with the one that object_store makes of the same pages.
 
-use async_trait::async_trait;
 use object_store::ClientOptions;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpService};
@@ -50,7 +49,7 @@ async fn list_both_ways(page: &str) -> Option<Vec<ObjectMeta>> {
     let prefix = Path::from("p");
     let expected: Option<Vec<_>> = store.list(Some(&prefix)).try_collect().await.ok();
     let found: Option<Vec<_>> =
-        with_fast_listings(store).list(Some(&prefix)).try_collect().await.ok();
+        FastListingStore(store).list(Some(&prefix)).try_collect().await.ok();
     assert_eq!(found, expected, "{page}");
     found
 }
