@@ -3,6 +3,7 @@
 mod activity;
 mod azure;
 pub(crate) mod confirmed_listing;
+mod custom_listing;
 pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;
@@ -38,7 +39,7 @@ use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
 use local::{FileModes, LocalStore};
 use location::{BucketPath, Location, StoreKind, StoreOptions};
 use retry::RetryPolicy;
-use s3_listing::FastListingStore;
+use s3_listing::with_fast_listings;
 use thread_limit::ThreadLimit;
 use unfinished::IncompleteUploadBackend;
 use url::Url;
@@ -278,7 +279,7 @@ fn open_s3(
     let batches = builder.clone().with_disable_bulk_delete(forbids_batches);
     let batch_store = Some(with_prefix(batches.build().map_err(to_error)?, bucket));
 
-    let store = FastListingStore(store);
+    let store = with_fast_listings(store);
     if has_checksum_setting {
         let store = with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket);
         return Ok(OpenedStore { store, uploads, batch_store });
@@ -287,7 +288,7 @@ fn open_s3(
     let with_checksums = builder
         .with_checksum_algorithm(Checksum::SHA256)
         .build()
-        .map(FastListingStore)
+        .map(with_fast_listings)
         .map_err(to_error)?;
     let store =
         DeniedToNotFoundStore::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::layout;
 use crate::repository::Repository;
 use crate::scan::KeyPosition;
-use crate::store::confirmed_listing::ConfirmedListingStore;
+use crate::store::confirmed_listing::with_confirmed_listings;
 use crate::store::location::StoreKind;
 use crate::store::retry::with_retries;
 
@@ -31,7 +31,7 @@ impl Repository {
         let mut repository = self.clone();
         // A directory has neither pages nor an order in which to continue.
         if !matches!(self.location.kind(), StoreKind::File(_)) {
-            repository.store = Arc::new(ConfirmedListingStore(Arc::clone(&self.store)));
+            repository.store = with_confirmed_listings(Arc::clone(&self.store));
         }
         repository
     }

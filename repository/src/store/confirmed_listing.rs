@@ -3,26 +3,21 @@
 //! A backend or a gateway can end a listing early without marking it as truncated. Keys sort by
 //! time or revision, so such a listing lacks the newest backups.
 
-use std::fmt;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
-};
+use object_store::{ObjectMeta, Result};
 
 use super::Store;
+use super::custom_listing::{CustomListingStore, Entries};
 use crate::error::StoreFault;
 
-type Entries = BoxStream<'static, Result<ObjectMeta>>;
-
-/// A backend wrapper that continues listings that end early. A listing of directories has no
-/// offset, and is passed on unchanged.
-#[derive(Debug)]
-pub(crate) struct ConfirmedListingStore(pub(crate) Store);
+/// Wraps `store` so that it continues listings that end early. A listing of directories has no
+/// offset, and cannot be continued.
+pub(crate) fn with_confirmed_listings(store: Store) -> Store {
+    Arc::new(CustomListingStore { store, list: list_objects })
+}
 
 /// A listing that consists of several of the backend's listings, which are its parts.
 struct ConfirmedListing<F> {
@@ -37,15 +32,13 @@ struct ConfirmedListing<F> {
     greatest_key: Option<Path>,
 }
 
-impl ConfirmedListingStore {
-    fn list_after(&self, prefix: Option<&Path>, offset: Option<Path>) -> Entries {
-        let store = Arc::clone(&self.0);
-        let prefix = prefix.cloned();
-        confirm_listing(offset, move |offset| match offset {
-            Some(offset) => store.list_with_offset(prefix.as_ref(), offset),
-            None => store.list(prefix.as_ref()),
-        })
-    }
+fn list_objects(store: &Store, prefix: Option<&Path>, offset: Option<&Path>) -> Entries {
+    let store = Arc::clone(store);
+    let prefix = prefix.cloned();
+    confirm_listing(offset.cloned(), move |offset| match offset {
+        Some(offset) => store.list_with_offset(prefix.as_ref(), offset),
+        None => store.list(prefix.as_ref()),
+    })
 }
 
 fn confirm_listing(
@@ -103,54 +96,6 @@ impl<F: Fn(Option<&Path>) -> Entries> ConfirmedListing<F> {
     /// slow link, waiting for an empty part would follow an agent's uploads forever.
     fn may_have_ended_early(&self) -> bool {
         self.previous_len.is_none_or(|previous| self.part_len >= previous)
-    }
-}
-
-impl fmt::Display for ConfirmedListingStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
-#[async_trait]
-impl ObjectStore for ConfirmedListingStore {
-    fn list(&self, prefix: Option<&Path>) -> Entries {
-        self.list_after(prefix, None)
-    }
-
-    fn list_with_offset(&self, prefix: Option<&Path>, offset: &Path) -> Entries {
-        self.list_after(prefix, Some(offset.clone()))
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.0.list_with_delimiter(prefix).await
-    }
-
-    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.0.get_opts(key, options).await
-    }
-
-    async fn put_opts(&self, key: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        self.0.put_opts(key, body, opts).await
-    }
-
-    async fn put_multipart_opts(
-        &self,
-        key: &Path,
-        options: PutMultipartOptions,
-    ) -> Result<Box<dyn MultipartUpload>> {
-        self.0.put_multipart_opts(key, options).await
-    }
-
-    fn delete_stream(
-        &self,
-        keys: BoxStream<'static, Result<Path>>,
-    ) -> BoxStream<'static, Result<Path>> {
-        self.0.delete_stream(keys)
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.0.copy_opts(from, to, options).await
     }
 }
 

@@ -5,22 +5,18 @@
 //! parses the rest. A page with anything unusual is passed on unchanged, so only object_store
 //! decides what is invalid.
 
-use std::fmt;
-
-use async_trait::async_trait;
 use chrono::DateTime;
-use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use object_store::aws::AmazonS3;
 use object_store::client::{HttpError, HttpResponse};
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore as _};
 use object_store::path::Path;
-use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
-};
+use object_store::{ObjectMeta, ObjectStore as _, Result};
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
 use quick_xml::events::Event;
+
+use super::custom_listing::{CustomListingStore, Entries};
 
 /// The extension of a request whose sender looks for [`ExtractedObjects`].
 #[derive(Clone)]
@@ -107,89 +103,44 @@ fn is_plain(text: &str) -> bool {
     text.bytes().fold(!text.is_empty(), add_byte)
 }
 
-/// An S3 client whose complete listings accept extracted objects.
-#[derive(Debug, Clone)]
-pub(super) struct FastListingStore(pub(super) AmazonS3);
+/// Wraps an S3 client so that its complete listings accept extracted objects.
+pub(super) fn with_fast_listings(store: AmazonS3) -> CustomListingStore<AmazonS3> {
+    CustomListingStore { store, list: list_objects }
+}
 
-impl FastListingStore {
-    /// Returns the objects of one page, and the request for the next page if there is one.
-    async fn read_page(
-        &self,
-        prefix: Option<&str>,
-        mut request: PaginatedListOptions,
-    ) -> Result<(Vec<ObjectMeta>, Option<PaginatedListOptions>)> {
-        request.extensions.insert(AcceptsExtractedObjects);
-        let PaginatedListResult { mut result, page_token } =
-            self.0.list_paginated(prefix, request).await?;
-        if let Some(ExtractedObjects(objects)) = result.extensions.remove() {
-            result.objects.extend(objects);
+fn list_objects(store: &AmazonS3, prefix: Option<&Path>, offset: Option<&Path>) -> Entries {
+    if let Some(offset) = offset {
+        return store.list_with_offset(prefix, offset);
+    }
+
+    let store = store.clone();
+    let prefix = prefix.filter(|it| !it.as_ref().is_empty()).map(|it| format!("{it}/"));
+    let pages = stream::try_unfold(Some(PaginatedListOptions::default()), move |request| {
+        let (store, prefix) = (store.clone(), prefix.clone());
+        async move {
+            let Some(request) = request else { return Ok(None) };
+            read_page(&store, prefix.as_deref(), request).await.map(Some)
         }
-
-        let has_next = page_token.as_ref().is_some_and(|token| !token.is_empty());
-        let next = has_next.then(|| PaginatedListOptions { page_token, ..Default::default() });
-        Ok((result.objects, next))
-    }
+    });
+    pages.map_ok(|objects| stream::iter(objects).map(Ok)).try_flatten().boxed()
 }
 
-impl fmt::Display for FastListingStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
-#[async_trait]
-impl ObjectStore for FastListingStore {
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let store = self.clone();
-        let prefix = prefix.filter(|it| !it.as_ref().is_empty()).map(|it| format!("{it}/"));
-        let pages = stream::try_unfold(Some(PaginatedListOptions::default()), move |request| {
-            let (store, prefix) = (store.clone(), prefix.clone());
-            async move {
-                let Some(request) = request else { return Ok(None) };
-                store.read_page(prefix.as_deref(), request).await.map(Some)
-            }
-        });
-        pages.map_ok(|objects| stream::iter(objects).map(Ok)).try_flatten().boxed()
+/// Returns the objects of one page, and the request for the next page if there is one.
+async fn read_page(
+    store: &AmazonS3,
+    prefix: Option<&str>,
+    mut request: PaginatedListOptions,
+) -> Result<(Vec<ObjectMeta>, Option<PaginatedListOptions>)> {
+    request.extensions.insert(AcceptsExtractedObjects);
+    let PaginatedListResult { mut result, page_token } =
+        store.list_paginated(prefix, request).await?;
+    if let Some(ExtractedObjects(objects)) = result.extensions.remove() {
+        result.objects.extend(objects);
     }
 
-    fn list_with_offset(
-        &self,
-        prefix: Option<&Path>,
-        offset: &Path,
-    ) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.0.list_with_offset(prefix, offset)
-    }
-
-    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.0.list_with_delimiter(prefix).await
-    }
-
-    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.0.get_opts(key, options).await
-    }
-
-    async fn put_opts(&self, key: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        self.0.put_opts(key, body, opts).await
-    }
-
-    async fn put_multipart_opts(
-        &self,
-        key: &Path,
-        options: PutMultipartOptions,
-    ) -> Result<Box<dyn MultipartUpload>> {
-        self.0.put_multipart_opts(key, options).await
-    }
-
-    fn delete_stream(
-        &self,
-        keys: BoxStream<'static, Result<Path>>,
-    ) -> BoxStream<'static, Result<Path>> {
-        self.0.delete_stream(keys)
-    }
-
-    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.0.copy_opts(from, to, options).await
-    }
+    let has_next = page_token.as_ref().is_some_and(|token| !token.is_empty());
+    let next = has_next.then(|| PaginatedListOptions { page_token, ..Default::default() });
+    Ok((result.objects, next))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Compares each listing with the one that object_store makes of the same pages.
 
+use async_trait::async_trait;
 use object_store::ClientOptions;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{HttpClient, HttpConnector, HttpRequest, HttpService};
@@ -49,7 +50,7 @@ async fn list_both_ways(page: &str) -> Option<Vec<ObjectMeta>> {
     let prefix = Path::from("p");
     let expected: Option<Vec<_>> = store.list(Some(&prefix)).try_collect().await.ok();
     let found: Option<Vec<_>> =
-        FastListingStore(store).list(Some(&prefix)).try_collect().await.ok();
+        with_fast_listings(store).list(Some(&prefix)).try_collect().await.ok();
     assert_eq!(found, expected, "{page}");
     found
 }
