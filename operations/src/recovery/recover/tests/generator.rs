@@ -246,9 +246,9 @@ impl World {
             Machine::Blank => true,
         };
         if is_new_machine {
-            NO_DATA(facts)
+            NO_DATA(facts);
         } else {
-            DOWN(facts)
+            DOWN(facts);
         }
 
         let from = [10, 0, 0, 1].into();
