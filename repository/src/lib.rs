@@ -123,6 +123,7 @@ pub mod lineages;
 pub mod names;
 pub mod newest;
 mod overview;
+pub mod precedence;
 mod records;
 mod recovery;
 pub mod reports;

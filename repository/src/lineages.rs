@@ -333,9 +333,11 @@ impl Lineages {
 
     fn ended_runs(&self) -> impl Iterator<Item = (usize, &Run)> {
         // With a wrong clock, an ended lineage can look like the newest.
-        let is_parent = |index: &usize| self.runs.iter().any(|run| run.parent == Some(*index));
-        let current = self.latest_run(|_| true).map(|(index, _)| index);
-        let current = current.filter(|index| !is_parent(index));
+        let has_successor = |(index, own): &(usize, &Run)| {
+            self.runs.iter().any(|run| run.parent == Some(*index) && !own.has_returned_from(run))
+        };
+        let current = self.latest_run(|_| true).filter(|it| !has_successor(it));
+        let current = current.map(|(index, _)| index);
         self.runs.iter().enumerate().filter(move |(index, _)| Some(*index) != current)
     }
 
@@ -370,6 +372,14 @@ impl Run {
 
     fn end(&self) -> DateTime<Utc> {
         self.tip().time()
+    }
+
+    /// Returns `true` if this etcd cluster was last saved after it had been in the lineage `other`.
+    /// That save read the last snapshot of `other`, which orders the two without a clock.
+    fn has_returned_from(&self, other: &Self) -> bool {
+        let mut checks = self.tip().state.record().into_iter().flat_map(|record| &record.checks);
+        !self.tip().state.is_other_cluster(&other.tip().state)
+            && checks.any(|check| check.snapshot == other.tip().candidate.id)
     }
 
     fn find_last_healthy(&self, accepts: impl Fn(&Member) -> bool) -> Option<SnapshotId> {

@@ -6,8 +6,9 @@
 //! - The plan for a name: `search` runs the steps. `timelines` orders the timelines,
 //!   `revision_times` maps a time to a revision, `base_snapshots` chooses the snapshot to start
 //!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
-//!   that goes further. `records` compares what no save has compared. `losses` and `staleness`
-//!   detect that the result may not be what the user meant.
+//!   that goes further. `records` compares what no save has compared. `rivals` chooses among
+//!   the segments with one revision. `losses` and `staleness` detect that the result may not be
+//!   what the user meant.
 //! - The unusable objects that may be newer than a plan: `skipped`.
 //! - The newer data that a choice has left behind: `seen`.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
@@ -31,6 +32,7 @@ pub(super) mod records;
 pub(super) mod recovery_point;
 pub(super) mod retained;
 pub(super) mod revision_times;
+mod rivals;
 pub(super) mod search;
 pub(super) mod seen;
 pub(super) mod skipped;

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::RangeInclusive;
 
 use etcdr_node::{Change, Client, WatchEvent};
+use etcdr_repository::precedence::outranks;
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, StoreFault};
 use etcdr_restore_engine::lineage::RecordSum;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
@@ -275,11 +276,11 @@ impl<'a> MemberRecords<'a> {
     }
 
     fn compare(self) -> RecordComparison {
-        for (head, encoder) in self.segments.into_iter().rev() {
-            if encoder.finish(&[], b"").sum != head.sum {
-                let archived_from = head.writer.member;
-                return RecordComparison::Different { first: head.first, archived_from };
-            }
+        let compared = self.segments.into_iter().rev();
+        let compared = compared.map(|(head, it)| (head, it.finish(&[], b"").sum == head.sum));
+        if let Some(head) = first_difference(&compared.collect::<Vec<_>>()) {
+            let archived_from = head.writer.member;
+            return RecordComparison::Different { first: head.first, archived_from };
         }
 
         let total: usize = self.occurrences.values().sum();
@@ -287,6 +288,27 @@ impl<'a> MemberRecords<'a> {
         let is_conclusive = total >= MIN_CONCLUSIVE_RECORDS && unique >= MIN_UNIQUE_RECORDS;
         RecordComparison::Same { after: self.contiguous_after, is_conclusive }
     }
+}
+
+/// Returns the first segment that shows a member to differ from a timeline. `compared` has the
+/// segments by first revision, each with whether the member has its records.
+///
+/// A segment that arrived late from another history shows nothing if the member has all of its
+/// revisions from the segments that readers use instead.
+pub(crate) fn first_difference<'a>(
+    compared: &[(&'a SegmentHead, bool)],
+) -> Option<&'a SegmentHead> {
+    let matching = compared.iter().filter(|(_, is_same)| *is_same).map(|(head, _)| *head);
+    let is_replaced = |head: &SegmentHead| {
+        let mut next = head.first;
+        for other in matching.clone() {
+            if other.first <= next {
+                next = next.max(Revision(other.last.0.saturating_add(1)));
+            }
+        }
+        next > head.last && matching.clone().any(|other| outranks(other, head))
+    };
+    compared.iter().find(|(head, is_same)| !is_same && !is_replaced(head)).map(|(head, _)| *head)
 }
 
 #[cfg(test)]

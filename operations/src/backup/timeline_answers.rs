@@ -10,6 +10,9 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use super::member_records::RecordComparison;
 
+/// The number of timelines that the first save in a new timeline compares.
+const MAX_COMPARED_TIMELINES: usize = 4;
+
 /// What a save saw of one timeline, and of the member that it takes the snapshot from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimelineObservation {
@@ -31,16 +34,19 @@ pub(crate) struct TimelineObservation {
 ///
 /// The timeline before the newest matters only until a save has seen the newest one start, to the
 /// side of a fork that the newest one does not follow, and while the cluster is behind its end,
-/// because the disk with its changes may come back.
+/// because the disk with its changes may come back. Still earlier ones are compared once for each
+/// new timeline, because a spool may have extended them since.
 pub(crate) fn select_timelines(
     timelines: &[HistoryId],
     previous: &[TimelineCheck],
 ) -> Vec<HistoryId> {
     let mut answers = timelines.iter().rev().map(|id| previous.iter().find(|it| it.history == *id));
     let lacks = |check: &&TimelineCheck| check.answer == TimelineAnswer::Lacks;
-    let followed = answers.next().flatten().filter(|check| !lacks(check));
+    let Some(newest) = answers.next().flatten() else {
+        return timelines.iter().rev().take(MAX_COMPARED_TIMELINES).copied().collect();
+    };
     let lacked = answers.next().flatten().filter(lacks).map(|check| check.revision);
-    let follows_newest = followed.is_some_and(|check| Some(check.revision) >= lacked);
+    let follows_newest = !lacks(&newest) && Some(newest.revision) >= lacked;
     timelines.iter().rev().take(if follows_newest { 1 } else { 2 }).copied().collect()
 }
 
@@ -250,7 +256,7 @@ mod tests {
     fn earlier_timeline_is_compared_until_the_newest_is_followed() {
         let timelines = [0, 1, 2].map(timeline);
         for (previous, expected) in [
-            (check(1, 9, Contains), &[2, 1][..]),
+            (check(1, 9, Contains), &[2, 1, 0][..]),
             (check(2, 9, Lacks), &[2, 1]),
             (check(2, 9, Contains), &[2]),
             (check(2, 9, Unknown), &[2]),

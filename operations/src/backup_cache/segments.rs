@@ -8,7 +8,7 @@
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{ArchiveTails, ListedSegment};
+use etcdr_repository::{ArchiveTails, ListedSegment, precedence};
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -291,8 +291,9 @@ impl ClusterBackupCache {
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         let packs = self.list_back(history, SegmentKind::Pack, Revision(0), &revisions)?;
         let earlier = packs.partition_point(|pack| pack.first <= *revisions.start());
-        let anchor = self.last_undamaged(packs.get(..earlier).unwrap_or_default())?;
-        let needed = packs.get(anchor.unwrap_or(earlier)..).unwrap_or_default();
+        let anchor = self.last_merged(packs.get(..earlier).unwrap_or_default())?;
+        let needed =
+            &self.only_merged(packs.get(anchor.unwrap_or(earlier)..).unwrap_or_default())?;
         let mut spans = self.assumed_spans(needed)?;
         for (first, last) in &mut spans {
             let is_trusted = unavailable == UnavailableSegments::Trust && last.0 < i64::MAX;
@@ -303,10 +304,33 @@ impl ClusterBackupCache {
             }
         }
 
-        let short = find_uncovered(spans.into_iter(), &revisions)
-            .into_iter()
-            .map(|(floor, gap)| self.list_back(history, SegmentKind::Live, floor, &gap));
+        let gaps = find_uncovered(spans.into_iter(), &revisions);
+        let short = gaps.into_iter().flat_map(|(floor, gap)| {
+            let list_from = |floor| self.list_back(history, SegmentKind::Live, floor, &gap);
+            // The floor is rarely lowered, so the listing does not wait for that decision.
+            [list_from(floor), self.lowered_floor(packs, floor).and_then(list_from)]
+        });
         Ok(merge(UncachedObjects::collect_all(short.chain([Ok(packs)]))?))
+    }
+
+    /// Returns `floor`, the start of one of `packs`, or the start of the one before it if the short
+    /// segments in between were never merged. An older version merges without noticing that one of
+    /// them spans its own.
+    fn lowered_floor(
+        &self,
+        packs: &[ListedSegment],
+        floor: Revision,
+    ) -> Result<Revision, UncachedObjects> {
+        let (earlier, later) = packs.split_at(packs.partition_point(|pack| pack.first < floor));
+        let Some(pack) = later.first().filter(|pack| pack.first == floor) else { return Ok(floor) };
+        if !self.segment_header(pack)?.as_ref().is_ok_and(|it| it.start_position().is_none()) {
+            return Ok(floor);
+        }
+
+        let Some(previous) = earlier.last() else { return Ok(Revision(0)) };
+        let head = self.segment_header(previous)?.as_ref();
+        let leaves_gap = head.is_ok_and(|head| head.last.0.saturating_add(1) < floor.0);
+        Ok(if leaves_gap { previous.first } else { floor })
     }
 
     /// Lists the segments of one kind that start within `revisions`, and enough earlier ones, but
@@ -345,6 +369,30 @@ impl ClusterBackupCache {
         let record = self.timeline_record(history)?.as_ref();
         let age = record.map(|(record, _)| self.now - record.base.time());
         Ok(age.is_ok_and(|age| age.abs() < YOUNG_TIMELINE_AGE))
+    }
+
+    /// Returns `true` if a segment is, or may be, the result of a merge.
+    pub(crate) fn is_merged(&self, segment: &ListedSegment) -> Result<bool, UncachedObjects> {
+        Ok(segment.kind == SegmentKind::Pack
+            && self.segment_header(segment)?.as_ref().map_or(true, precedence::is_merged))
+    }
+
+    fn only_merged(&self, packs: &[ListedSegment]) -> Result<Vec<ListedSegment>, UncachedObjects> {
+        let merged = packs.iter().map(|pack| Ok(self.is_merged(pack)?.then(|| pack.clone())));
+        Ok(UncachedObjects::collect_all(merged)?.into_iter().flatten().collect())
+    }
+
+    /// Like [`Self::last_undamaged`], for the results of merges.
+    fn last_merged(&self, mut packs: &[ListedSegment]) -> Result<Option<usize>, UncachedObjects> {
+        while let Some(index) = self.last_undamaged(packs)?
+            && let Some((earlier, [pack, ..])) = packs.split_at_checked(index)
+        {
+            if self.is_merged(pack)? {
+                return Ok(Some(index));
+            }
+            packs = earlier;
+        }
+        Ok(None)
     }
 
     /// Returns the index of the last segment that is not known to be corrupt or forged.

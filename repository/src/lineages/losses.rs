@@ -5,8 +5,9 @@ use std::fmt;
 use std::iter::successors;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, State, relate};
+use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
 use etcdr_schemas::report::BreakReport;
+use etcdr_schemas::stream::TimelineAnswer;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::predecessors::is_replaced_by;
@@ -169,17 +170,24 @@ impl Lineages {
         }
         let leads_to_end =
             last_timeline.is_none_or(|it| last.place(it, last.state.revision).is_proved());
+        // A missing compaction proves a break, but also explains why the records differ.
+        let lacks_compaction = member.state.revision > last.state.revision
+            && member.state.compact_revision < last.state.compact_revision;
         let differs = leads_to_end
             && verdict.is_some_and(|it| {
-                it.is_break() && matches!(it.evidence, Evidence::Records | Evidence::KubernetesUid)
+                let has_other_records = it.evidence == Evidence::Records && !lacks_compaction;
+                it.is_break() && (has_other_records || it.evidence == Evidence::KubernetesUid)
             });
-        // A manifest repeats the answers of its lineage, which may only have been behind.
+        // A manifest repeats the answers of its lineage, which may only have been behind, or may
+        // hide a break.
         let mut members = self.runs.iter().flat_map(|run| &run.members);
-        let was_behind = |it: &Member| {
-            it.state.revision < end && it.name() == member.name() && has_end(it).is_some()
+        let may_be_source = |it: &Member| {
+            let is_uncertain = it.state.revision < end
+                || it.number() < member.number() && !member.continues_its_lineage();
+            is_uncertain && it.name() == member.name() && has_end(it).is_some()
         };
         let is_comparable = member.state.compact_revision < Some(end);
-        (differs || is_comparable && has_end(member).is_some() && !members.any(was_behind))
+        (differs || is_comparable && has_end(member).is_some() && !members.any(may_be_source))
             .then_some(false)
     }
 
@@ -267,9 +275,21 @@ impl Run {
             ended.origin.as_ref().is_some_and(is_bumped) && !ended.has_own_writes();
         // A side that changed later may be the one that is serving by now.
         let ended_at = ended.last_change().map_or(ended.end(), |it| it.at.max(ended.end()));
-        (differs || self.reached() < ended.reached())
-            && !is_only_bumped
-            && ended_at.timestamp() <= self.end().timestamp()
+        let is_behind = self.reached() < ended.reached() && !self.may_have_extended(ended);
+        (differs || is_behind) && !is_only_bumped && ended_at.timestamp() <= self.end().timestamp()
+    }
+
+    /// Returns `true` if the last changes of `ended` may be this lineage's own, whatever their
+    /// times: they were archived after its newest save, and it has no timeline.
+    fn may_have_extended(&self, ended: &Self) -> bool {
+        let Some(timeline) = ended.last_timeline() else { return false };
+        let mut checks = self.tip().state.timeline_checks.iter();
+        self.timelines.is_empty()
+            && checks.any(|it| {
+                it.history == timeline.id
+                    && it.answer != TimelineAnswer::Lacks
+                    && it.revision < timeline.end()
+            })
     }
 
     fn last_member(&self) -> Option<&Member> {
@@ -296,6 +316,14 @@ impl Run {
         };
         origin.kind = BreakKind::Fork;
         is_copy.then_some(origin)
+    }
+}
+
+impl Member {
+    /// Returns `true` if the save proved that the snapshot continues the last one of its lineage.
+    fn continues_its_lineage(&self) -> bool {
+        let mut checks = self.state.record().into_iter().flat_map(|record| &record.checks);
+        checks.any(|it| it.lineage == self.name() && it.verdict.relation == Relation::Continues)
     }
 }
 

@@ -9,6 +9,7 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::stream::{
@@ -26,6 +27,7 @@ use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
 use crate::image::opened::{build_age_header, decrypt_file_key};
 use crate::image::seek_table::{SeekTable, SeekTableEntry};
 use crate::keys::{Identities, Recipients};
+use crate::precedence::sent_header;
 use crate::repository::Repository;
 use crate::sign::{SignatureSubject, SigningKey};
 use crate::{bridge, layout};
@@ -102,9 +104,36 @@ impl SealedSegment {
     ///
     /// # Errors
     /// Returns the same errors as [`SealedSegment::seal`].
+    #[deprecated(note = "use `into_sent`, because readers take the result for a merged segment")]
     pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
         let header = SegmentHead { kind: SegmentKind::Pack, ..self.header.clone() };
         self.with_header(header, signing_key)
+    }
+
+    /// Prepares a spooled segment for an upload at `now`, to the key of a `kind`. The body is
+    /// unchanged. So is the header, if that avoids the loss of its signature.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`SealedSegment::seal`].
+    pub fn into_sent(
+        self,
+        kind: SegmentKind,
+        now: DateTime<Utc>,
+        signing_key: Option<&SigningKey>,
+    ) -> Result<Self> {
+        if self.would_lose_signature(signing_key) && kind == self.header.kind {
+            return Ok(self);
+        }
+        let header = sent_header(&self.header, kind, now);
+        self.with_header(header, signing_key)
+    }
+
+    /// Returns `true` if the segment is signed, and a changed header would not be.
+    #[must_use]
+    pub fn would_lose_signature(&self, signing_key: Option<&SigningKey>) -> bool {
+        let preamble = SegmentPreamble::read(&self.key, &self.bytes);
+        signing_key.is_none()
+            && preamble.is_ok_and(|it| it.signature != UNSIGNED_PLACEHOLDER.as_bytes())
     }
 
     /// Moves a live segment into the fork that `record` starts. The body and the position are

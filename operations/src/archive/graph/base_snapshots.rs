@@ -122,10 +122,12 @@ pub(super) fn find_later_snapshot(
 ) -> CacheQueryResult<Option<(SnapshotId, Revision)>> {
     let base = find_base_snapshot(cache, timeline, revision)?.map(|(id, _)| id);
     let start = timeline.base_snapshot;
+    let last_before_break = last_snapshot_before_break(cache, timeline)?;
     let later = cache.snapshots()?.ids.iter().rev().filter(|id| {
         id.revision() >= revision
             && id.time() >= start.time()
-            && timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at)
+            && (timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at)
+                || Some(**id) == last_before_break)
             && !cache.damaged_snapshots.contains(id)
     });
     // The name meant a snapshot or a change that has been pruned, and may have differed.
@@ -150,4 +152,15 @@ pub(super) fn find_later_snapshot(
         }
     }
     Ok(None)
+}
+
+/// Returns the snapshot that the next timeline's first save found before its break. A wrong clock
+/// can date the break earlier than that snapshot.
+fn last_snapshot_before_break(
+    cache: &ClusterBackupCache,
+    timeline: &Timeline,
+) -> Result<Option<SnapshotId>, UncachedObjects> {
+    let next = timeline.next_base_snapshot.filter(|_| timeline.replaced_at.is_some());
+    let Some(next) = next else { return Ok(None) };
+    Ok(cache.state(&next)?.and_then(|state| Some(state.record()?.origin?.previous)))
 }

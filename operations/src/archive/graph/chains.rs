@@ -1,5 +1,6 @@
 //! Reads the headers that are needed to select a chain of segments.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
 
 use super::coverage::{Edge, candidate_segments, select_chain};
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
+use crate::backup_cache::{ClusterBackupCache, UncachedObjects, merge_listings};
 
 /// The maximum number of segments before a snapshot that are searched for one that spans it.
 const MAX_SPANNED_SEGMENTS: usize = 16;
@@ -38,7 +39,7 @@ pub(super) fn segments_between(
         segments.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect()
     };
 
-    let likely = candidate_segments(listed, base, to);
+    let likely = competing_segments(cache, listed, base, to)?;
     let unmerged = without_merged_segments(cache, &undamaged(likely.clone()))?;
     let chain = read_chain(cache, &unmerged, base, to)?;
     if chain.reached >= to {
@@ -47,10 +48,54 @@ pub(super) fn segments_between(
 
     // A short segment may extend beyond the start of the next one, and beyond the snapshot.
     let earlier = likely.start.saturating_sub(MAX_SPANNED_SEGMENTS)..likely.end;
-    let mut chain = read_chain(cache, &undamaged(earlier), base, to)?;
+    let mut chain = read_chain(cache, &undamaged(earlier.clone()), base, to)?;
+    if chain.reached < to {
+        let overlooked = overlooked_segments(cache, history, listed, chain.reached)?;
+        let all = merge_listings([listed.get(earlier).unwrap_or_default(), &overlooked]);
+        let all = all.iter().filter(|segment| !cache.damaged_segments.contains(segment.key()));
+        chain = read_chain(cache, &all.collect::<Vec<_>>(), base, to)?;
+    }
     // An old segment in cold storage does not explain a gap.
     chain.unavailable = undamaged(likely).into_iter().find_map(|it| cache.unavailable_segment(it));
     Ok(chain)
+}
+
+/// Returns the short segments that may fill the gap after revision `reached`, although they start
+/// several merged segments earlier. An older agent that has fallen behind stores such a segment
+/// under a key that a merge has freed.
+fn overlooked_segments(
+    cache: &ClusterBackupCache,
+    history: HistoryId,
+    listed: &[ListedSegment],
+    reached: Revision,
+) -> Result<Vec<ListedSegment>, UncachedObjects> {
+    let is_earlier_pack = |it: &&ListedSegment| it.kind == SegmentKind::Pack && it.first <= reached;
+    let packs = listed.iter().rev().filter(is_earlier_pack);
+    let Some(earliest) = packs.take(MAX_SPANNED_SEGMENTS).last() else { return Ok(Vec::new()) };
+
+    let starts = earliest.first..=reached;
+    let mut short = cache.segments_starting(history, SegmentKind::Live, starts)?.to_vec();
+    short.sort_by_key(|segment| Reverse(segment.modified));
+    short.truncate(MAX_SPANNED_SEGMENTS);
+    Ok(short)
+}
+
+/// Like [`candidate_segments`], but includes what a spooled segment at the start may overlap.
+pub(in crate::archive) fn competing_segments(
+    cache: &ClusterBackupCache,
+    listed: &[ListedSegment],
+    base: Revision,
+    to: Revision,
+) -> Result<Range<usize>, UncachedObjects> {
+    let mut indexes = candidate_segments(listed, base, to);
+    while indexes.start > 0
+        && let Some(first) = listed.get(indexes.start).filter(|it| it.kind == SegmentKind::Pack)
+        && !cache.is_merged(first)?
+    {
+        let before = Revision(first.first.0.saturating_sub(1));
+        indexes.start = candidate_segments(listed, before, to).start.min(indexes.start - 1);
+    }
+    Ok(indexes)
 }
 
 /// Leaves out each short segment if the next one starts within the same intact merged segment.
@@ -64,9 +109,11 @@ fn without_merged_segments<'a>(
     let mut merged_until = None;
     let mut kept = Vec::new();
     for (index, segment) in listed.iter().enumerate() {
-        if segment.kind == SegmentKind::Pack {
+        if cache.is_merged(segment)? {
             merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
-        } else if listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until) {
+        } else if segment.kind == SegmentKind::Live
+            && listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until)
+        {
             continue;
         }
         kept.push(*segment);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use etcdr_repository::ListedSegment;
+use etcdr_repository::precedence::outranks;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
 
@@ -62,6 +63,19 @@ pub(in crate::archive) struct Edge<'a> {
     head: Option<&'a SegmentHead>,
 }
 
+impl Edge<'_> {
+    /// Returns `true` if a rival among `others`, which must be sorted, takes precedence.
+    fn is_outranked<'b>(
+        &self,
+        others: impl Iterator<Item = &'b Edge<'b>>,
+        is_rival: impl Fn(&SegmentHead) -> bool,
+    ) -> bool {
+        let started = others.take_while(|other| other.first <= self.last);
+        let mut pairs = started.filter_map(|other| other.head.zip(self.head));
+        pairs.any(|(other, own)| is_rival(other) && outranks(other, own))
+    }
+}
+
 impl<'a> From<&'a SegmentHead> for Edge<'a> {
     fn from(head: &'a SegmentHead) -> Self {
         Self { first: head.first, last: head.last, head: Some(head) }
@@ -87,8 +101,10 @@ impl Chain {
 /// Selects the edges that lead from revision `base` to `to`, or as far as possible. `edges` must be
 /// sorted by first revision.
 ///
-/// An edge that provably continues the chain is preferred, and then the longest one. An edge whose
-/// starting position differs from the chain's belongs to another history, and is never selected.
+/// An edge is avoided if another one outranks it in the revisions that it would provide, but no
+/// short segment displaces one that provably continues the chain. Otherwise, such an edge is
+/// preferred, and then the longest one. An edge whose starting position differs from the chain's
+/// belongs to another history, and is never selected.
 pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: Revision) -> Chain {
     // The edges that end at `base` show which history it belongs to.
     let before = edges.iter().take_while(|edge| edge.first <= base);
@@ -103,13 +119,18 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
         started.extend(std::iter::from_fn(|| remaining.next_if(|(_, edge)| edge.first <= next)));
         started.retain(|(_, edge)| edge.last >= next);
 
+        let later = edges.get(edges.partition_point(|edge| edge.first <= next)..);
         let joins = started.iter().filter_map(|&(index, edge)| {
             let start = edge.head.and_then(SegmentHead::start_position);
             let matches = start.and_then(|start| is_among(&start, passed.get(&start.revision)?));
             let is_proved = matches == Some(true) && edge.first == next;
-            (matches != Some(false)).then_some(((is_proved, edge.last, index), edge, start))
+            let is_rival = |other: &SegmentHead| !is_proved || other.kind == SegmentKind::Pack;
+            let leads_later = !edge.is_outranked(later.unwrap_or_default().iter(), is_rival);
+            let leads_now = !edge.is_outranked(started.iter().map(|(_, other)| *other), is_rival);
+            let rank = (leads_later, leads_now, is_proved, edge.last, index);
+            (matches != Some(false)).then_some((rank, edge, start))
         });
-        let Some(((_, _, index), edge, start)) = joins.max_by_key(|(rank, ..)| *rank) else {
+        let Some(((.., index), edge, start)) = joins.max_by_key(|(rank, ..)| *rank) else {
             break;
         };
 

@@ -1,7 +1,7 @@
 //! Gathers the evidence that places a stored snapshot on a timeline, the cheapest first.
 
 use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
-use etcdr_schemas::lineage::State;
+use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
@@ -32,6 +32,14 @@ impl Timeline {
             let newest = cache.snapshots()?.ids.first().unwrap_or(id);
             UncachedObjects::collect_all([earlier, newest].map(|id| cache.manifest(id)))?;
             (findings.earlier, findings.later) = (cache.state(earlier)?, cache.state(newest)?);
+            // A snapshot with the same data stands in for a first snapshot that has been pruned.
+            let start = self.base_snapshot.revision();
+            let shows_break = |it: &&State| {
+                it.revision == start
+                    && self.place(it, start).is_proved()
+                    && relate(state, it).is_break()
+            };
+            findings.earlier = findings.earlier.or(findings.later.filter(shows_break));
         }
         Ok(self.archived(None).place(state, up_to, findings))
     }

@@ -64,8 +64,19 @@ pub(in crate::archive) fn restorable_ranges(
     let mut snapshots = cache.snapshots()?.ids.clone();
     snapshots.retain(|id| revisions.contains(&id.revision()));
     let timeline = &with_proved_continuation(cache, timeline)?;
-    find_ranges(timeline, &snapshots, heads.into_iter().flatten(), |id| {
-        Ok(first_base(cache, timeline, [id], Placement::is_possible)?.is_some())
+    let heads = heads.into_iter().flatten();
+    let first = timeline.base_snapshot;
+    let start = cache.snapshots()?.ids.contains(&first).then_some(first.revision());
+    find_ranges(timeline, &snapshots, heads.clone(), |id| {
+        let is_base =
+            |is_enough| first_base(cache, timeline, [id], is_enough).map(|it| it.is_some());
+        // Without records to compare, a restore rejects a snapshot that the timeline had passed.
+        let has_records =
+            start == Some(id.revision()) || heads.clone().any(|head| head.first <= id.revision());
+        Ok(is_base(Placement::is_possible)?
+            && (has_records
+                || is_base(Placement::is_proved)?
+                || !timeline.had_passed(cache, id)?))
     })
 }
 

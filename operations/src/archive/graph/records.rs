@@ -12,6 +12,7 @@ use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
 
 use super::CacheQueryResult;
+use super::rivals::replace_outranked;
 use super::timelines::Timeline;
 use crate::backup_cache::{
     ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
@@ -153,9 +154,11 @@ fn newest_records(
         segment.first <= up_to && can_decrypt && !cache.damaged_segments.contains(segment.key())
     };
 
-    let segments = cache.segments_around(timeline.id, up_to..=up_to)?;
-    let segments = segments.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS).collect();
-    let segments = furthest_first(cache, segments, up_to)?.into_iter();
+    let listed = cache.segments_around(timeline.id, up_to..=up_to)?;
+    let segments = listed.iter().rev().filter(is_usable).take(MAX_SEGMENT_READS).collect();
+    let segments = furthest_first(cache, segments, up_to)?;
+    let segments = replace_outranked(cache, &listed, &segments, up_to)?;
+    let segments = segments.iter();
     for (index, segment) in segments.clone().enumerate() {
         if index == 1 {
             // Few keys change, so the other segments are likely to be needed too.

@@ -10,12 +10,13 @@ use etcdr_schemas::{Revision, SnapshotId};
 use super::CacheQueryResult;
 use super::base_snapshots::{Candidates, find_base_snapshot};
 use super::recovery_point::{MomentName, NextChange};
+use super::rivals::{is_contradicted, segments_containing_revision};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
 use crate::backup_cache::{
-    ALL_REVISIONS, CachedRead, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects,
-    is_corruption, is_unavailable,
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
+    is_unavailable,
 };
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
@@ -33,9 +34,6 @@ const LIKELY_SEGMENTS: usize = 5;
 
 /// The maximum number of overlapping segments through which a time is followed.
 const MAX_OVERLAPPING_SEGMENTS: usize = 16;
-
-/// The maximum number of earlier segments that are searched for one that spans those after it.
-const MAX_SPANNED_SEGMENTS: usize = 256;
 
 /// The segment kinds in search order. Merged segments come first because they cover more revisions.
 const SEGMENT_KIND_SEARCH_ORDER: [SegmentKind; 2] = [SegmentKind::Pack, SegmentKind::Live];
@@ -126,10 +124,30 @@ fn search_segments(
 
     let mut reached = None::<TimedRevision>;
     for (segment, head) in pack.into_iter().chain(last_started_segment(cache, short, time)?) {
-        let candidate = revision_in_segment(cache, segment, head, time)?;
+        let mut candidate = revision_in_segment(cache, segment, head, time)?;
+        if reached.is_none_or(|reached| reached.0 < candidate.0)
+            && may_be_outranked(cache, segment, packs, candidate.0)?
+            && is_contradicted(cache, (segment, head), candidate.0)?
+        {
+            candidate = (Revision(head.first.0.saturating_sub(1)), None);
+        }
         reached = reached.filter(|reached| reached.0 >= candidate.0).or(Some(candidate));
     }
     Ok(reached)
+}
+
+/// Returns `false` if the listing `packs` shows that only `segment` can provide `revision`.
+fn may_be_outranked(
+    cache: &ClusterBackupCache,
+    segment: &ListedSegment,
+    packs: &[ListedSegment],
+    revision: Revision,
+) -> Result<bool, UncachedObjects> {
+    if segment.kind == SegmentKind::Pack {
+        return Ok(!cache.is_merged(segment)?);
+    }
+    let Some(pack) = packs.iter().rfind(|pack| pack.first <= revision) else { return Ok(false) };
+    Ok(cache.segment_header(pack)?.as_ref().is_ok_and(|head| head.last >= revision))
 }
 
 /// Returns the snapshot from `time`, or the last earlier one with a revision after `after`, with
@@ -370,9 +388,13 @@ fn revision_receive_time(
             }
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
-                let own = times.change_at_revision(revision).zip(head.as_ref().ok());
-                let own = own.map(|(change, head)| (change, (segment, head)));
-                received = received.filter(|(change, _)| !change.late).or(own);
+                if received.as_ref().is_none_or(|(change, _)| change.late)
+                    && let Some((change, head)) =
+                        times.change_at_revision(revision).zip(head.as_ref().ok())
+                    && !is_contradicted(cache, (&segment, head), revision)?
+                {
+                    received = Some((change, (segment, head)));
+                }
             }
         }
     }
@@ -382,33 +404,4 @@ fn revision_receive_time(
         (None, Some(error)) => Err(error.into()),
         (None, None) => Ok(RevisionReceiveTime::Missing),
     }
-}
-
-/// Returns the segments that may contain `revision`: the last merged and short ones that start by
-/// then, or else earlier ones that span those.
-fn segments_containing_revision(
-    cache: &ClusterBackupCache,
-    history: HistoryId,
-    revision: Revision,
-) -> Result<Vec<(ListedSegment, &CachedRead<SegmentHead>)>, UncachedObjects> {
-    let listed = cache.segments_around(history, revision..=revision)?;
-    let started = listed.iter().rev().filter(|segment| segment.first <= revision);
-    let containing = |candidates: Vec<&ListedSegment>| {
-        let read = |segment: &ListedSegment| Ok((segment.clone(), cache.segment_header(segment)?));
-        let mut segments = UncachedObjects::collect_all(candidates.into_iter().map(read))?;
-        segments.retain(|(_, head)| {
-            head.as_ref().map_or_else(|error| is_unavailable(error), |head| head.last >= revision)
-        });
-        Ok::<_, UncachedObjects>(segments)
-    };
-
-    let last_started = |kind| started.clone().find(|segment| segment.kind == kind);
-    let last =
-        containing(SEGMENT_KIND_SEARCH_ORDER.into_iter().filter_map(last_started).collect())?;
-    if !last.is_empty() {
-        return Ok(last);
-    }
-    let mut earlier = containing(started.take(MAX_SPANNED_SEGMENTS).collect())?;
-    earlier.retain(|(_, head)| head.is_ok());
-    Ok(earlier)
 }

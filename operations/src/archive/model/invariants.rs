@@ -26,6 +26,7 @@ use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 // The cases that the stored evidence cannot decide.
 
+const LATE_END: &str = "undecidable: a listing cannot compare a late segment of another history";
 const NO_POSITION: &str = "undecidable: a segment of an older version has no position";
 const OLD_WRITER: &str = "undecidable: an older version did not record what it saw";
 const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
@@ -35,7 +36,6 @@ const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none foll
 // The cases that the product decides without evidence that may exist.
 
 const MISDATED_SNAPSHOT: &str = "limit: `latest` follows the times of snapshots, and one is wrong";
-const LATE_RIVAL: &str = "limit: a late segment of another history has entered a timeline";
 const MISDATED_CHANGE: &str = "limit: times show which timeline went on, and one is wrong";
 
 const STATE_EXISTED: &str = "1: every plan yields a state that existed";
@@ -84,13 +84,6 @@ impl Trial {
     }
 
     pub(super) fn step(&mut self, step: Step) -> Verdict {
-        let verdict = self.apply_and_check(step);
-        let is_spliced = verdict.as_ref().is_err_and(|fault| fault.rule == STATE_EXISTED);
-        let has_rival = self.world.store.uploads.has_mixed_histories;
-        self.excuse(verdict, &[(has_rival && !is_spliced, LATE_RIVAL)])
-    }
-
-    fn apply_and_check(&mut self, step: Step) -> Verdict {
         let version = self.world.store.version;
         let is_upkeep = matches!(step, Step::Prune(_) | Step::Copy | Step::CopyRecent);
         let before = is_upkeep.then(|| self.restorable_points());
@@ -239,6 +232,12 @@ impl Trial {
             || self.world.store.snapshots().any(|snapshot| snapshot.host.is_old)
     }
 
+    /// Returns `true` if a late segment has met another history where an older version has written.
+    fn has_unranked_rivals(&self, history: HistoryId) -> bool {
+        self.world.store.uploads.late_rivals.iter().any(|(own, ..)| *own == history)
+            && self.facts.timelines_by_revision.contains(&history)
+    }
+
     /// Restores a pinned name, which must mean the same state as before.
     fn check_pinned(
         &mut self,
@@ -295,8 +294,12 @@ impl Trial {
                         let is_by_revision = self.facts.timelines_by_revision.contains(history);
                         let is_foreign =
                             is_foreign_to_expired(&self.world.store, *history, range.base);
-                        let excuses =
-                            [(is_by_revision, NO_POSITION), (is_foreign, UNCOMPARED_BASE)];
+                        let is_late = is_in_late_end(&self.world.store, (*history, revision));
+                        let excuses = [
+                            (is_by_revision, NO_POSITION),
+                            (is_foreign, UNCOMPARED_BASE),
+                            (is_late, LATE_END),
+                        ];
                         self.excuse(verdict, &excuses)?;
                         last = None;
                     }
@@ -405,9 +408,10 @@ impl Trial {
                 self.meanings.remove(&point);
                 continue;
             }
-            require(is_kept || !is_recent, "3: the retention period is kept", || {
+            let verdict = require(is_kept || !is_recent, "3: the retention period is kept", || {
                 format!("@r{}@{}: {restored:?}", point.1, point.0)
-            })?;
+            });
+            self.excuse(verdict, &[(self.has_unranked_rivals(point.0), NO_POSITION)])?;
         }
         Ok(())
     }
@@ -509,7 +513,9 @@ impl Trial {
 
         let serving = self.facts.serving().unwrap_or(&latest.data).clone();
         for name in alarms.into_iter().chain(forks) {
-            let history = name.parse().ok().and_then(|it: SnapshotName| it.timeline());
+            let point =
+                name.parse().ok().and_then(|it: SnapshotName| it.timeline().zip(it.revision()));
+            let history = point.map(|(history, _)| history);
             let is_by_revision =
                 history.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
             let advised = match self.existed(restore_printed(&self.world.store, &name))? {
@@ -517,7 +523,8 @@ impl Trial {
                 Err(why) => {
                     let verdict =
                         require(why.is_empty(), "4: advice works", || format!("{name}: {why}"));
-                    self.excuse(verdict, &[(is_by_revision, NO_POSITION)])?;
+                    let is_late = point.is_some_and(|it| is_in_late_end(&self.world.store, it));
+                    self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_late, LATE_END)])?;
                     continue;
                 }
             };
@@ -529,7 +536,11 @@ impl Trial {
                 format!("{name} is {advised:?}, which {serving:?} includes")
             });
             let store = &self.world.store;
-            let excuses = [(is_old, OLD_WRITER), (has_misdated_snapshot(store), MISDATED_SNAPSHOT)];
+            let excuses = [
+                (is_old, OLD_WRITER),
+                (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
+                (history.is_some_and(|it| self.has_unranked_rivals(it)), NO_POSITION),
+            ];
             self.excuse(verdict, &excuses)?;
         }
         Ok(())
@@ -542,12 +553,15 @@ impl Trial {
         self.reported.iter().filter_map(restore).collect()
     }
 
-    fn check_reported(&self, before: &BTreeMap<(HistoryId, Revision), Data>) -> Verdict {
+    fn check_reported(&mut self, before: &BTreeMap<(HistoryId, Revision), Data>) -> Verdict {
         before.iter().try_for_each(|(point @ (history, revision), data)| {
             let after = restore_pinned(&self.world.store, *point).map(|it| it.data);
-            require(after.as_ref().ok() == Some(data), "5: a late upload loses nothing", || {
-                format!("@r{revision}@{history} was {data:?} and is {after:?}")
-            })
+            let verdict = require(
+                after.as_ref().ok() == Some(data),
+                "5: a late upload loses nothing",
+                || format!("@r{revision}@{history} was {data:?} and is {after:?}"),
+            );
+            self.excuse(verdict, &[(self.has_unranked_rivals(*history), NO_POSITION)])
         })
     }
 }
@@ -563,6 +577,14 @@ fn is_foreign_to_expired(store: &Store, history: HistoryId, base: SnapshotId) ->
     !base.state.timeline_checks.iter().any(is_lacked)
         && segments.iter().all(|it| !it.end.includes(&base.etcd.data))
         && written.any(|at| store.now - at >= KEEP)
+}
+
+/// Returns `true` if only a late segment of another history has the revision of `point`.
+fn is_in_late_end(store: &Store, (history, revision): (HistoryId, Revision)) -> bool {
+    let mut containing = store.segments_of(history);
+    containing.retain(|it| (it.head.first..=it.head.last).contains(&revision));
+    !containing.is_empty()
+        && containing.iter().all(|it| store.uploads.late_rivals.contains(&it.key()))
 }
 
 /// Returns `true` if no later timeline has the same cluster ID.

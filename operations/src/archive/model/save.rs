@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
 
 use super::etcd::Etcd;
 use super::store::{Host, Segment, Snapshot, Store};
-use crate::backup::member_records::RecordComparison;
+use crate::backup::member_records::{RecordComparison, first_difference};
 use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 
 /// The number of matching records that a save takes for proof.
@@ -81,8 +81,10 @@ fn observe(store: &Store, etcd: &Etcd, history: HistoryId) -> TimelineObservatio
 
 /// Returns what a watch shows about `segments`, which are sorted and have not been compacted.
 pub(super) fn compare(etcd: &Etcd, segments: &[&Segment]) -> RecordComparison {
-    if let Some(other) = segments.iter().find(|it| !etcd.data.includes(&it.end)) {
-        return RecordComparison::Different { first: other.head.first, archived_from: MemberId(1) };
+    let compared: Vec<_> =
+        segments.iter().map(|it| (&it.head, etcd.data.includes(&it.end))).collect();
+    if let Some(other) = first_difference(&compared) {
+        return RecordComparison::Different { first: other.first, archived_from: MemberId(1) };
     }
     let Some(end) = segments.iter().map(|it| it.head.last).max() else {
         return RecordComparison::Impossible;

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use etcdr_repository::precedence::sent_header;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{
     HistoryBeginning, HistoryId, Position, RowSum, SegmentHead, SegmentKind,
@@ -66,7 +67,8 @@ impl Spool {
             };
             uploaded.has_conflict |= decision == SpoolDecision::Conflict;
             if let Some(kind) = free_kind {
-                if !store.upload_segment(with_kind(&file, kind))? {
+                let head = sent_header(&file.head, kind, store.now + host.clock_error);
+                if !store.upload_segment(Segment { head, ..file.clone() })? {
                     taken_keys.push(kind);
                     continue;
                 }

@@ -6,10 +6,11 @@ use etcdr_schemas::stream::TimelineAnswer;
 
 use super::etcd::Data;
 use super::invariants::{Trial, alarms, fork_alarms, lineages};
-use super::restore::{Failure, restore_now, restore_printed};
+use super::restore::{Failure, restore_now, restore_point, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
 use super::world::World;
+use crate::archive::{MomentName, SearchScope};
 
 /// Applies `steps`, and checks the invariants after each of them without any exception.
 #[track_caller]
@@ -459,4 +460,155 @@ fn late_uploads_overwrite_nothing_without_conditional_writes() {
         assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{stall:?}");
         assert_eq!(world.store.records().len(), 1, "{stall:?}");
     }
+}
+
+#[test]
+fn late_upload_from_another_history_changes_no_archived_state() {
+    let stall = [Run(0), Split, Write(0, 3), StallAfter(0), Run(0)];
+    let rollback = [Run(0), Write(0, 3), StallAfter(0), Run(0), Stop(0), Break(RevertDisk)];
+    let merged = [Write(1, 3), Run(1), Merge(1)];
+    tell_each(&[
+        ("a merge has freed its key", &[&stall, &merged, &[Deliver(0)]]),
+        ("after a rollback", &[&rollback, &merged, &[Deliver(0)], &more(1)]),
+        ("a save compares it", &[&stall, &merged, &[Deliver(0), Save(1)]]),
+        ("its writer returns", &[&stall, &merged, &more(1), &[Deliver(0), EndSplit(1), Run(0)]]),
+        (
+            "it precedes the records that place a snapshot",
+            &[&stall, &merged, &[Write(1, 2), Save(1), Deliver(0)], &more(1)],
+        ),
+        (
+            "an older version has sent it",
+            &[&[Run(0), SwitchVersion(0)], &stall[1..], &merged, &[Deliver(0)]],
+        ),
+        (
+            "it overlaps the timeline, and comes from a spool",
+            &[
+                &[Run(0), Write(0, 1), Run(1), CopyDisk, Split, CutOff(0), Write(0, 3), Run(0)],
+                &[Write(1, 3), StallAfter(0), Run(2), Reconnect(0), StallAfter(0), Run(0), Run(2)],
+                &[Deliver(0), Deliver(0)],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn late_upload_that_goes_beyond_another_history_is_refused() {
+    let mut world = World::new();
+    let steps = [
+        &[Run(0), Split, Write(0, 8), StallAfter(0), Run(0)][..],
+        &[Write(1, 2), Run(1), Merge(1), Deliver(0)],
+    ];
+    steps.concat().into_iter().for_each(|step| world.apply(step));
+
+    let restore = |name| restore_printed(&world.store, name);
+    assert_eq!(restore("@r3@0000000000000001-0000").unwrap().data, world.sides[1].data);
+    assert!(matches!(restore("@r9@0000000000000001-0000"), Err(Failure::Refused(_))));
+    assert!(matches!(restore_now(&world.store), Err(Failure::Refused(_))));
+}
+
+#[test]
+fn time_is_not_resolved_by_a_late_upload_from_before_a_rollback() {
+    let before = [Run(0), Write(0, 3), StallAfter(0), Run(0), Stop(0)];
+    let after = [Break(RevertDisk), Write(1, 5), Run(1), Merge(1), Deliver(0)];
+    let time = MomentName::At(tell(&[&before]).store.now);
+    let world = tell(&[&before, &after]);
+    let restored = restore_point(&world.store, time, SearchScope::Cluster(None)).unwrap();
+    assert_eq!(restored.data, Data::default());
+}
+
+#[test]
+fn segment_of_an_older_agent_that_is_two_merges_behind_is_found() {
+    let mut world = World::new();
+    let steps = [
+        &[SwitchVersion(1), Run(1), Write(0, 1), Run(2), Merge(2)][..],
+        &[Write(0, 2), Run(2), Merge(2)],
+        &more(1).repeat(2),
+    ];
+    steps.concat().into_iter().for_each(|step| world.apply(step));
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+#[test]
+fn late_merge_of_an_older_agent_hides_no_segment() {
+    tell(&[
+        &[Run(0), SwitchVersion(1), StallAfter(0), Write(0, 1), Run(2), Write(0, 5), Run(1)],
+        &[Stop(1), Deliver(0), StallAfter(1), Write(0, 1), Run(1), Merge(1), StallAfter(0)],
+        &[Write(0, 8), Run(1), Run(2), Deliver(0)],
+    ]);
+}
+
+#[test]
+fn late_timeline_record_hides_no_state() {
+    tell_each(&[
+        (
+            "the other side has saved since, and the first snapshot is pruned",
+            &[
+                &[IgnoreConditions, Write(0, 3), Split, Write(1, 2), Run(1), Run(0), StallAfter(4)],
+                &[Run(1), Run(0), EndSplit(1), Save(0), WaitDays(10), Prune(2)],
+            ],
+        ),
+        (
+            "a wrong clock dates it before the last snapshot",
+            &[
+                &[Run(2), WaitDays(10), Write(0, 2), Save(0), Prune(1), SetClock(0, -120)],
+                &[StallAfter(1), Run(0), Break(RevertDisk), Run(0), Deliver(0)],
+            ],
+        ),
+    ]);
+}
+
+#[test]
+fn listing_omits_changes_whose_only_base_a_restore_rejects() {
+    let misdated = [SetClock(1, 120), Write(0, 5), Save(1), Run(0)];
+    let spooled = [Write(0, 20), CompactKeeping(0, 2), StallAfter(0), Run(0)];
+    let pruned = [WaitDays(10), Save(0), Prune(1), Run(0)];
+    tell_each(&[
+        ("within the timeline", &[&[Run(0)], &misdated, &spooled, &pruned]),
+        ("at its start", &[&[HotKeys], &misdated, &spooled, &pruned]),
+    ]);
+}
+
+#[test]
+fn end_that_a_spool_adds_to_a_much_earlier_timeline_is_kept() {
+    tell(&[
+        &[NoHashes, Write(0, 20), CompactKeeping(0, 2), StallAfter(0), Run(1), Run(0), CopyDisk],
+        &[Split, Write(0, 8), StallAfter(0), Run(0), Write(2, 8), Run(2), Write(1, 2), Run(1)],
+        &[EndSplit(1), Write(0, 5), Run(0), WaitDays(10), CopyRecent],
+    ]);
+}
+
+#[test]
+fn changes_expire_after_the_cluster_has_returned_to_an_earlier_lineage() {
+    tell(&[
+        &[Write(0, 5), Run(0), Break(DiskComesBack), Write(0, 5), Run(0), Break(DiskComesBack)],
+        &[Run(0), Write(0, 5), Run(0), Write(0, 8), CompactKeeping(0, 2), StallAfter(0), Run(1)],
+        &[WaitDays(10), Save(0), Prune(2)],
+    ]);
+}
+
+#[test]
+fn loss_of_data_that_the_cluster_has_is_not_called_proved() {
+    tell_each(&[
+        (
+            "only a compaction is lost",
+            &[
+                &[HotKeys, Write(0, 20), CopyDisk, Compact(0), Save(0)],
+                &[Break(RevertDisk), Write(0, 2), Save(0)],
+            ],
+        ),
+        (
+            "a wrong clock dates a change before the restore",
+            &[
+                &[Write(0, 20), Run(0), CopyDisk, SetClock(1, -2), Break(StockRestore)],
+                &[StallAfter(0), Run(0), Write(1, 1), Run(1)],
+            ],
+        ),
+        (
+            "an answer is repeated across a break that left no evidence",
+            &[
+                &[HotKeys, Run(0), CopyDisk, Split, Write(0, 20), Run(0), Write(1, 20), Save(1)],
+                &[EndSplit(0), Write(0, 5), CompactKeeping(0, 20), Save(0)],
+            ],
+        ),
+    ]);
 }

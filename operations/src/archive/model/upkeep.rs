@@ -85,7 +85,7 @@ pub(super) fn copy(source: &Store, since: Option<DateTime<Utc>>) -> Store {
     let mut target = Store::new(source.now);
     target.version = source.version;
     target.uploads.ignores_conditions = source.uploads.ignores_conditions;
-    target.uploads.has_mixed_histories = source.uploads.has_mixed_histories;
+    target.uploads.late_rivals.clone_from(&source.uploads.late_rivals);
     target.holds.clone_from(&source.holds);
     source.snapshots().filter(is_wanted).for_each(|snapshot| target.put_snapshot(snapshot.clone()));
     for (history, record) in source.records() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
+use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, precedence};
 use etcdr_schemas::stream::{HistoryId, Position, SegmentHead, SegmentKind};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -152,6 +152,7 @@ async fn read_range(
     };
     match head {
         Err(error) if error.is_permanent() => Ok(None),
+        Ok(head) if !precedence::is_merged(&head) => Ok(None),
         head => {
             head.map(|head| Some((MergedRange::new(&head, pack.modified), positions_of(&head))))
         }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use etcdr_repository::precedence::{outranks, overlap};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{Position, RowSum, SegmentHead, SegmentKind};
 
@@ -138,7 +139,7 @@ impl Comparison {
         let mut heads: Vec<_> = stored.iter().collect();
         heads.sort_by_key(|head| head.first);
 
-        let mut equal = Vec::new();
+        let mut matching = Vec::new();
         let mut conflicts = Vec::new();
         // The stored positions at revisions where the trail has none, under the trail's anchor,
         // with the first revision of the segments that lead there.
@@ -159,12 +160,21 @@ impl Comparison {
             let Some((first, start)) = chained.or(start) else { continue };
             let end = start.advance(head.last, head.sum);
             match own.at(head.last) {
-                Some(own_end) if own_end == end => equal.push((first, head.last)),
+                Some(own_end) if own_end == end => matching.push((first, *head)),
                 Some(_) => conflicts.push(head.last),
                 None => drop(unmatched.insert(head.last, (first, end))),
             }
         }
 
+        // The writer's own upload may have arrived late, next to the segments that readers use.
+        let is_outranked = |head: &SegmentHead| {
+            let is_matching = |other: &SegmentHead| {
+                matching.iter().any(|(first, it)| *first <= other.first && it.last == other.last)
+            };
+            heads.iter().any(|other| outranks(other, head) && !is_matching(other))
+        };
+        let proving = matching.iter().filter(|(_, head)| !is_outranked(head));
+        let mut equal: Vec<_> = proving.map(|(first, head)| (*first, head.last)).collect();
         equal.sort_unstable();
         Self {
             equal: contiguous_ranges(equal),
@@ -192,10 +202,22 @@ impl Comparison {
             return SpoolDecision::Unproved { needs_more: last > own.end.revision };
         }
 
-        // Readers list short segments only from the start of the last merged one, and older ones
-        // take the short segment that starts last for the end. Neither overlooks a merged segment.
+        // Readers list short segments only from the start of the last merged one, and expect them
+        // not to overlap. They overlook nothing under the key of a merged segment.
+        let overlaps = stored.iter().any(|head| overlap(head, file));
+        SpoolDecision::Upload(if overlaps { SegmentKind::Pack } else { SegmentKind::Live })
+    }
+}
+
+impl SpoolDecision {
+    /// Returns the decision for a `file` whose header should not change. It keeps the key of a
+    /// short segment, unless a stored one starts within it, so that readers could overlook it.
+    pub(super) fn keeping_header(self, file: &SegmentHead, stored: &[SegmentHead]) -> Self {
         let is_hidden = stored.iter().any(|head| (file.first..=file.last).contains(&head.first));
-        SpoolDecision::Upload(if is_hidden { SegmentKind::Pack } else { SegmentKind::Live })
+        match self {
+            Self::Upload(_) if !is_hidden => Self::Upload(SegmentKind::Live),
+            decision => decision,
+        }
     }
 }
 
@@ -276,7 +298,7 @@ mod tests {
             ("inside the other side's", &[new(West, 8, 30)], AHEAD, AHEAD),
             ("its beginning", &[new(East, 8, 10)], Upload(Pack), Upload(Pack)),
             ("its middle", &[new(East, 10, 11)], Upload(Pack), Upload(Pack)),
-            ("an overlap", &[new(East, 2, 9)], Upload(Live), Upload(Live)),
+            ("an overlap", &[new(East, 2, 9)], Upload(Pack), Upload(Pack)),
             ("the other side", &[new(West, 8, 12)], Conflict, Conflict),
             ("the other side, shorter", &[new(West, 8, 10)], Conflict, Upload(Pack)),
             ("the other side, by an older agent", &[old(West, 8, 15)], Conflict, UNKNOWN),
@@ -292,6 +314,22 @@ mod tests {
             assert_eq!(decide(false, false), expected, "{name}");
             assert_eq!(decide(true, false), expected_if_old, "{name}, older spool");
             assert!(matches!(decide(false, true), Delete | Conflict), "{name}");
+        }
+    }
+
+    #[test]
+    fn own_late_upload_does_not_prove_that_the_timeline_has_a_spooled_segment() {
+        let file = head((East, Some(1), 8, 12));
+        let own = trail(East, &[(8, 12)], false);
+        let cases = [
+            (East, 10, SpoolDecision::Delete),
+            (West, 10, SpoolDecision::Conflict),
+            (West, 20, SpoolDecision::Unproved { needs_more: true }),
+        ];
+        for (side, last, expected) in cases {
+            let merged = SegmentHead { kind: Pack, ..head((side, Some(1), 8, last)) };
+            let actual = decide_spooled(&file, &own, &[merged, file.clone()], false);
+            assert_eq!(actual, expected, "{side:?} {last}");
         }
     }
 

@@ -242,7 +242,7 @@ impl SegmentSpool {
 
     /// Moves spooled segments to the repository for as long as the storage backend accepts them.
     /// `later` are the changes that follow them, or `None` if no more can arrive. The signer of
-    /// `repository` signs a segment that is stored under another key.
+    /// `repository` signs each header again.
     ///
     /// # Errors
     /// Returns [`Error::NoBase`] if the timeline is left with a gap, because a file is unreadable
@@ -335,8 +335,11 @@ impl SegmentSpool {
         for index in 0..count {
             let Some(segment) = self.read_oldest()? else { return Ok(NextStep::Pause) };
             let head = segment.head();
-            let decision =
+            let mut decision =
                 comparison.decide_spooled(head, &own, &stored, forks.follows_conflict(head));
+            if segment.would_lose_signature(repository.signer()) {
+                decision = decision.keeping_header(head, &stored);
+            }
             if decision == (SpoolDecision::Unproved { needs_more: true }) {
                 if !is_whole_spool && index > 0 {
                     return Ok(NextStep::CompareAgain);
@@ -432,10 +435,9 @@ impl SegmentSpool {
 
         let is_stored = match free_kind {
             _ if decision == SpoolDecision::Delete => Some(true),
-            Some(SegmentKind::Live) => self.attempts.write_segment(repository, &segment).await?,
-            Some(SegmentKind::Pack) => {
-                let pack = segment.into_pack(repository.signer())?;
-                self.attempts.write_segment(repository, &pack).await?
+            Some(kind) => {
+                let sent = segment.into_sent(kind, now, repository.signer())?;
+                self.attempts.write_segment(repository, &sent).await?
             }
             None => {
                 let store = Box::pin(forks.store(segment, differs, now));
@@ -551,13 +553,15 @@ fn decode_sums(bytes: &[u8], head: &SegmentHead) -> Option<RevisionSums> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::ops::RangeInclusive;
 
     use SegmentKind::{Live, Pack};
-    use etcdr_repository::{Location, StoreOptions};
+    use etcdr_repository::{Location, SigningKey, StoreOptions, sign};
 
     use super::*;
     use crate::archive::reading::joins::fixtures::{Side, head};
+    use crate::archive::retention::merged::delete_merged_segments;
     use crate::archive::writing::changes::MvccRecordBuffer;
 
     /// The records of the spool's history, and of another one. Both start after revision 9.
@@ -566,7 +570,14 @@ mod tests {
 
     type Segment = (u8, SegmentKind, RangeInclusive<u8>);
 
-    async fn seal((side, kind, revisions): Segment) -> (SealedSegment, RevisionSums) {
+    async fn seal(segment: Segment) -> (SealedSegment, RevisionSums) {
+        seal_with(segment, None).await
+    }
+
+    async fn seal_with(
+        (side, kind, revisions): Segment,
+        key: Option<&SigningKey>,
+    ) -> (SealedSegment, RevisionSums) {
         let mut start = Trail::new(Position::anchored_at(Revision(9)));
         let earlier = MvccRecordBuffer::from_leased_puts(10..=*revisions.start() - 1, side);
         start.extend(earlier.revision_sums());
@@ -575,7 +586,7 @@ mod tests {
 
         let rows = MvccRecordBuffer::from_leased_puts(revisions, side);
         let sums = rows.revision_sums();
-        (rows.into_segment(head, String::new(), None, None).await.unwrap(), sums)
+        (rows.into_segment(head, String::new(), None, key).await.unwrap(), sums)
     }
 
     /// Returns the first revisions of the segments of the timeline, and of each fork with whether
@@ -698,6 +709,40 @@ mod tests {
             }
             assert!(spool.is_empty());
             assert_eq!(list(&repository).await, (vec![10], forks));
+        }
+    }
+
+    #[tokio::test]
+    async fn spooled_segment_under_a_merged_key_replaces_no_short_segment() {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = empty_repository().await;
+        repository.write_segment(&seal((OWN, Live, 10..=12)).await.0).await.unwrap();
+        let (segment, sums) = seal((OWN, Live, 10..=13)).await;
+        assert!(open(dir.path()).push(&segment, &sums));
+        open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
+
+        let SegmentHead { cluster, history, .. } = segment.head();
+        let packs = repository.segments_of(cluster, *history, Pack).await.unwrap();
+        let (timeline, pack) = ((cluster, *history), (&packs[0], Revision(13)));
+        delete_merged_segments(&repository, timeline, pack, &BTreeMap::new()).await.unwrap();
+        assert_eq!(list(&repository).await, (vec![10, 10], vec![]));
+    }
+
+    #[tokio::test]
+    async fn upload_without_the_signing_key_keeps_the_signature() {
+        let key = SigningKey::parse(&sign::generate().unwrap().secret_file, "a test").unwrap();
+        for (key, kind) in [(Some(&key), Live), (None, Pack)] {
+            let dir = tempfile::tempdir().unwrap();
+            let repository = empty_repository().await;
+            repository.write_segment(&seal((OWN, Live, 10..=12)).await.0).await.unwrap();
+            let (segment, sums) = seal_with((OWN, Live, 12..=15), key).await;
+            assert!(open(dir.path()).push(&segment, &sums));
+            open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
+
+            let SegmentHead { cluster, history, .. } = segment.head();
+            let listed = repository.segments(cluster, *history).await.unwrap();
+            let stored = repository.segment_head(&listed[1]).await.unwrap();
+            assert_eq!((stored.kind, stored == *segment.head()), (kind, key.is_some()));
         }
     }
 

@@ -13,7 +13,7 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision};
 
 use super::placement::Trail;
-use crate::archive::graph::coverage;
+use crate::archive::graph::chains::competing_segments;
 use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The number of intervals that a standby may need to notice or write a segment.
@@ -71,7 +71,7 @@ pub(super) async fn read_headers_around(
     let after = Revision(own.end().revision.0.saturating_add(1));
     let heads = BackupCacheLoader::decide(repository, cluster, |cache| {
         let listed = cache.segments_around(history, before..=after)?;
-        let candidates = listed.get(coverage::candidate_segments(&listed, before, after));
+        let candidates = listed.get(competing_segments(cache, &listed, before, after)?);
         let candidates = candidates.unwrap_or_default().iter();
         UncachedObjects::collect_all(
             candidates.map(|segment| Ok(cache.segment_header(segment)?.as_ref().ok().cloned())),

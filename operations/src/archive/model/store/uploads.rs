@@ -50,9 +50,9 @@ pub(in crate::archive::model) struct Uploads {
     pub(in crate::archive::model) ignores_conditions: bool,
     /// The number of requests that succeed before one stalls.
     pub(in crate::archive::model) stalls_after: Option<usize>,
-    /// Whether a late segment has taken a free key in a timeline that another history had continued
-    /// meanwhile. A conditional write does not prevent that either.
-    pub(in crate::archive::model) has_mixed_histories: bool,
+    /// The late segments that have taken a free key in a timeline that another history had
+    /// continued meanwhile. A conditional write does not prevent that either.
+    pub(in crate::archive::model) late_rivals: Vec<SegmentKey>,
     stalled: Vec<Request>,
     votes: BTreeMap<Key, BTreeMap<Vote, Object>>,
 }
@@ -99,9 +99,9 @@ impl Store {
 
         let is_created = !self.has(key) && chosen.sha256() == sha256;
         if !self.has(key) {
-            let is_foreign = !is_created && self.is_foreign(&chosen);
+            let rival = self.key_of_rival(&chosen).filter(|_| !is_created);
             self.send(Request(chosen, None))?;
-            self.uploads.has_mixed_histories |= is_foreign;
+            self.uploads.late_rivals.extend(rival);
         }
         let disposable = ballot.disposable_votes();
         self.uploads.votes.entry(key).or_default().retain(|vote, _| !disposable.contains(vote));
@@ -112,7 +112,8 @@ impl Store {
     pub(in crate::archive::model) fn deliver(&mut self, number: usize) {
         if let Some(index) = number.checked_rem(self.uploads.stalled.len()) {
             let request = self.uploads.stalled.remove(index);
-            self.uploads.has_mixed_histories |= request.1.is_none() && self.is_foreign(&request.0);
+            let rival = self.key_of_rival(&request.0).filter(|_| request.1.is_none());
+            self.uploads.late_rivals.extend(rival);
             self.receive(request);
         }
     }
@@ -124,11 +125,12 @@ impl Store {
         }
     }
 
-    /// Returns `true` for a segment whose key is free, and whose timeline has another history.
-    fn is_foreign(&self, object: &Object) -> bool {
-        let Object::Segment(late) = object else { return false };
+    /// Returns the key of a segment if it is free, and its timeline has another history.
+    fn key_of_rival(&self, object: &Object) -> Option<SegmentKey> {
+        let Object::Segment(late) = object else { return None };
         let differs = |it: &Segment| !it.end.includes(&late.end) && !late.end.includes(&it.end);
-        !self.has(object.key()) && self.segments_of(late.head.history).into_iter().any(differs)
+        let has_other_history = self.segments_of(late.head.history).into_iter().any(differs);
+        (has_other_history && !self.has(object.key())).then(|| late.key())
     }
 
     fn send(&mut self, request: Request) -> Result<(), Stalled> {
