@@ -45,6 +45,7 @@ mod membership;
 mod monitor;
 mod pauses;
 mod requests;
+mod snapshot_source;
 mod snapshot_turn;
 mod store_monitor;
 mod takeover;
@@ -111,6 +112,8 @@ struct SharedState {
     cluster_pauses: Mutex<pauses::SchedulePauseCache>,
     /// The most recent status of each member.
     members: channel::Sender<Vec<ObservedMember>>,
+    /// The members whose data differs from the majority's.
+    outvoted_members: Mutex<snapshot_source::OutvotedMembers>,
     /// The member outages and quorum loss that have already been reported.
     reported_health: Mutex<monitor::ReportedClusterHealth>,
     /// The etcd cluster ID, or `None` until a member has responded.
@@ -271,6 +274,7 @@ pub(crate) async fn run_reporting_upkeep(
         locally_paused_schedules: Mutex::new(paused_names),
         cluster_pauses: Mutex::default(),
         members: channel::Sender::new(Vec::new()),
+        outvoted_members: Mutex::default(),
         reported_health: Mutex::default(),
         cluster_id: Mutex::default(),
         archive_progress: channel::Sender::new(None),
@@ -287,11 +291,7 @@ pub(crate) async fn run_reporting_upkeep(
 
     let mut requests = JoinSet::new();
     let mut last_reload = Instant::now();
-    let mut reloader = ConfigReloader {
-        load: start.load,
-        on_reloaded: start.configured,
-        last_problems: Vec::new(),
-    };
+    let mut reloader = ConfigReloader::new(start.load, start.configured);
     let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
     while !*stop.borrow() {
         tokio::select! {
@@ -411,6 +411,12 @@ struct ConfigReloader {
     on_reloaded: Box<dyn Fn(&Config) + Send + Sync>,
     /// The problems that made the last reload fail. Empty if that reload succeeded.
     last_problems: Vec<Problem>,
+}
+
+impl ConfigReloader {
+    fn new(load: Box<ConfigLoader>, on_reloaded: Box<dyn Fn(&Config) + Send + Sync>) -> Self {
+        Self { load, on_reloaded, last_problems: Vec::new() }
+    }
 }
 
 /// Reloads the configuration. If the new configuration is invalid, the old one stays in use.

@@ -40,6 +40,7 @@ pub(super) async fn archive_changes(shared: Arc<SharedState>, mut stop: watch::R
             report_archive_progress(&shared, archived);
         };
         let on_hash_compared = |hash: &StreamHash| {
+            shared.outvoted_members().record(hash.revision, &hash.agreed, &hash.dissented);
             shared.emit_event(&Event::Stream(ArchiveUpdate::Compared(hash.clone())));
             if hash.agreed.len() + hash.dissented.len() > 1 {
                 let members = hash.dissented.iter().map(|dissent| dissent.member_id).collect();

@@ -22,7 +22,9 @@ use tokio::time::sleep;
 
 use super::snapshot_turn::SnapshotTurn;
 use super::tasks::{self, NextScheduledRun, ScheduledRunTracker};
-use super::{SharedState, ShutdownPhase, heartbeat, monitor, pauses, takeover, trust};
+use super::{
+    SharedState, ShutdownPhase, heartbeat, monitor, pauses, snapshot_source, takeover, trust,
+};
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
 use crate::schedule::Schedule;
@@ -487,11 +489,9 @@ async fn save_snapshot(
 
     let nonce = (shared.random_u32)();
     let version = &shared.tool_version;
-    let request = SaveRequest {
-        endpoints: monitor::snapshot_endpoints(shared, &settings)?,
-        trigger: Some(trigger),
-        ..SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?
-    };
+    let mut request = SaveRequest::new(&settings, recipients, nonce, version, (shared.clock)())?;
+    request.trigger = Some(trigger);
+    snapshot_source::choose_source(shared, &settings, &mut request)?;
     let failures = shared.upkeep.failed_ancestor_checks.clone();
     let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
     let save =
@@ -526,6 +526,7 @@ fn emit_snapshot_saved(
     if let Some(hash_kv) = saved.manifest.compared_hashes() {
         let members: Vec<_> = hash_kv.dissented.iter().map(|dissent| dissent.member_id).collect();
         let revision = hash_kv.revision;
+        shared.outvoted_members().record(revision, &hash_kv.agreed, &hash_kv.dissented);
         shared.emit_event(&Event::Dissent { members, revision });
     }
 

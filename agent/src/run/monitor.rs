@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use chrono::DateTime;
-use etcdr_node::{ConnectOptions, Metrics, certificate_expires, server_certificate_expires};
+use etcdr_node::{Metrics, certificate_expires, server_certificate_expires};
 use etcdr_operations::member::NodeFolder;
 use etcdr_operations::settings::Settings;
 use etcdr_repository::Lineage;
@@ -17,7 +17,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{SharedState, heartbeat};
-use crate::Error;
 use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
@@ -28,8 +27,6 @@ use crate::schedule::Schedule;
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for reading the local member's metrics.
 const MEMBER_METRICS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of client URLs per member that a snapshot tries.
-const MAX_URLS_PER_MEMBER: usize = 4;
 /// The timeout for probing all members, which are queried concurrently.
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -189,27 +186,6 @@ pub(super) fn uncontended_lock_parameters(
         local_member: members.iter().find(|member| member.own).map(|member| member.id),
         takeover_period: settings.config.agent.takeover.0,
     }
-}
-
-/// Returns the endpoints that a snapshot may use: the local member, preceded by the reachable
-/// members if the local member is down.
-pub(super) fn snapshot_endpoints(
-    shared: &SharedState,
-    settings: &Settings,
-) -> Result<Vec<ConnectOptions>, Error> {
-    let local = settings.own_member()?;
-    let members = shared.members.borrow();
-
-    // Prefer the local member: its data does not cross the network, and this agent's rank is based
-    // on it. If it is down, a snapshot of any member is better than none.
-    let is_local_down = members.iter().any(|member| member.own && member.state.is_err());
-    if !is_local_down {
-        return Ok(vec![local]);
-    }
-
-    let reachable = members.iter().filter(|member| member.state.is_ok());
-    let urls = reachable.flat_map(|member| member.client_urls.iter().take(MAX_URLS_PER_MEMBER));
-    Ok(urls.map(|url| local.with_endpoint(url)).chain([local.clone()]).collect())
 }
 
 /// Records the size of the largest member database, and emits a forecast of when it will reach the

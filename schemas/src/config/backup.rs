@@ -243,7 +243,9 @@ impl Default for BackOff {
 /// member in the majority. It still marks the snapshot as suspect (possibly outdated or
 /// inconsistent), because you need to investigate the mismatch. To find the inconsistent member,
 /// check the snapshot manifest, the log or the status page. The `etcdr_members_dissenting` metric
-/// shows how many members differ.
+/// shows how many members differ. The agent avoids that member until it matches the majority again,
+/// unless the member has no leader. Until then, each snapshot runs a full comparison if
+/// `agreement.max_stall` allows it.
 ///
 /// If the members' data differs and there is no majority, the agent takes one snapshot from each
 /// group of members that have the same data. All of these snapshots are marked as suspect.

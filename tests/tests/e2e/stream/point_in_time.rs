@@ -222,22 +222,41 @@ fn verify_reports_member_with_hash_mismatch() {
 #[test]
 #[ignore = "extended: slow"]
 fn agent_on_inconsistent_member_archives_majority_data() {
-    assert_majority_is_archived(|stream| stream["prove"] = "6s".into());
+    assert_majority_is_archived(|_, _| {}, |stream| stream["prove"] = "6s".into());
+}
+
+/// After a full comparison that found no mismatch, saves compare only cached hashes for a day.
+#[test]
+#[ignore = "extended: slow"]
+fn outvoted_member_is_not_the_source_of_the_next_base_snapshot() {
+    let compare_without_it = |backup: &mut BackupFixture, cluster: &mut Cluster| {
+        cluster.kill_member(2);
+        cluster.put("/elected", "1");
+        backup.use_cluster(cluster);
+        backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
+        cluster.start_member(2);
+    };
+    assert_majority_is_archived(compare_without_it, |stream| stream["prove"] = "6s".into());
 }
 
 /// The witness member reveals the different changes long before the next hash comparison.
 #[test]
 #[ignore = "extended: slow"]
 fn witness_member_detects_diverging_changes() {
-    assert_majority_is_archived(|stream| {
+    let configure = |stream: &mut Value| {
         (stream["prove"], stream["witness"]) = ("24h".into(), true.into());
-    });
+    };
+    assert_majority_is_archived(|_, _| {}, configure);
 }
 
 /// Runs an agent on the inconsistent member, and checks that restores yield the majority's data.
-fn assert_majority_is_archived(configure: fn(&mut Value)) {
+fn assert_majority_is_archived(
+    prepare: fn(&mut BackupFixture, &mut Cluster),
+    configure: fn(&mut Value),
+) {
     let mut backup = BackupFixture::new();
-    let cluster = start_inconsistent_cluster(&mut backup, versions::newest());
+    let mut cluster = start_inconsistent_cluster(&mut backup, versions::newest());
+    prepare(&mut backup, &mut cluster);
     let mut agents = [archiving_agent(&backup, "one", &cluster.endpoints[2])];
     agents[0].config["agent"]["takeover"] = "10s".into();
     configure(&mut agents[0].config["stream"]);
