@@ -13,7 +13,7 @@ use etcdr_node::ProcessFilter;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::{durable, outfile};
 use tokio::process::Command;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::Error;
 use crate::error::recover::RecoverError;
@@ -26,6 +26,7 @@ use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 /// its clients.
 const API_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handle to this host's static pods.
 #[derive(Debug, Clone)]
@@ -116,7 +117,17 @@ impl StaticPods {
         let result = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
         if !matches!(result, Ok(Ok(output)) if output.status.success()) {
             // Without systemd, rely on the kubelet's own supervisor to start it again.
+            let old_pids = kubelet.pids();
             kubelet.terminate();
+            // Until it has exited, it restarts the containers that are stopped.
+            let exit = async {
+                while kubelet.pids().iter().any(|pid| old_pids.contains(pid)) {
+                    sleep(EXIT_POLL_INTERVAL).await;
+                }
+            };
+            if timeout(SYSTEMCTL_TIMEOUT, exit).await.is_err() {
+                kubelet.kill();
+            }
         }
     }
 

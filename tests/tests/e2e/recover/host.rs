@@ -55,14 +55,15 @@ impl Kubelet {
             let mut pod = None;
             let mut etcd = None::<(BackgroundProcess, Instant)>;
             while !is_stopped.load(Ordering::Relaxed) {
+                // etcd is checked first, so that a kubelet that exited before it cannot restart it.
+                let is_due = etcd.as_mut().is_none_or(|(etcd, started)| {
+                    !etcd.is_running() && started.elapsed() > CRASH_BACKOFF
+                });
                 if !process.is_running() {
                     (process, pod) = (start_process(), None);
                 }
                 pod = fs::read_to_string(root.join("kubernetes/manifests/etcd.yaml")).ok().or(pod);
 
-                let is_due = etcd.as_mut().is_none_or(|(etcd, started)| {
-                    !etcd.is_running() && started.elapsed() > CRASH_BACKOFF
-                });
                 if let Some(pod) = pod.as_deref().filter(|_| is_due && !root.join("held").exists())
                 {
                     let mut command = wrap_in_namespace(namespace, etcd_command(&root, pod));

@@ -5,8 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::thread::sleep;
 use std::time::Duration;
 
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::run_isolated;
-use etcdr_tests::process::run_to_exit;
+use etcdr_tests::process::{find_processes, run_to_exit, send_signal};
 use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::wording::{wording, wording_with};
 
@@ -339,5 +340,26 @@ fn unfinished_journal_from_an_earlier_version_is_resumed() {
         // The value "two" is at revision 22, which only the journal selects. The newest backup has
         // the value "spooled".
         assert_eq!(host.value(), "two");
+    });
+}
+
+/// A kubelet that is still shutting down would start etcd again.
+#[test]
+#[ignore = "extended: slow"]
+fn etcd_is_stopped_only_after_the_old_kubelet_has_exited() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        let (kubelet, etcd) = (find_processes("bin/kubelet")[0], find_processes("--name=cp0"));
+        send_signal(kubelet, "STOP").assert_ok();
+
+        let mut stop = host.recover(&["--stop", "--yes", "--warnings-ok"]).spawn().unwrap();
+        wait_until("the manifest is parked", || !host.manifest().exists(), || host.log());
+        sleep(Duration::from_secs(1));
+        assert_eq!(find_processes("--name=cp0"), etcd);
+
+        send_signal(kubelet, "CONT").assert_ok();
+        assert!(stop.wait().unwrap().success());
+        assert_eq!(find_processes("--name=cp0"), [0; 0]);
     });
 }
