@@ -225,7 +225,7 @@ impl Fault {
             Self::OtherRecipient => scene.shell(&match target.snapshot {
                 None => format!("cp other/{path} {path}"),
                 Some(id) => format!(
-                    "(cd other; find repository -type f -name '{}*' ! -path '*/holds/*' |
+                    "(cd other; find repository -type f -name '{}*' |
                      xargs cp --parents -t ..); find repository -type f -name '{id}*' -delete",
                     stem(&id)
                 ),
