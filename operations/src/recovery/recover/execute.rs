@@ -108,7 +108,7 @@ impl<'a> RecoveryRun<'a> {
             steps: StepRecorder::start(context.on_event),
             total: Done::default(),
             has_saved_current_data: false,
-            impact: ClientImpact::default(),
+            impact: ClientImpact::without_source(facts),
             omissions: Omissions::default(),
             built_source: None,
             receipt: None,

@@ -670,6 +670,23 @@ fn same_request_resumes_journal() {
 }
 
 #[test]
+fn resumed_restore_names_api_servers_that_may_be_stopped() {
+    let mut stacked = healthy_facts().member.unwrap();
+    stacked.profile.control_plane.as_mut().unwrap().has_api_server = true;
+    let cases = [
+        (stacked, ""),
+        (healthy_facts().member.unwrap(), "Start the API servers."),
+        (generator::k3s_member(), "If you stopped API servers"),
+    ];
+    for (member, start) in cases {
+        let facts = RecoveryFacts { member: Some(member), ..healthy_facts() };
+        let impact = super::preflight::clients::ClientImpact::without_source(&facts);
+        let advice = impact.api_server_advice().unwrap_or_default();
+        assert!(advice.starts_with(start) && advice.is_empty() == start.is_empty(), "{advice}");
+    }
+}
+
+#[test]
 fn later_outage_is_not_a_repetition() {
     let backup = |name: &str| Action::RestoreBackup(name.parse().unwrap());
     let directory = |path: &str| Action::RestoreDirectory(path.into());

@@ -34,9 +34,6 @@ const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
 /// started to join.
 const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
-const KUBERNETES_ADVICE: &str = "Start the API servers. Then restart every controller manager, \
-    scheduler and kubelet, because their caches are newer than the restored data";
-
 impl RecoveryRun<'_> {
     pub(super) async fn run_journaled(
         &mut self,
@@ -66,22 +63,13 @@ impl RecoveryRun<'_> {
             JournaledStage::ConfirmPlatform => {
                 let is_kubernetes = Kind::of(journal) == Kind::Restore && !journal.is_plain_etcd;
                 let confirmed = self.confirm_platform(host, is_kubernetes).await?;
-                let is_elsewhere = is_kubernetes && self.has_api_servers_elsewhere();
-                Ok(confirmed.and_urgent_tasks(is_elsewhere.then(|| KUBERNETES_ADVICE.to_owned())))
+                let advice = self.impact.api_server_advice().filter(|_| is_kubernetes);
+                Ok(confirmed.and_urgent_tasks(advice))
             }
             JournaledStage::AnnounceMove => Ok(Box::pin(self.announce_move(host, journal)).await),
             JournaledStage::AwaitPeers => Ok(Box::pin(self.await_peers(host, journal)).await),
             JournaledStage::Finish => Box::pin(self.finish(host, journal)).await,
         }
-    }
-
-    /// Returns `true` if the operator has stopped API servers for a restore of Kubernetes data. A
-    /// run that resumes after the data was replaced has not read the source.
-    fn has_api_servers_elsewhere(&self) -> bool {
-        let facts = self.facts;
-        self.impact.has_api_servers_elsewhere()
-            || facts.has_remote_clients()
-            || !facts.has_api_server() && facts.cluster_uid().is_some()
     }
 
     /// Stops etcd, and records its last revision. A higher one shows that it has run again.

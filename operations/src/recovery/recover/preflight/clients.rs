@@ -30,6 +30,8 @@ pub(crate) enum ApiServers {
     WithMembers,
     /// At least one runs on a host without a member, where only the operator can stop it.
     Elsewhere,
+    /// Only the source would show whether some run elsewhere, and it has not been read.
+    Unknown,
     /// The data is not that of Kubernetes.
     None,
 }
@@ -65,6 +67,17 @@ impl ClientImpact {
     /// Returns the effects if no client needs more than a stop.
     pub(crate) fn with_api_servers(api_servers: ApiServers) -> Self {
         Self { api_servers, ..Self::default() }
+    }
+
+    /// Returns what this host shows without the source, which a resumed restore no longer reads.
+    /// Its journal records whether the data is that of a plain etcd.
+    pub(crate) fn without_source(facts: &RecoveryFacts) -> Self {
+        let has_api_server = facts.has_api_server();
+        if has_api_server && facts.control_plane().is_some_and(|it| it.member_label.is_some()) {
+            return Self::with_api_servers(ApiServers::Unknown);
+        }
+        let is_kubernetes = facts.has_remote_clients() || facts.cluster_uid().is_some();
+        Self::with_api_servers(ApiServers::locate(is_kubernetes, has_api_server, false))
     }
 
     /// Scans the records of `source`, unless this host shows that a recovery stops every client.
@@ -125,6 +138,19 @@ impl ClientImpact {
     pub(crate) fn clients_to_stop(&self, request: &RecoveryRequest) -> Option<&'static str> {
         let holders = self.drops_leased_keys(request).then_some("every client that holds a lease");
         self.has_api_servers_elsewhere().then_some("every kube-apiserver").or(holders)
+    }
+
+    /// Returns the task that follows a restore of Kubernetes data, if API servers may be stopped.
+    pub(crate) fn api_server_advice(&self) -> Option<String> {
+        let start = match self.api_servers {
+            ApiServers::Elsewhere => "Start the API servers. Then",
+            ApiServers::Unknown => "If you stopped API servers on other hosts, start them, and",
+            ApiServers::WithMembers | ApiServers::None => return None,
+        };
+        Some(format!(
+            "{start} restart every controller manager, scheduler and kubelet, because their caches \
+             are newer than the restored data"
+        ))
     }
 
     /// Lists the prefixes of the leased keys, each with its number of keys.

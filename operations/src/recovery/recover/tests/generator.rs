@@ -289,7 +289,7 @@ static MEMBERS: LazyLock<[LocalMember; 3]> = LazyLock::new(|| {
     ]
 });
 
-fn k3s_member() -> LocalMember {
+pub(super) fn k3s_member() -> LocalMember {
     let file = |(path, text): (&str, &str)| {
         let content = FileContent::Bytes(text.into());
         HostFile { path: path.into(), mode: 0o600, uid: 0, gid: 0, content }
