@@ -128,6 +128,20 @@ pub(crate) fn check_data(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
         return StartCheck::LogBehind;
     }
 
+    check_against_cluster(facts, data, is_in_place)
+}
+
+/// Like [`check_data`], for a data directory whose member's settings are unknown.
+pub(crate) fn check_data_of_unknown_member(facts: &RecoveryFacts) -> StartCheck {
+    let data = facts.database.as_ref().filter(|_| facts.local_revision() > Some(Revision::FIRST));
+    data.map_or(StartCheck::NotAMember, |data| check_against_cluster(facts, data, true))
+}
+
+fn check_against_cluster(
+    facts: &RecoveryFacts,
+    data: &LocalDatabase,
+    is_in_place: bool,
+) -> StartCheck {
     check_against_peers(facts, data)
         .unwrap_or_else(|| check_against_backups(facts, data, is_in_place))
 }

@@ -1,11 +1,12 @@
 //! The commands that carry out a task, on this host and on the others.
 
-use etcdr_schemas::{Revision, Subcommand};
+use etcdr_schemas::Subcommand;
 
 use super::Case;
 use super::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use crate::platform::manual::ManualRestore;
 use crate::recovery::recover::assessment::Problem;
+use crate::recovery::recover::assessment::start::check_data_of_unknown_member;
 use crate::recovery::recover::host::local::{LocalDatabase, WalReplay};
 use crate::recovery::recover::plan::{
     RecoveryTask, RestoreSource, SourceLocation, join_options, needs_stop_declaration,
@@ -184,12 +185,10 @@ impl Case<'_> {
     fn suggest_start(self) -> Option<Step> {
         let Self { request, facts, .. } = self;
         let is_unasked = request.action == Action::Recover && !request.force;
-        let is_current = facts.local_revision().is_some_and(|revision| {
-            revision > Revision::FIRST && Some(revision) >= facts.backup_revision()
-        });
+        let may_start = check_data_of_unknown_member(facts).allows_start();
         let why = "The data is intact. Unless the cluster has been restored elsewhere, first try \
                    to start etcd on a majority of its hosts. Continue only if that fails.";
-        (is_unasked && is_current && facts.member.is_none() && !facts.serves_wrong_data())
+        (is_unasked && may_start && facts.member.is_none() && !facts.serves_wrong_data())
             .then(|| Step::text(why))
     }
 
