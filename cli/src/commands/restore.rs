@@ -336,6 +336,7 @@ impl Args {
             highest_replaced,
         );
         opened.add_notices(low_revision_warning);
+        opened.add_notices(restore::nested_data_warnings(&members.targets));
 
         let options = self.build_restore_options(
             command,

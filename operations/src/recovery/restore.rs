@@ -47,6 +47,7 @@ use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use export::export_with_bumped_revision;
 pub use file::{open_fetched, open_file, open_file_with};
+pub use nested::nested_data_warnings;
 pub use replay::open_with_replay;
 pub use revision::low_revision_warning;
 pub use source::{Fallback, Restorable, open, open_source};
@@ -57,6 +58,7 @@ pub use crate::deprecated::{Opened, Planned, snapshot_before as before};
 
 mod export;
 mod file;
+mod nested;
 mod replay;
 mod revision;
 mod source;

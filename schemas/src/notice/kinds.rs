@@ -332,6 +332,8 @@ notice_kinds! {
     RestoreLocalPeerUrl = "restore.local_peer_url", Note;
     /// The member name or peer URL was inferred.
     RestoreMemberInferred = "restore.member_inferred", Note;
+    /// The target has no member, but contains a data directory that etcd may keep using.
+    RestoreNestedData = "restore.nested_data", Warning;
     /// The snapshot contains a NOSPACE alarm, which is cleared.
     RestoreNospaceAlarm = "restore.nospace_alarm", Warning;
     /// The source could not be compared with the newest state.
