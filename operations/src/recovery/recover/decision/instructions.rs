@@ -200,7 +200,8 @@ impl Case<'_> {
         if server.is_none() && request.data_dir.is_none() && is_guessed {
             let why = "etcdr cannot determine etcd's data directory, and etcd would start empty \
                        after a restore into another one. To get the steps, pass etcd's --data-dir \
-                       as DIR:";
+                       as DIR. For a container, pass the path on this host instead, within its \
+                       volume:";
             let preview = request.follow_up(request.action.clone()).forced(request.force);
             let command = request.render_command(preview.to_command().args(["--data-dir", "DIR"]));
             return vec![Step::new(Place::Option, why, [command])];
