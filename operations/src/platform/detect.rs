@@ -18,6 +18,9 @@ use super::{k3s, kubeadm, systemd};
 use crate::Error;
 use crate::setup::settings::Settings;
 
+const UNUSED_UNIT: &str =
+    "it has no settings and no data. If it runs this member, name it with --unit";
+
 /// The places in which to look for a member.
 #[derive(Clone, Copy)]
 pub(crate) struct MemberSearch<'a> {
@@ -112,8 +115,15 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
     };
     // A server may have etcd's package only for its drills.
     let has_server = server.is_some() || server_problem.is_some();
-    let is_in_use = |unit: &Unit| unit.settings.has_peer_urls() || unit.settings.wal_dir().exists();
-    let unit = unit.map(|unit| unit.filter(|unit| !has_server || is_in_use(unit)));
+    let is_named = search.units.is_some_and(|units| units.name.is_some());
+    let unit = match unit {
+        Ok(Some(unit)) if is_in_use(&unit) => Ok(Some(unit)),
+        Ok(Some(_)) if has_server => Ok(None),
+        Ok(Some(unit)) if !is_named && !is_backed_up(&unit, &view, host_name) => {
+            Err(UnitProblem::Unusable { unit: unit.name, reason: UNUSED_UNIT.to_owned() })
+        }
+        unit => unit,
+    };
     if let Ok(Some(unit)) = unit {
         let configured = search.settings.map(Settings::own_member).transpose()?;
         let member = systemd::member(unit, &configured.unwrap_or_else(|| ConnectOptions::new("")));
@@ -127,6 +137,24 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
         _ => None,
     };
     Ok(Detection { member: member.or(server), problem: unit.err().or(server_problem) })
+}
+
+/// Returns `true` if a unit has a member's settings, or has held data.
+fn is_in_use(unit: &Unit) -> bool {
+    unit.settings.has_peer_urls() || unit.settings.wal_dir().try_exists().unwrap_or(true)
+}
+
+/// Returns `true` if a unit may have run the member of the backups, and have lost its data since.
+fn is_backed_up(unit: &Unit, view: &HostView<'_>, host_name: &str) -> bool {
+    match view {
+        HostView::OnDisk => false,
+        HostView::Saved(_) => true,
+        HostView::Restored { saved, members, .. } => {
+            saved.as_ref().is_some_and(|saved| saved_unit(&saved.files, host_name, None).is_some())
+                || members.is_empty()
+                || members.iter().any(|member| member.name == unit.settings.name())
+        }
+    }
 }
 
 /// Returns `true` if a Kubernetes distribution runs the member, whatever units this host has.
@@ -185,5 +213,50 @@ impl LocalControlPlane {
             encryption_config: control_plane.encryption_config,
             kubeconfig: control_plane.kubeconfig,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::DateTime;
+    use etcdr_repository::FileContent;
+    use etcdr_schemas::manifest::Member;
+    use etcdr_schemas::{MemberId, Revision, SnapshotId};
+
+    use super::*;
+
+    #[test]
+    fn unit_without_settings_or_data_needs_the_backups_to_name_it() {
+        let text = "[Service]\nExecStart=/bin/etcd --name=host --data-dir=/nonexistent";
+        let (path, content) = ("/lib/systemd/system/etcd.service", FileContent::Bytes(text.into()));
+        let files = vec![HostFile { path: path.into(), mode: 0o644, uid: 0, gid: 0, content }];
+        let unit = saved_unit(&files, "host", None).unwrap();
+        assert!(!is_in_use(&unit) && !is_backed_up(&unit, &HostView::OnDisk, "host"));
+
+        // Whether the backups have the unit, and the members that they list.
+        let cases: [(_, &[&str], _); 4] = [
+            (false, &["container"], false),
+            (false, &["container", "host"], true),
+            (true, &["container"], true),
+            (false, &[], true),
+        ];
+        for (has_unit, names, expected) in cases {
+            let snapshot = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
+            let member = |name: &&str| Member {
+                id: MemberId(1),
+                name: (*name).to_owned(),
+                peer_urls: Vec::new(),
+                client_urls: Vec::new(),
+                learner: false,
+            };
+            let view = HostView::Restored {
+                saved: &mut has_unit.then(|| SavedFiles::of_move(snapshot, files.clone())),
+                staged: &[],
+                keeps_unknown_files: false,
+                has_backups: true,
+                members: &names.iter().map(member).collect::<Vec<_>>(),
+            };
+            assert_eq!(is_backed_up(&unit, &view, "host"), expected, "{has_unit} {names:?}");
+        }
     }
 }

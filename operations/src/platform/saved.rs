@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{FileContent, HostFile};
+use etcdr_schemas::manifest::Member;
 
 use super::SavedFiles;
 use super::pki::is_authority;
@@ -24,6 +25,8 @@ pub(crate) enum HostView<'a> {
         keeps_unknown_files: bool,
         /// `true` if there is a backup of etcd to restore.
         has_backups: bool,
+        /// The members that the backups list, if any.
+        members: &'a [Member],
     },
 }
 

@@ -41,6 +41,7 @@ pub(super) fn read_host_facts(
     let view = HostView::Restored {
         saved: &mut backups.host_files,
         staged,
+        members: &backups.members,
         has_backups: !backups.recovery_points.is_empty()
             || matches!(request.action, Action::RestoreDirectory(_)),
         keeps_unknown_files: request.action == Action::RestoreFiles,
