@@ -57,8 +57,9 @@ pub struct Config {
     ///
     /// Use absolute paths. These rules apply:
     ///
-    /// - If you include `kube-apiserver.yaml`, etcdr also saves the files that the API server's
-    ///   flags refer to.
+    /// - If you include the static pod manifest of the API server, the controller manager or the
+    ///   scheduler, etcdr also saves the files that its flags refer to. It follows the paths in
+    ///   those files for two more levels, within the pod's `hostPath` volumes.
     ///
     /// - If a symbolic link points to a sibling directory (for example, `pki` points to `ssl`),
     ///   etcdr saves both the link and the directory.

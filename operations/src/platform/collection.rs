@@ -10,7 +10,10 @@ use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::{Message, Notice, NoticeKind, Sha256Digest, message};
 
-use super::kubeadm::host::{API_SERVER, StaticPod};
+use super::kubeadm::find_pod;
+use super::kubeadm::named_files::{self, Naming};
+use super::layout::API_SERVER;
+use super::saved::regular_file_content;
 use super::systemd::units::{Service, Unit, UnitError, UnitFiles};
 
 /// The maximum total size of all host files. A control-plane host has about 100 KiB.
@@ -21,6 +24,8 @@ const MAX_VISITED_PATHS: usize = 1000;
 /// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
 /// and `instance-config.yaml` only in recent versions. The chart guesses the name of k3s's unit.
 const OPTIONAL_FILES: [&str; 3] = ["super-admin.conf", "instance-config.yaml", "k3s.service"];
+/// The static pods whose flags name further files.
+const COMPONENTS: [&str; 3] = [API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 /// The host files that were read, and a warning for each file that was skipped.
@@ -36,9 +41,9 @@ pub(crate) struct CollectedHostFiles {
 
 /// Reads the given files, and the given directories recursively.
 ///
-/// If they include the API server's static pod manifest, the files named in its flags are read too,
-/// because the encryption configuration has no fixed path. If they include etcd's systemd unit, so
-/// are its drop-ins, settings and certificates.
+/// If they include the static pod manifest of a control-plane component, the files that it names
+/// are read too, because they have no fixed paths. If they include etcd's systemd unit, so are its
+/// drop-ins, settings and certificates.
 pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
     let paths = paths.to_vec();
     let read = move |_: &Path| Ok(read_all(&paths));
@@ -55,10 +60,9 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
         collected.add_configured_path(&path.components().collect::<PathBuf>());
     }
 
-    let api_server = collected.files.values().find(|file| file.path.ends_with(API_SERVER));
-    let api_server = api_server.and_then(StaticPod::from_host_file);
-    for path in api_server.iter().flat_map(StaticPod::referenced_files) {
-        collected.add_path_or_warn(&path, fs::metadata(&path));
+    let listed: Vec<_> = collected.files.values().cloned().collect();
+    for pod in COMPONENTS.iter().filter_map(|name| find_pod(&listed, name)) {
+        named_files::visit(&pod, |path, naming| collected.add_named_file(path, naming));
     }
 
     let host_name = host_name().unwrap_or_default();
@@ -118,6 +122,24 @@ impl CollectedHostFiles {
         if !is_absent || !OPTIONAL_FILES.iter().any(|name| path.ends_with(name)) {
             self.add_path_or_warn(path, metadata);
         }
+    }
+
+    /// Adds a file that a static pod names, and returns its contents.
+    fn add_named_file(&mut self, path: &Path, naming: Naming) -> Option<Vec<u8>> {
+        let metadata = fs::metadata(path);
+        let is_needed = match (naming, &metadata) {
+            (Naming::Flag, _) => true,
+            // A field may also name a socket or a directory for logs.
+            (_, Ok(metadata)) => metadata.is_file(),
+            (Naming::AbsolutePath, Err(_)) => true,
+            (Naming::Word, Err(error)) => error.kind() == io::ErrorKind::PermissionDenied,
+        };
+        if is_needed {
+            self.add_path_or_warn(path, metadata);
+        }
+        let file = self.files.get(path).filter(|it| regular_file_content(it).is_some());
+        let file = file.or_else(|| self.files.get(&path.canonicalize().ok()?))?;
+        regular_file_content(file).map(<[u8]>::to_vec)
     }
 
     /// Moves files whose path leads through a saved symlink to their real path. An archive with an
@@ -277,6 +299,24 @@ mod tests {
 
         paths.iter().for_each(|path| fs::write(path, "x").unwrap());
         assert_eq!(collect(&paths).files.len(), 3);
+    }
+
+    #[test]
+    fn files_that_any_component_names_are_saved_or_reported() {
+        for component in COMPONENTS {
+            let dir = tempfile::tempdir().unwrap();
+            let [manifest, config, nested, lost] =
+                [component, "config.yaml", "nested.yaml", "lost"].map(|it| dir.path().join(it));
+            fs::write(&manifest, format!("['--config={}']", config.display())).unwrap();
+            let fields = format!("path: nested.yaml, key: word, tokenFile: {}", lost.display());
+            fs::write(&config, format!("{{{fields}, logPath: {}}}", dir.path().display())).unwrap();
+            fs::write(&nested, "").unwrap();
+
+            let collected = collect(std::slice::from_ref(&manifest));
+            let [warning] = &collected.warnings[..] else { panic!("{:?}", collected.warnings) };
+            assert!(warning.text.contains("/lost"), "{warning:?}");
+            assert_eq!(collected.files.into_keys().collect::<Vec<_>>(), [config, manifest, nested]);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub(crate) mod control_plane;
 pub(crate) mod health;
 pub mod host;
 mod issuer;
+pub(super) mod named_files;
 mod node_role;
 pub(crate) mod obstacles;
 pub(crate) mod pods;
@@ -75,7 +76,7 @@ pub(super) fn with_staged_files(host: Host, staged: &[HostFile]) -> Host {
     Host::new(etcd, api_server).unwrap_or(host)
 }
 
-fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
+pub(super) fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
     StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?)
 }
 

@@ -9,11 +9,11 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 use super::SavedFiles;
 use super::agent_config;
 use super::detect::saved_member;
-use super::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
-use super::kubeadm::saved_host;
+use super::kubeadm::host::{API_SERVER, ETCD, Host};
+use super::kubeadm::{named_files, saved_host};
 use super::member::LocalMember;
 use super::pki::{is_authority, is_shared_across_hosts};
-use super::saved::{find_saved_tls_files, regular_file_content, resolve_saved_symlinks};
+use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use crate::support::this_host;
 
@@ -162,9 +162,14 @@ impl SavedFiles {
 
         let other_host = host.as_ref().filter(|host| !is_this_host(host));
         if let Some(other_host) = other_host {
-            let referenced = other_host.api_server.iter().flat_map(StaticPod::referenced_files);
-            let shared = referenced.filter(|path| is_shared_across_hosts(path));
-            let shared: Vec<_> = shared.map(|path| resolve_saved_symlinks(&files, &path)).collect();
+            let mut shared = Vec::new();
+            if let Some(api_server) = &other_host.api_server {
+                named_files::visit(api_server, |path, _| {
+                    let file = find_saved_file(&files, path)?;
+                    shared.extend(is_shared_across_hosts(path).then(|| file.path.clone()));
+                    regular_file_content(file).map(<[u8]>::to_vec)
+                });
+            }
             files.retain(|file| {
                 let is_pki_link =
                     file.path.ends_with("pki") && regular_file_content(file).is_none();
@@ -240,7 +245,8 @@ mod tests {
             ("/kube-apiserver.yaml", api, false),
             ("/apiserver.crt", "", false),
             ("/kubelet.conf", "", false),
-            ("/e.yaml", "", true),
+            ("/e.yaml", "path: nested.yaml", true),
+            ("/nested.yaml", "", true),
             ("/etcd/ca.key", "", true),
             ("/front-proxy-ca.crt", "", true),
             ("/sa.pub", "", true),

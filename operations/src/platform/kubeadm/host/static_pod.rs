@@ -147,15 +147,17 @@ impl StaticPod {
         self.host_path(Path::new(self.flag(name)?))
     }
 
-    /// Returns the host paths of the keys, certificates and configuration files that the flags may
-    /// name.
-    pub(crate) fn referenced_files(&self) -> impl Iterator<Item = PathBuf> {
+    /// Returns the paths in the container of the keys, certificates and configuration files that
+    /// the flags may name.
+    pub(crate) fn referenced_paths(&self) -> impl Iterator<Item = &Path> {
         let others = self.flags.iter().filter(|(name, _)| file_flags::may_name_file(name));
-        let paths = self.required_paths().into_iter().chain(others.map(|(_, it)| it.as_str()));
-        paths
-            .filter_map(|path| self.host_path(Path::new(path)))
-            .collect::<BTreeSet<_>>()
-            .into_iter()
+        self.required_paths().into_iter().chain(others.map(|(_, it)| it.as_str())).map(Path::new)
+    }
+
+    /// Like [`Self::referenced_paths`], as paths on the host.
+    pub(crate) fn referenced_files(&self) -> impl Iterator<Item = PathBuf> {
+        let paths = self.referenced_paths().filter_map(|path| self.host_path(path));
+        paths.collect::<BTreeSet<_>>().into_iter()
     }
 
     /// Returns the host paths of the files without which the program is certain not to start. An
