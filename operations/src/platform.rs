@@ -11,6 +11,7 @@ use self::kubeadm::host::Host;
 
 // What the rest of the crate uses.
 pub(crate) mod agent_config;
+pub(crate) mod cluster_keys;
 pub(crate) mod collection;
 pub(crate) mod control;
 pub(crate) mod detect;
@@ -28,6 +29,7 @@ pub(crate) mod relocation;
 pub(crate) mod saved;
 pub(crate) mod saved_search;
 pub(crate) mod server_token;
+pub(crate) mod snapshot_files;
 pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod swap;

@@ -16,6 +16,7 @@ use crate::platform::collection::host_name;
 pub use crate::platform::host_file::export;
 
 pub mod coverage;
+pub(crate) mod needs;
 
 /// Returns the warning that host files are not saved to an unencrypted repository.
 pub(crate) fn unencrypted_warning() -> Notice {

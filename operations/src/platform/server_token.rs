@@ -4,19 +4,21 @@
 //! without decrypting anything.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use etcdr_node::Client;
-use etcdr_repository::{FileContent, Identities, Repository};
+use etcdr_repository::{FileContent, HostFile};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::outfile;
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::pb::etcd::RangeRequest;
-use etcdr_schemas::{ClusterName, Diagnose as _, ReadAt, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ReadAt, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use super::layout::{host_file_error, list_paths_with_prefix};
+use super::snapshot_files::{SavedFileSearch, Searched};
 use crate::Error;
 use crate::support::instructions::quote_paths;
 use crate::support::text_file::read_text;
@@ -47,13 +49,6 @@ pub(crate) struct TokenStore {
     pub(crate) configured: Option<(Token, Vec<PathBuf>)>,
     /// The directory in which recoveries keep every token that they have used or replaced.
     pub(crate) kept_dir: PathBuf,
-}
-
-/// The result of a search of the backups.
-pub(crate) enum SavedToken {
-    Found(SnapshotId, Token),
-    Missing,
-    NoHostFiles,
 }
 
 impl fmt::Debug for Token {
@@ -150,46 +145,18 @@ impl BootstrapKeys {
     /// Searches the host files of every snapshot, newest first, because of token rotations.
     pub(crate) async fn find_saved_token(
         &self,
-        repository: &Repository,
-        cluster: &ClusterName,
-        identities: &Identities,
-    ) -> Result<SavedToken, Error> {
-        let mut ids = repository.list(cluster).await?.ids;
-        ids.sort();
-        let (mut searched, mut first_error) = (Vec::new(), None);
-        for id in ids.into_iter().rev() {
-            let read = async {
-                let manifest = repository.manifest(cluster, &id).await?.manifest;
-                let Some(archive) = &manifest.files else { return Ok(Vec::new()) };
-                if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
-                    return Ok(Vec::new());
-                }
-                let files = repository.host_files(&manifest, identities).await?;
-                searched.push(archive.fingerprint);
-                Ok::<_, Error>(files)
-            };
-            let files = match read.await {
-                Ok(files) => files,
-                // Each further request to a storage that is down would be retried for minutes.
-                Err(error) if !error.is_permanent() => return Err(error),
-                Err(error) => {
-                    first_error.get_or_insert(error);
-                    continue;
-                }
-            };
-            for file in files.iter().filter(|file| is_k3s_or_rke2_token(&file.path)) {
-                if let FileContent::Bytes(text) = &file.content
-                    && let Some(token) = Token::parse(text).filter(|token| self.accept(token))
-                {
-                    return Ok(SavedToken::Found(id, token));
-                }
-            }
-        }
-        match first_error {
-            Some(error) => Err(error),
-            None if searched.is_empty() => Ok(SavedToken::NoHostFiles),
-            None => Ok(SavedToken::Missing),
-        }
+        search: SavedFileSearch<'_>,
+    ) -> Result<Searched<(SnapshotId, Token)>, Error> {
+        let visit = |id, files: &[HostFile]| {
+            let files = files.iter().filter(|file| is_k3s_or_rke2_token(&file.path));
+            let mut tokens = files.filter_map(|file| match &file.content {
+                FileContent::Bytes(text) => Token::parse(text),
+                FileContent::Link(_) => None,
+            });
+            let token = tokens.find(|token| self.accept(token));
+            token.map_or(ControlFlow::Continue(()), |token| ControlFlow::Break((id, token)))
+        };
+        search.run(search.list().await?, visit).await
     }
 }
 

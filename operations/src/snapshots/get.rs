@@ -26,7 +26,10 @@ pub use crate::Error;
 use crate::archive::{Finder, FoundMoment};
 use crate::support::file_stamp::FileStamp;
 
+mod saved_keys;
+
 pub use crate::support::at_rest::EncryptionConfig;
+pub use saved_keys::find_saved_encryption_configs;
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "re-exports previous names")]

@@ -22,7 +22,7 @@ use serde::de::IgnoredAny;
 /// The maximum size of an `EncryptionConfiguration` file.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// The prefix of every encrypted value.
-const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+pub(crate) const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// A Kubernetes `EncryptionConfiguration`, as passed to `--encryption-provider-config`. The default
 /// value represents an API server without encryption at rest.

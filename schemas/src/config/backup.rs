@@ -522,6 +522,9 @@ pub struct DrillsConfig {
     /// Whether a drill counts as overdue before the first report exists. Defaults to `true` if
     /// `public_keys` is set. With `cron`, drills are always expected.
     pub expected: Option<bool>,
+    /// Declares that the keys of the Kubernetes values that are encrypted at rest are kept outside
+    /// the backups. A drill then reports a missing key as a note instead of a warning.
+    pub keys_kept_elsewhere: bool,
 }
 
 impl DrillsConfig {
@@ -550,6 +553,7 @@ impl Default for DrillsConfig {
             public_keys: Vec::new(),
             target_age: Span::hours(48),
             expected: None,
+            keys_kept_elsewhere: false,
         }
     }
 }

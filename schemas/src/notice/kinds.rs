@@ -158,6 +158,8 @@ notice_kinds! {
     GetKey = "get.key", Note;
     /// Some of the requested keys or objects do not exist.
     GetMissing = "get.missing", Note;
+    /// The saved host files could not be searched for an encryption key.
+    GetSavedKeysUnreadable = "get.saved_keys_unreadable", Note;
     /// A range of revisions cannot be read.
     GetUnreadableRevisions = "get.unreadable_revisions", Warning;
     /// The command that shows the keys before their deletion.

@@ -2,6 +2,7 @@
 //! drill that cannot run must never report the backup as bad.
 
 mod reports;
+mod saved_files;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;

@@ -4,7 +4,9 @@ use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
 use etcdr_operations::LocalControlPlane;
-use etcdr_operations::get::{Values, Version};
+use etcdr_operations::get::{
+    EncryptionConfig, KeyMatches, Values, Version, find_saved_encryption_configs,
+};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -53,14 +55,14 @@ pub(in crate::commands) struct Args {
     /// Print ConfigMaps, Secrets and JSON-stored objects as YAML for kubectl diff and kubectl apply
     ///
     /// The YAML omits all metadata except the name, namespace, labels and annotations. Custom
-    /// resources are stored as JSON. To view other kinds of objects, use `etcdr open`. To decode a
-    /// value that is encrypted at rest, pass `--encryption-config`. Without that flag, the command
-    /// exits with code 12.
+    /// resources are stored as JSON. To view other kinds of objects, use `etcdr open`. A value that
+    /// is encrypted at rest needs its key from this host, from the host files of a snapshot, or
+    /// from `--encryption-config`. Without it, the command exits with code 12.
     #[arg(long)]
     decode: bool,
 
     /// The API server's EncryptionConfiguration file [default: the --encryption-provider-config of
-    /// the API server on this host]
+    /// the API server on this host, and the saved ones]
     #[arg(long, value_name = "FILE", requires = "decode")]
     encryption_config: Option<PathBuf>,
 
@@ -91,9 +93,7 @@ impl Args {
         }
 
         if self.decode {
-            let host = LocalControlPlane::detect();
-            let path = self.encryption_config.as_deref();
-            let encryption = objects::read_encryption_config_or_default(path, host.as_ref())?;
+            let encryption = self.read_encryption_configs(global, &search).await?;
             let has_skipped = decode::print_decoded_objects(&search, &encryption, global.output)?;
             return Ok(if has_skipped && code == ExitCode::Done {
                 ExitCode::Warnings
@@ -117,6 +117,27 @@ impl Args {
             )?;
         }
         Ok(code)
+    }
+
+    /// Returns the given configuration, or else this host's and the saved ones that are needed.
+    async fn read_encryption_configs(
+        &self,
+        global: &Global,
+        search: &KeyMatches,
+    ) -> Result<Vec<EncryptionConfig>> {
+        let (path, host) = (self.encryption_config.as_deref(), LocalControlPlane::detect());
+        let known = objects::read_encryption_config_or_default(path, host.as_ref())?;
+        let mut saved = Vec::new();
+        if path.is_none() {
+            match Box::pin(find_saved_encryption_configs(&global.settings, search, &known)).await {
+                Ok(configs) => saved = configs,
+                Err(error) => output::print_notice(
+                    &NoticeKind::GetSavedKeysUnreadable
+                        .with(format!("cannot search the saved host files for the key: {error}")),
+                ),
+            }
+        }
+        Ok([vec![known], saved].concat())
     }
 }
 

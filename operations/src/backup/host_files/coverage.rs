@@ -17,7 +17,7 @@ use crate::Error;
 
 /// The number of recent snapshots to search. Older ones are ignored, so that a recovery finds every
 /// host's files quickly.
-const MAX_SEARCHED_SNAPSHOTS: usize = 100;
+pub(super) const MAX_SEARCHED_SNAPSHOTS: usize = 100;
 /// The time after which the search is repeated, even if the matching snapshot still exists.
 const SNAPSHOT_SEARCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// Each snapshot in this period doubles the pause before the next one.

@@ -5,7 +5,7 @@
 
 mod contents;
 mod probes;
-mod server_token;
+mod saved_files;
 mod workload;
 
 use std::ffi::OsString;
@@ -44,7 +44,7 @@ impl ScenarioRunner<'_> {
         }
 
         self.check_cluster_contents(&mut live).await?;
-        Box::pin(self.check_server_token(&mut live)).await?;
+        Box::pin(self.check_saved_files(&mut live)).await?;
         self.run_user_probes(&live).await?;
         self.run_modifying_checks(&mut live).await?;
         Ok(live)

@@ -52,6 +52,9 @@ pub const COMPACTED: &str = "revision.compacted";
 pub const RAISED: &str = "revision.raised";
 /// Checks that a snapshot has the server token. It is listed only for the data of k3s or RKE2.
 pub(crate) const TOKEN: &str = "server.token";
+/// Checks that the host files of the snapshots have the cluster's CA, its service account key and
+/// the keys of encrypted values. It is listed only for other Kubernetes data.
+pub(crate) const FILES: &str = "cluster.files";
 /// Checks that a user-specified key exists.
 pub const EXPECT_KEY: &str = "expect.key";
 /// Checks the number of keys under a user-specified prefix.
@@ -81,7 +84,8 @@ pub const DAMAGE: &str = "damage.named";
 /// Checks that a missing decryption key is reported before any download.
 pub const KEY: &str = "key.named";
 
-/// The names of all checks except [`FRESH`] and `server.token`, in the order in which they run.
+/// The names of all checks except [`FRESH`], `server.token` and `cluster.files`, in the order in
+/// which they run.
 pub const ALL: [&str; 33] = [
     SANDBOX,
     BINARY,

@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::abort::{AbortCause, ScenarioAbort};
 use super::defects::{self, Defect, INJECTED_TIME_LIMIT};
 use super::estimate::{HostResources, ResourceEstimate, inject_resource_defect};
+use super::expected::KeyCounts;
 use super::point_in_time::{complete_until, missing_recovery_point_abort, provisional_manifest};
 use super::request::Choice;
 use super::runner::{
@@ -30,6 +31,7 @@ use super::runner::{
 use super::{expected, names};
 use crate::Error;
 use crate::archive::{MomentName, WrittenMoment};
+use crate::backup::host_files::needs::Need;
 use crate::management::data_loss::{Backups, potential_data_loss};
 use crate::recovery::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
@@ -126,18 +128,8 @@ impl ScenarioRunner<'_> {
 
         self.timer.enter_stage(DrillStage::Checks);
         self.warn_if_empty_or_v2_keys(&receipt);
-        let first_dir = self.data_dir(self.member_names().first().copied().unwrap_or_default());
-        let db = database_path(&first_dir);
-        let total = receipt.live_keys;
-        let progress = Arc::clone(self.progress());
-        let key_counts =
-            self.run_blocking(move || expected::count_keys(&db, total, &progress)).await?;
-        let undecodable_values = if self.request.kubernetes {
-            let count = move || expected::count_undecodable_values(&database_path(&first_dir));
-            self.run_blocking(count).await?
-        } else {
-            None
-        };
+        let (key_counts, needs, undecodable_values) =
+            self.scan_restored_database(receipt.live_keys).await?;
 
         let restored = RestoredCluster {
             manifest,
@@ -145,6 +137,7 @@ impl ScenarioRunner<'_> {
             leases_and_auth,
             key_counts,
             undecodable_values,
+            needs,
             etcd_binary,
         };
         self.inject_file_defect(&restored).await?;
@@ -154,6 +147,24 @@ impl ScenarioRunner<'_> {
         }
         self.check_member_ids(&restored).await?;
         Ok(restored)
+    }
+
+    /// Returns the key counts of the restored database, the files that its data needs and, if that
+    /// check is enabled, the number of undecodable values.
+    async fn scan_restored_database(
+        &self,
+        live_keys: u64,
+    ) -> Result<(KeyCounts, Vec<Need>, Option<u64>), ScenarioAbort> {
+        let first_member = self.member_names().first().copied().unwrap_or_default();
+        let db = database_path(&self.data_dir(first_member));
+        let (progress, is_kubernetes) = (Arc::clone(self.progress()), self.request.kubernetes);
+        let scan = move || {
+            let key_counts = expected::count_keys(&db, live_keys, &progress)?;
+            let undecodable_values =
+                if is_kubernetes { expected::count_undecodable_values(&db)? } else { None };
+            Ok((key_counts, expected::find_needs(&db)?, undecodable_values))
+        };
+        self.run_blocking(scan).await
     }
 
     /// Warns if the snapshot is empty or omits v2 keys. A restore can match its snapshot and still

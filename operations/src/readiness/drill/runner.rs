@@ -22,6 +22,7 @@ use super::names;
 use super::request::{Caller, Choice, DrillRequest};
 use super::steps::StageTimer;
 use crate::archive::FoundMoment;
+use crate::backup::host_files::needs::Need;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{FetchedFile, FileRepository};
 use crate::snapshots::resolve::Stored;
@@ -90,6 +91,8 @@ pub(super) struct RestoredCluster {
     /// The number of undecodable Kubernetes values. `None` if the check is disabled or the backup
     /// has no Kubernetes objects.
     pub(super) undecodable_values: Option<u64>,
+    /// The files that the data needs.
+    pub(super) needs: Vec<Need>,
     pub(super) etcd_binary: EtcdBinary,
 }
 

@@ -30,6 +30,11 @@ fn setup_cases() -> Vec<KeyCase> {
             }),
         ),
         (
+            "drills.keys_kept_elsewhere",
+            "drill",
+            CoveredBy("key_of_the_secrets_is_found_in_any_snapshot_or_reported_as_missing"),
+        ),
+        (
             "drills.members",
             "drill",
             Inline(|fixture| {

@@ -24,7 +24,7 @@ const YAML_RESERVED_WORDS: [&str; 9] =
 /// Prints every object that can be decoded. Returns `true` if any object had to be skipped.
 pub(super) fn print_decoded_objects(
     search: &KeyMatches,
-    encryption: &EncryptionConfig,
+    encryption: &[EncryptionConfig],
     format: OutputFormat,
 ) -> Result<bool> {
     let mut manifests = Vec::new();
@@ -59,9 +59,9 @@ pub(super) fn print_decoded_objects(
 fn decode_kubernetes_object(
     key: &[u8],
     value: &[u8],
-    encryption: &EncryptionConfig,
+    encryption: &[EncryptionConfig],
 ) -> Result<Value, CliError> {
-    let decrypted = encryption.open(key, value);
+    let decrypted = encryption.iter().find_map(|config| config.open(key, value));
     let plaintext = decrypted.as_deref().unwrap_or(value);
     if let Some(manifest) = ObjectKey::parse(key).and_then(|name| to_manifest(&name, plaintext)) {
         return Ok(manifest);

@@ -5,9 +5,8 @@ use etcdr_node::{Client, ConnectOptions};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::member::LocalMember;
-use crate::platform::server_token::{
-    BootstrapKeys, NO_BOOTSTRAP_KEY, SavedToken, Token, TokenStore,
-};
+use crate::platform::server_token::{BootstrapKeys, NO_BOOTSTRAP_KEY, Token, TokenStore};
+use crate::platform::snapshot_files::{SavedFileSearch, Searched};
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 
@@ -43,9 +42,9 @@ pub(super) async fn find_token(
     let settings = context.settings;
     let (mut found, mut place) = (tokens.find(keys)?, "this host's settings".to_owned());
     if found.is_none() && facts.backups.snapshot_manifest.is_some() {
-        let (repository, identities) = (settings.open().await?, settings.identities()?);
-        let search = keys.find_saved_token(&repository, &settings.config.cluster, &identities);
-        if let SavedToken::Found(id, token) = search.await? {
+        let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+        let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
+        if let Searched::Found((id, token)) = keys.find_saved_token(search).await? {
             (found, place) = (Some(token), format!("`etcdr snapshot export {id} --files DIR`"));
         }
     }

@@ -1,0 +1,310 @@
+//! Derives from Kubernetes data which files a recovery needs, and looks for them in host files.
+//!
+//! The data of k3s and RKE2 contains all of these, and needs only its server token instead.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::ops::ControlFlow;
+
+use etcdr_node::Client;
+use etcdr_repository::HostFile;
+use etcdr_restore_engine::kubernetes::{Encoding, encoding};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_restore_engine::scan::Rows;
+use etcdr_schemas::escape::escape;
+use etcdr_schemas::pb::etcd::RangeRequest;
+use etcdr_schemas::{ReadAt, Revision, Sha256Digest, SnapshotId};
+
+use super::coverage::MAX_SEARCHED_SNAPSHOTS;
+use crate::Error;
+use crate::platform::cluster_keys::{has_cluster_ca, has_service_account_key};
+use crate::platform::saved::regular_file_content;
+use crate::platform::snapshot_files::{SavedFileSearch, Searched};
+use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+
+/// Every Kubernetes cluster has this namespace.
+const NAMESPACE_KEY: &[u8] = b"/registry/namespaces/kube-system";
+/// The ConfigMap with the certificates of the cluster's CA.
+const ROOT_CA_KEY: &[u8] = b"/registry/configmaps/kube-system/kube-root-ca.crt";
+const SECRETS: (&[u8], &[u8]) = (b"/registry/secrets/", b"/registry/secrets0");
+
+/// The number of Secrets that are read from a live cluster.
+const SAMPLED_SECRETS: i64 = 2;
+const MAX_ENCRYPTION_KEYS: usize = 32;
+/// The maximum number of encrypted objects whose later versions are followed.
+const MAX_FOLLOWED_OBJECTS: usize = 1_000_000;
+
+/// Something that a recovery needs in addition to etcd's data.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The provider and the key of encrypted values, with one of them and its etcd key.
+    EncryptionKey {
+        provider: String,
+        name: String,
+        sample: (Vec<u8>, Vec<u8>),
+    },
+    /// The cluster's CA. The data may have an object with its certificate.
+    ClusterCa(Option<Vec<u8>>),
+    ServiceAccountKey,
+}
+
+impl Need {
+    /// Returns the need of an encrypted value.
+    fn of_value(key: &[u8], value: &[u8]) -> Option<Self> {
+        let Encoding::Encrypted { provider, key: name } = encoding(value) else { return None };
+        let sample = (key.to_vec(), value.to_vec());
+        Some(Self::EncryptionKey { provider: provider.to_owned(), name: name.to_owned(), sample })
+    }
+
+    /// Returns `true` if data cannot be read without it. The key of a KMS is never in a file.
+    pub(crate) fn is_irreplaceable(&self) -> bool {
+        matches!(self, Self::EncryptionKey { provider, .. } if !provider.starts_with("kms"))
+    }
+
+    pub(crate) fn is_met_by(&self, files: &[HostFile]) -> bool {
+        match self {
+            Self::EncryptionKey { .. } => self.find_config(files).is_some(),
+            Self::ClusterCa(published) => has_cluster_ca(files, published.as_deref()),
+            Self::ServiceAccountKey => has_service_account_key(files),
+        }
+    }
+
+    /// Returns the `EncryptionConfiguration` among `files` that decrypts the sample.
+    fn find_config(&self, files: &[HostFile]) -> Option<EncryptionConfig> {
+        let Self::EncryptionKey { sample: (key, value), .. } = self else { return None };
+        let texts = files.iter().filter_map(|it| str::from_utf8(regular_file_content(it)?).ok());
+        let candidates = texts.filter(|text| text.contains("providers"));
+        let mut configs = candidates.filter_map(|text| EncryptionConfig::parse(text).ok());
+        configs.find(|config| config.open(key, value).is_some())
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::EncryptionKey { provider, name, .. } => {
+                let (provider, name) = (escape(provider), escape(name));
+                write!(f, "the EncryptionConfiguration with {provider} key {name}")
+            }
+            Self::ClusterCa(_) => f.write_str("the cluster's CA"),
+            Self::ServiceAccountKey => f.write_str("the service account key"),
+        }
+    }
+}
+
+impl fmt::Debug for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// Lists `needs` in a sentence.
+pub(crate) fn describe(needs: &[Need]) -> String {
+    needs.iter().map(Need::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Derives the needs of the current values from records in revision order.
+#[derive(Default)]
+struct NeedCollector {
+    is_kubernetes: bool,
+    root_ca: Option<Vec<u8>>,
+    /// The need of each encryption key, with its newest value.
+    encryption_keys: Vec<Need>,
+    /// The index of the encryption key of each current encrypted value.
+    key_of_object: HashMap<Sha256Digest, usize>,
+}
+
+impl NeedCollector {
+    /// Takes note of a record. A deletion has no value.
+    fn add(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let need = value.and_then(|value| Need::of_value(key, value));
+        if key == NAMESPACE_KEY {
+            self.is_kubernetes = value.is_some();
+        } else if key == ROOT_CA_KEY {
+            self.root_ca = value.filter(|_| need.is_none()).map(<[u8]>::to_vec);
+        }
+
+        let object = Sha256Digest::of(key);
+        self.key_of_object.remove(&object);
+        if let Some(index) = need.and_then(|need| self.keep_newest(need))
+            && self.key_of_object.len() < MAX_FOLLOWED_OBJECTS
+        {
+            self.key_of_object.insert(object, index);
+        }
+    }
+
+    fn keep_newest(&mut self, need: Need) -> Option<usize> {
+        let name = need.to_string();
+        let known = self.encryption_keys.iter().position(|known| known.to_string() == name);
+        let index = known.unwrap_or(self.encryption_keys.len());
+        match self.encryption_keys.get_mut(index) {
+            Some(known) => *known = need,
+            None if index < MAX_ENCRYPTION_KEYS => self.encryption_keys.push(need),
+            None => return None,
+        }
+        Some(index)
+    }
+
+    fn finish(self) -> Vec<Need> {
+        let is_used = |index: &usize| self.key_of_object.values().any(|used| used == index);
+        let keys = self.encryption_keys.into_iter().enumerate();
+        let mut needs: Vec<_> = keys.filter(|(it, _)| is_used(it)).map(|(_, it)| it).collect();
+        if self.is_kubernetes {
+            needs.extend([Need::ClusterCa(self.root_ca), Need::ServiceAccountKey]);
+        }
+        needs
+    }
+}
+
+/// Returns the needs of the current values in a database. This function blocks.
+pub(crate) fn of_database<R: ReadAt>(rows: &Rows<R>) -> etcdr_restore_engine::Result<Vec<Need>> {
+    let select = |row: RowKey, record: &KeyValue<'_>| {
+        let has_need = record.value.starts_with(ENCRYPTED_PREFIX)
+            || [NAMESPACE_KEY, ROOT_CA_KEY].contains(&record.key);
+        // Any other record of Kubernetes may replace an encrypted one.
+        if !has_need && !record.key.starts_with(b"/registry/") {
+            return None;
+        }
+        let value = (has_need && !row.tombstone).then(|| record.value.to_vec());
+        let size = record.key.len() + value.as_ref().map_or(0, Vec::len);
+        Some(((record.key.to_vec(), value), size))
+    };
+    let mut collector = NeedCollector::default();
+    rows.select(&select, &mut |(key, value)| collector.add(&key, value.as_deref()))?;
+    Ok(collector.finish())
+}
+
+/// Returns the needs that a few keys of a live cluster show.
+pub(crate) async fn of_cluster(client: &Client) -> Result<Vec<Need>, etcdr_node::Error> {
+    let mut collector = NeedCollector::default();
+    for (key, end) in [(NAMESPACE_KEY, &[][..]), (ROOT_CA_KEY, &[]), SECRETS] {
+        let (key, range_end) = (key.to_vec().into(), end.to_vec().into());
+        let request =
+            RangeRequest { key, range_end, limit: SAMPLED_SECRETS, ..RangeRequest::default() };
+        for record in client.range(request).await?.kvs {
+            collector.add(&record.key, Some(&record.value));
+        }
+    }
+    Ok(collector.finish())
+}
+
+/// What the host files of all hosts provide for some needs.
+pub(crate) struct Provision {
+    pub(crate) missing: Vec<Need>,
+    /// `false` if none of the searched snapshots has host files.
+    pub(crate) has_host_files: bool,
+    /// The configurations that have the needed encryption keys.
+    pub(crate) configs: Vec<EncryptionConfig>,
+}
+
+impl SavedFileSearch<'_> {
+    /// Looks for the `needs` of the data at `revision`, in snapshots from before and after it.
+    pub(crate) async fn provide(
+        self,
+        needs: Vec<Need>,
+        revision: Revision,
+    ) -> Result<Provision, Error> {
+        let (mut missing, mut configs) = (needs, Vec::new());
+        let visit = |_, files: &[HostFile]| {
+            configs.extend(missing.iter().filter_map(|need| need.find_config(files)));
+            missing.retain(|need| !need.is_met_by(files));
+            if missing.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let searched = self.run(select_near(&self.list().await?, revision), visit).await?;
+        let has_host_files = !matches!(searched, Searched::NoHostFiles);
+        Ok(Provision { missing, has_host_files, configs })
+    }
+}
+
+/// Selects the snapshots that have each host's files from the time of `revision`, and its newest
+/// files. An agent keeps its files among the last [`MAX_SEARCHED_SNAPSHOTS`]. `ids` are sorted
+/// newest first.
+fn select_near(ids: &[SnapshotId], revision: Revision) -> Vec<SnapshotId> {
+    let (mut later, earlier): (Vec<_>, Vec<_>) =
+        ids.iter().partition(|id| id.revision() > revision);
+    later.reverse();
+
+    let mut selected = Vec::new();
+    for group in [&earlier, &later, ids] {
+        for id in group.iter().take(MAX_SEARCHED_SNAPSHOTS) {
+            selected.extend((!selected.contains(id)).then_some(*id));
+        }
+    }
+    selected
+}
+
+/// Returns one need for each encryption key that these etcd keys and values use.
+pub(crate) fn of_values<'a>(values: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<Need> {
+    let needs = values.filter_map(|(key, value)| Need::of_value(key, value));
+    let by_name: BTreeMap<_, _> = needs.map(|need| (need.to_string(), need)).collect();
+    by_name.into_values().take(MAX_ENCRYPTION_KEYS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::{DateTime, TimeDelta};
+    use etcdr_repository::FileContent;
+
+    use super::*;
+
+    /// The object `{}`, encrypted with the key `0123456789abcdef`.
+    const ENCRYPTED: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxx\
+        \xc9\xa9\x92\xb1\x07\x94\x0e\x63\xf1\x68\x9e\x1a\x8c\xbd\x95\x8a";
+    const SECRET: &[u8] = b"/registry/secrets/default/a";
+    const OLD_KEY: &str = "the EncryptionConfiguration with aescbc:v1 key old";
+
+    type Record = (&'static [u8], Option<&'static [u8]>);
+
+    #[test]
+    fn only_current_values_have_needs() {
+        const OLD: Record = (SECRET, Some(ENCRYPTED));
+        let cases: [(&[Record], &str); 6] = [
+            (&[(b"/service/leader", Some(b"a"))], ""),
+            (&[(NAMESPACE_KEY, Some(b"a"))], "the cluster's CA, the service account key"),
+            (&[OLD, (b"/registry/secrets/default/b", Some(ENCRYPTED))], OLD_KEY),
+            (&[OLD, (SECRET, None)], ""),
+            (&[OLD, (SECRET, Some(b"{}"))], ""),
+            (&[(SECRET, Some(b"k8s:enc:aescbc:v1:retired:x")), OLD], OLD_KEY),
+        ];
+        for (records, expected) in cases {
+            let mut collector = NeedCollector::default();
+            records.iter().for_each(|(key, value)| collector.add(key, *value));
+            assert_eq!(describe(&collector.finish()), expected);
+        }
+    }
+
+    #[test]
+    fn search_covers_both_sides_of_the_revision_and_the_newest_snapshots() {
+        let id = |hour| {
+            SnapshotId::new(DateTime::UNIX_EPOCH + TimeDelta::hours(hour), Revision(hour), 1)
+        };
+        let ids: Vec<_> = (1..=9000).rev().map(id).collect();
+
+        let expected = (401..=500).rev().chain(501..=600).chain((8901..=9000).rev());
+        assert_eq!(select_near(&ids, Revision(500)), expected.map(id).collect::<Vec<_>>());
+        assert_eq!(select_near(&ids, Revision(9000)), ids[..100]);
+    }
+
+    #[test]
+    fn encryption_key_is_proved_by_decrypting_a_value() {
+        let config = |provider: &str| format!("resources: [{{resources: [secrets], {provider}}}]");
+        let aescbc = |secret: &str| {
+            config(&format!("providers: [aescbc: {{keys: [{{name: old, secret: {secret}}}]}}]"))
+        };
+        let kms = config("providers: [kms: {apiVersion: v2, name: vault}]");
+        let cases: [(&[u8], String, bool, bool); 5] = [
+            (ENCRYPTED, aescbc("MDEyMzQ1Njc4OWFiY2RlZg=="), true, true),
+            (ENCRYPTED, aescbc("ZmVkY2JhOTg3NjU0MzIxMA=="), false, true),
+            (ENCRYPTED, kms.clone(), false, true),
+            (b"k8s:enc:kms:v2:vault:x", kms.clone(), true, false),
+            (b"k8s:enc:kms:v2:other:x", kms, false, false),
+        ];
+        for (value, text, is_met, is_irreplaceable) in cases {
+            let need = Need::of_value(SECRET, value).unwrap();
+            let content = FileContent::Bytes(text.clone().into());
+            let file = HostFile { path: "/any".into(), mode: 0, uid: 0, gid: 0, content };
+            let actual = (need.is_met_by(&[file]), need.is_irreplaceable());
+            assert_eq!(actual, (is_met, is_irreplaceable), "{need}: {text}");
+        }
+    }
+}

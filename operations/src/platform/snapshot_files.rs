@@ -1,0 +1,70 @@
+//! Reads the host files of one snapshot after another, whichever host saved them.
+
+use std::ops::ControlFlow;
+
+use etcdr_repository::{HostFile, Identities, Repository};
+use etcdr_schemas::{ClusterName, Diagnose as _, SnapshotId};
+
+use crate::Error;
+
+/// The host files in the snapshots of one cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct SavedFileSearch<'a> {
+    pub(crate) repository: &'a Repository,
+    pub(crate) cluster: &'a ClusterName,
+    pub(crate) identities: &'a Identities,
+}
+
+/// The result of a search.
+pub(crate) enum Searched<T> {
+    Found(T),
+    Missing,
+    /// None of the snapshots has host files.
+    NoHostFiles,
+}
+
+impl SavedFileSearch<'_> {
+    /// Returns all snapshots, newest first.
+    pub(crate) async fn list(self) -> Result<Vec<SnapshotId>, Error> {
+        let mut ids = self.repository.list(self.cluster).await?.ids;
+        ids.sort_by(|left, right| right.cmp(left));
+        Ok(ids)
+    }
+
+    /// Passes each distinct set of files in the snapshots `ids` to `visit`, until that breaks.
+    ///
+    /// # Errors
+    /// Fails if nothing is found and some files cannot be read, because they may have it.
+    pub(crate) async fn run<T>(
+        self,
+        ids: Vec<SnapshotId>,
+        mut visit: impl FnMut(SnapshotId, &[HostFile]) -> ControlFlow<T>,
+    ) -> Result<Searched<T>, Error> {
+        let Self { repository, cluster, identities } = self;
+        let (mut searched, mut first_error) = (Vec::new(), None);
+        for id in ids {
+            let read = async {
+                let manifest = repository.manifest(cluster, &id).await?.manifest;
+                let Some(archive) = &manifest.files else { return Ok(Vec::new()) };
+                if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
+                    return Ok(Vec::new());
+                }
+                let files = repository.host_files(&manifest, identities).await?;
+                searched.push(archive.fingerprint);
+                Ok::<_, Error>(files)
+            };
+            match read.await.map(|files| visit(id, &files)) {
+                Ok(ControlFlow::Break(found)) => return Ok(Searched::Found(found)),
+                Ok(ControlFlow::Continue(())) => {}
+                // Each further request to a storage that is down would be retried for minutes.
+                Err(error) if !error.is_permanent() => return Err(error),
+                Err(error) => drop(first_error.get_or_insert(error)),
+            }
+        }
+        match first_error {
+            Some(error) => Err(error),
+            None if searched.is_empty() => Ok(Searched::NoHostFiles),
+            None => Ok(Searched::Missing),
+        }
+    }
+}
