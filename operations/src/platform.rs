@@ -16,6 +16,7 @@ pub(crate) mod collection;
 pub(crate) mod control;
 pub(crate) mod detect;
 pub(crate) mod etcd_log;
+pub(crate) mod external_etcd;
 pub(crate) mod file_repairs;
 pub(crate) mod health;
 pub(crate) mod host_file;

@@ -80,13 +80,17 @@ pub(super) fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
     StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?)
 }
 
+/// Returns the files and directories that a replacement of a control-plane host needs.
+pub(super) fn control_plane_files(pods: &StaticPods) -> Vec<PathBuf> {
+    let mut files = vec![pods.manifests_dir.clone()];
+    files.extend(KUBEADM_FILES.map(|name| pods.kubernetes_dir().join(name)));
+    files.extend(KUBELET_FILES.map(|name| Path::new("/var/lib/kubelet").join(name)));
+    files
+}
+
 /// Returns the member that `host` describes, and that `pods` controls.
 pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
     let connect = host.connect_options();
-    let mut host_files = vec![pods.manifests_dir.clone()];
-    host_files.extend(KUBEADM_FILES.map(|name| pods.kubernetes_dir().join(name)));
-    host_files.extend(KUBELET_FILES.map(|name| Path::new("/var/lib/kubelet").join(name)));
-
     let has_api_server = host.api_server.is_some();
     let profile = Profile {
         runner: Runner { name: "static pod".to_owned(), unit: None },
@@ -95,7 +99,7 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
         process: host.etcd_process_filter(),
         client_urls: vec![connect.endpoint.clone()],
         client_certificate: connect.cert.clone().zip(connect.key.clone()),
-        host_files,
+        host_files: control_plane_files(pods),
         control_plane: Some(ControlPlane {
             has_api_server,
             member_label: None,

@@ -15,6 +15,7 @@ use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ClusterName, Notice};
 use futures_util::future::LocalBoxFuture;
 
+use crate::backup::host_files;
 use crate::platform::agent_config::CONFIG_PATH;
 use crate::recovery::recover::Event;
 use crate::{Clock, Error};
@@ -192,6 +193,9 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     }
     let enables_prune = request.prunes && report.instructions.is_empty();
     report.schedule = report::describe_schedule(&config, enables_prune);
+    let saved: Vec<_> = config.files.iter().map(PathBuf::from).collect();
+    let saved: Vec<_> = host_files::collect(&saved).files.into_values().collect();
+    report.instructions.extend(report::missing_files_note(request, host, &saved));
     if !request.is_confirmed {
         return Ok(report);
     }

@@ -30,6 +30,8 @@ pub struct RecoverReport {
     ///   `files_missing`, `other_authorities`, `kubelet_stopped`, `certificates_expired`,
     ///   `disk_full`.
     ///
+    /// - The host runs an API server whose etcd is on other hosts: `etcd_elsewhere`.
+    ///
     /// A cluster that serves after a reset is `empty_cluster`, and one that serves after a rollback
     /// or fork is `behind`, even if its revision has overtaken the backups.
     #[serde(default)]

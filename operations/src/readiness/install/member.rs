@@ -12,7 +12,9 @@ use super::error::refusal;
 use super::installed::Installed;
 use super::{EtcdAccess, Request};
 use crate::Error;
+use crate::backup::host_files::needs::{self, Need};
 use crate::platform::detect::{Detection, MemberSearch, detect};
+use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::member::LocalMember;
 use crate::platform::saved::HostView;
 use crate::setup::settings::Settings;
@@ -27,14 +29,56 @@ pub(super) struct ProvedMember {
     pub(super) cluster_id: ClusterId,
     pub(super) revision: Revision,
     pub(super) members: Vec<Member>,
+    /// The files that its data needs, as far as a few keys show.
+    pub(super) needs: Vec<Need>,
 }
 
-/// Returns the static pod or the unit that runs etcd, or `None` if the flags must describe it.
+/// What this host has to do with the etcd to back up.
+pub(super) enum HostRole {
+    /// A static pod or a unit runs a member.
+    Member(Box<LocalMember>),
+    /// Its API server uses that etcd.
+    Client(ExternalEtcd),
+    /// Only the flags describe the member.
+    Unknown,
+}
+
+impl HostRole {
+    pub(super) fn member(&self) -> Option<&LocalMember> {
+        if let Self::Member(member) = self { Some(member) } else { None }
+    }
+
+    /// Returns the host files that a replacement needs.
+    pub(super) fn host_files(&self) -> Option<Vec<PathBuf>> {
+        match self {
+            Self::Member(member) => Some(member.profile.existing_host_files()),
+            Self::Client(etcd) => {
+                Some(etcd.host_files.iter().filter(|path| path.exists()).cloned().collect())
+            }
+            Self::Unknown => None,
+        }
+    }
+
+    /// Returns the ways to connect, best first.
+    fn candidates(&self, given: &EtcdAccess) -> Vec<EtcdAccess> {
+        let Self::Client(etcd) = self else { return candidates(given, self.member()) };
+        let endpoints = given.endpoint.clone().map_or(etcd.endpoints.clone(), |it| vec![it]);
+        let with_endpoint = |endpoint| EtcdAccess {
+            endpoint: Some(endpoint),
+            cacert: given.cacert.clone().or_else(|| etcd.cacert.clone()),
+            certificate: given.certificate.clone().or_else(|| etcd.certificate.clone()),
+            login: given.login.clone(),
+        };
+        endpoints.into_iter().map(with_endpoint).collect()
+    }
+}
+
+/// Finds the static pod or the unit that runs etcd, or else the API server that uses it.
 pub(super) fn find(
     request: &Request,
     installed: Option<&Installed>,
     host_name: &str,
-) -> Result<Option<LocalMember>, Error> {
+) -> Result<HostRole, Error> {
     let endpoint =
         request.etcd.endpoint.as_deref().or(installed.map(|it| &*it.config.etcd.endpoint));
     let find_with_unit = |name: Option<&str>| {
@@ -50,8 +94,17 @@ pub(super) fn find(
         let mut members = names.iter().filter_map(|name| find_with_unit(Some(name)).ok()?.member);
         member = members.find(|member| member.platform.may_serve(endpoint, host_name));
     }
-    if member.is_some() {
-        return Ok(member);
+    if let Some(member) = member {
+        return Ok(HostRole::Member(Box::new(member)));
+    }
+    let is_wanted = |etcd: &ExternalEtcd| {
+        endpoint.is_none_or(|endpoint| etcd.endpoints.iter().any(|used| used == endpoint))
+    };
+    if request.unit.is_none()
+        && let Some(etcd) = ExternalEtcd::read(&request.manifests, host_name, None)?
+        && is_wanted(&etcd)
+    {
+        return Ok(HostRole::Client(etcd));
     }
 
     let reason = match problem {
@@ -59,7 +112,7 @@ pub(super) fn find(
             let next = "Run the command again with the unit of the cluster to back up.";
             return Err(refusal(ExitCode::Usage, problem, next));
         }
-        _ if endpoint.is_some() && request.unit.is_none() => return Ok(None),
+        _ if endpoint.is_some() && request.unit.is_none() => return Ok(HostRole::Unknown),
         Some(problem) => problem.to_string(),
         None => "this host has neither kubeadm's etcd.yaml nor a unit that runs etcd".into(),
     };
@@ -106,11 +159,11 @@ pub(super) fn candidates(given: &EtcdAccess, member: Option<&LocalMember>) -> Ve
 /// belong to the same cluster.
 pub(super) async fn connect(
     given: &EtcdAccess,
-    member: Option<&LocalMember>,
+    role: &HostRole,
     installed: Option<&Installed>,
     host_name: &str,
 ) -> Result<ProvedMember, Error> {
-    let detected = candidates(given, member);
+    let (detected, member) = (role.candidates(given), role.member());
     let Some(installed) = installed else { return prove(detected).await };
 
     let (given, current) = (given.clone(), installed.etcd_access());
@@ -121,7 +174,7 @@ pub(super) async fn connect(
         certificate: given.certificate.or(current.certificate),
         login: given.login.or(current.login),
     };
-    let proved = prove([candidates(&kept, member), detected].concat()).await?;
+    let proved = prove([role.candidates(&kept), detected].concat()).await?;
 
     let old = &installed.config.etcd.endpoint;
     let new = proved.access.endpoint.as_deref().unwrap_or_default();
@@ -168,5 +221,7 @@ async fn request_snapshot(access: EtcdAccess) -> Result<ProvedMember, Error> {
     let status = client.status().await?;
     client.snapshot(SNAPSHOT_FIRST_BYTES_TIMEOUT).await?;
     let members = client.member_list(false).await?;
-    Ok(ProvedMember { access, cluster_id: status.cluster_id, revision: status.revision, members })
+    let needs = needs::of_cluster(&client).await?;
+    let (cluster_id, revision) = (status.cluster_id, status.revision);
+    Ok(ProvedMember { access, cluster_id, revision, members, needs })
 }

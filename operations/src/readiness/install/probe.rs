@@ -108,12 +108,10 @@ pub(super) async fn read_host(
     let copies = [storage.files, read_keys(request, installed.as_ref())?].concat();
 
     let host_name = &context.host_name;
-    let runner = member::find(request, installed.as_ref(), host_name)?;
-    let member =
-        member::connect(&request.etcd, runner.as_ref(), installed.as_ref(), host_name).await?;
-    let saved = runner.as_ref().filter(|_| !request.omits_host_files);
-    let mut host_files = saved.map(|it| it.profile.existing_host_files()).unwrap_or_default();
-    host_files.extend(saved.map(|_| CONFIG_PATH.into()));
+    let role = member::find(request, installed.as_ref(), host_name)?;
+    let member = member::connect(&request.etcd, &role, installed.as_ref(), host_name).await?;
+    let saved = role.host_files().filter(|_| !request.omits_host_files);
+    let host_files = saved.map_or_else(Vec::new, |it| [it, vec![CONFIG_PATH.into()]].concat());
 
     let drop_in = read_existing_text(unit_path(&access_drop_in_name(AGENT_UNIT)))?;
     let is_weak = drop_in.is_some_and(|text| !text.contains("TemporaryFileSystem="));
@@ -129,7 +127,7 @@ pub(super) async fn read_host(
             .filter(|it| it.is_restored)
             .flat_map(Installed::missing_keys)
             .collect(),
-        runner,
+        runner: role.member().cloned(),
         member,
         host_files,
         location,

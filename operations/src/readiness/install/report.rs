@@ -1,5 +1,6 @@
 //! Describes an installation and the steps that remain, without side effects.
 
+use etcdr_repository::HostFile;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, RecoverInstruction};
 use etcdr_schemas::{Subcommand, SuggestedCommand};
@@ -9,7 +10,8 @@ use super::configuration::RETENTION;
 use super::paths::DRILL_KEY_PATH;
 use super::probe::HostFacts;
 use super::{Context, Request, Sandbox};
-use crate::platform::agent_config::RESTORED_CONFIG_PATH;
+use crate::backup::host_files::needs;
+use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
 
 pub(super) fn describe_plan(
     request: &Request,
@@ -63,6 +65,24 @@ pub(super) fn describe_plan(
     report.plan.extend(lines.into_iter().flatten());
     report.plan.extend(describe_inputs(request, host, config));
     report
+}
+
+/// Returns a note if the data needs files that are not among this host's `saved` ones. Without the
+/// decryption key, the files of other hosts are unknown.
+pub(super) fn missing_files_note(
+    request: &Request,
+    host: &HostFacts,
+    saved: &[HostFile],
+) -> Option<RecoverInstruction> {
+    let mut missing = host.member.needs.clone();
+    missing.retain(|need| !need.is_met_by(saved));
+    let why = format!(
+        "This host's backups lack {}. To rebuild Kubernetes, also install the agent on a \
+         control-plane host, or add those files to `files` in {CONFIG_PATH}.",
+        needs::describe(&missing)
+    );
+    (!missing.is_empty() && !request.omits_host_files && !host.needs_token())
+        .then(|| RecoverInstruction { host: None, why, commands: Vec::new() })
 }
 
 /// Describes when the installed services run.

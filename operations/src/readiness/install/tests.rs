@@ -29,6 +29,7 @@ fn host() -> HostFacts {
             cluster_id: ClusterId(1),
             revision: Revision(5),
             members: Vec::new(),
+            needs: Vec::new(),
         },
         host_files: Vec::new(),
         location: Location::directory("/backups"),

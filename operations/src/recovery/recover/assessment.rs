@@ -61,6 +61,8 @@ pub(crate) enum Problem {
     ArchiveAdvancing,
 
     // The host itself needs attention.
+    /// It runs an API server, whose etcd is on other hosts.
+    EtcdElsewhere,
     NoSavedFiles,
     FilesLost,
     FilesMissing,
@@ -106,6 +108,7 @@ impl Problem {
             | Self::Stopped
             | Self::Behind
             | Self::OtherCluster
+            | Self::EtcdElsewhere
             | Self::NoSavedFiles
             | Self::FilesLost
             | Self::FilesMissing
@@ -215,6 +218,7 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
+        (facts.external_etcd.is_some(), Problem::EtcdElsewhere),
         (facts.member.is_none() && has_only_shared_files, Problem::NoSavedFiles),
         (health.lacks_shared_file(), Problem::FilesMissing),
         (

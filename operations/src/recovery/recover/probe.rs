@@ -70,7 +70,11 @@ pub(crate) async fn gather_facts(
     let backups = Box::pin(read_backups(request, context)).await?;
     let archive_watch = ArchiveWatch::start(context);
     let facts = Box::pin(host_round(request, context, backups)).await?;
-    let recovery = Recovery::of(facts.member.as_ref(), &request.manifests);
+    let mut recovery = Recovery::of(facts.member.as_ref(), &request.manifests);
+    if facts.external_etcd.is_some() {
+        // No restore on this host would release a parked manifest.
+        recovery.layout.manifests_dir = None;
+    }
 
     let (connect, _credentials) = connect_options(context, &facts)?;
     let reader = RecordReader::new(context, &connect);

@@ -116,6 +116,8 @@ pub enum Verdict {
     AddressChanged,
     /// The unit has default settings, which keep the saved ones from being restored.
     SettingsDiffer,
+    /// This host has no member, and its API server uses an etcd on other hosts.
+    EtcdElsewhere,
 }
 
 impl Verdict {
@@ -128,6 +130,7 @@ impl Verdict {
             Self::MemberStarting => "member_starting",
             Self::AddressChanged => "address_changed",
             Self::SettingsDiffer => "settings_differ",
+            Self::EtcdElsewhere => "etcd_elsewhere",
         }
     }
 
@@ -144,6 +147,7 @@ pub(super) const fn to_verdict(problem: Problem) -> Verdict {
         Problem::MemberStarting => Verdict::MemberStarting,
         Problem::AddressChanged => Verdict::AddressChanged,
         Problem::SettingsDiffer => Verdict::SettingsDiffer,
+        Problem::EtcdElsewhere => Verdict::EtcdElsewhere,
         Problem::Healthy => Verdict::Situation(Situation::Healthy),
         Problem::ObjectsDeleted => Verdict::Situation(Situation::ObjectsDeleted),
         Problem::PeerDown => Verdict::Situation(Situation::PeerDown),
@@ -177,5 +181,6 @@ pub(super) const fn to_situation(problem: Problem) -> Situation {
         Verdict::ApiServerDown => Situation::Healthy,
         Verdict::MemberStarting | Verdict::AddressChanged => Situation::MemberLost,
         Verdict::SettingsDiffer => Situation::FilesLost,
+        Verdict::EtcdElsewhere => Situation::PeersUnqueryable,
     }
 }

@@ -140,6 +140,37 @@ fn server_gets_its_own_files_or_only_the_shared_token() {
 }
 
 #[test]
+fn control_plane_host_gets_its_files_and_is_sent_to_the_external_etcd() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        let api_server = host.manifest().with_file_name("kube-apiserver.yaml");
+        host.put("one");
+        host.save();
+
+        fs::write(&api_server, "['--etcd-servers=https://192.0.2.1:2379']").unwrap();
+        let config = format!("etcd: {{endpoint: '{}'}}\nfiles: [{api_server:?}]", host.endpoint);
+        fs::write(host.backup.path("host.yaml"), config).unwrap();
+        host.backup.set_env("ETCDR_CONFIG", &host.backup.path("host.yaml"));
+        host.save();
+        host.power_off();
+        fs::remove_file(host.manifest()).unwrap();
+
+        let report = host.report(&[], 3);
+        assert_eq!(report["situation"], "etcd_elsewhere");
+        let [step] = &report["instructions"].as_array().unwrap()[..] else { panic!("{report:#}") };
+        assert!(step["why"].as_str().unwrap().contains("192.0.2.1"), "{report:#}");
+        host.run(&["--yes"]).assert_code(21);
+
+        fs::remove_file(&api_server).unwrap();
+        let report = host.report(&[], 3);
+        assert_eq!(report["situation"], "etcd_elsewhere");
+        assert!(report["instructions"][0]["commands"][0].as_str().unwrap().contains("--files"));
+        host.run(&["--files", "--yes"]).assert_ok();
+        assert!(api_server.exists());
+    });
+}
+
+#[test]
 fn without_any_source_no_restore_is_suggested() {
     run_isolated(|| {
         let mut host = Host::new();

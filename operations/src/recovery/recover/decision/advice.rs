@@ -15,6 +15,7 @@ use crate::recovery::recover::probe::members::{MemberState, Peer};
 use crate::recovery::recover::probe::split::Split;
 use crate::recovery::recover::request::{Action, JoinOptions};
 use crate::recovery::recover::step::{Place, Step};
+use crate::support::instructions::format_abbreviated_list;
 
 const NO_SPACE_ADVICE: &str = "etcd has reached its quota and refuses writes. No data is lost. \
     Compact the history, defragment the members and disarm the alarm:";
@@ -75,6 +76,7 @@ impl Case<'_> {
             Problem::PeerIsNewer => Vec::from_iter(self.recover_on_newer_peer()),
             Problem::PeersUnqueryable => vec![self.regain_access()],
             Problem::ArchiveAdvancing => vec![self.find_running_cluster()],
+            Problem::EtcdElsewhere => self.go_to_etcd_hosts(),
             Problem::NoSavedFiles => self.rebuild_host(),
             Problem::FilesLost => {
                 vec![self.order("Restore the missing host files first:", Action::RestoreFiles)]
@@ -103,6 +105,22 @@ impl Case<'_> {
                 vec![Step::new(Place::ThisHost, why, commands)]
             }
         }
+    }
+
+    fn go_to_etcd_hosts(self) -> Vec<Step> {
+        let facts = self.facts;
+        let has_lost_files = !facts.host_health.restorable_files.is_empty();
+        let why = "Restore the files of this host's control plane:";
+        let mut steps =
+            Vec::from_iter(has_lost_files.then(|| self.order(why, Action::RestoreFiles)));
+
+        let endpoints = facts.external_etcd.as_ref().map_or(&[][..], |etcd| &etcd.endpoints);
+        let why = format!(
+            "etcd runs at {}. If it does not serve, run this on one of those hosts:",
+            format_abbreviated_list(endpoints)
+        );
+        steps.push(Step::new(Place::Described, why, [self.diagnosis().render()]));
+        steps
     }
 
     fn replace_failed_peers(self) -> Vec<Step> {

@@ -17,6 +17,7 @@ use super::backups::AvailableBackups;
 use super::declarations::StopDeclarations;
 use super::members::{MemberState, MemberStatus, Peer};
 use super::split::{Holder, Split};
+use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::health::HostHealth;
 use crate::platform::member::LocalMember;
 use crate::platform::profile::ControlPlane;
@@ -55,6 +56,8 @@ pub(crate) struct RecoveryFacts {
     /// The settings of this host's member, from the files on disk or in a snapshot. `None` if they
     /// cannot be determined.
     pub(crate) member: Option<LocalMember>,
+    /// The etcd that this host's API server uses, if this host has no member.
+    pub(crate) external_etcd: Option<ExternalEtcd>,
     /// The reason why the unit that runs etcd cannot be used.
     pub(crate) unit_problem: Option<String>,
     pub(crate) host_health: HostHealth,
@@ -138,6 +141,7 @@ impl RecoveryFacts {
         Self {
             member_name: name,
             member: None,
+            external_etcd: None,
             unit_problem: None,
             host_health: HostHealth::default(),
             service: None,

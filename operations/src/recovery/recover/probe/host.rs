@@ -8,6 +8,7 @@ use super::facts::RecoveryFacts;
 use super::health::read_host_health;
 use crate::Error;
 use crate::platform::detect::{Detection, MemberHints, MemberSearch, detect};
+use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::member::LocalMember;
 use crate::platform::saved::HostView;
 use crate::platform::unmanaged::default_data_dir;
@@ -48,6 +49,13 @@ pub(super) fn read_host_facts(
     };
     let Detection { member: host, problem } = detect(member_search(request, context), view)?;
     let saved_files = backups.host_files.as_ref();
+    let is_described =
+        request.data_dir.is_some() || request.unit.is_some() || request.move_from.is_some();
+    let external_etcd = if host.is_none() && !is_described {
+        ExternalEtcd::read(&request.manifests, &context.host_name, saved_files)?
+    } else {
+        None
+    };
     let recovery = Recovery::of(host.as_ref(), &request.manifests);
     let is_held = host.as_ref().is_some_and(|host| host.platform.is_held());
     let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
@@ -82,6 +90,7 @@ pub(super) fn read_host_facts(
         is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
         member: host,
+        external_etcd,
         unit_problem: problem.map(|problem| problem.to_string()),
         host_health: health,
         database: data,

@@ -45,7 +45,7 @@ impl HostReader<'_> {
     pub(super) async fn read(mut self) -> Result<RecoveryFacts, Error> {
         let request = self.request;
         let mut facts = self.read_with(&[])?;
-        if facts.member.is_some() && !facts.is_automated() {
+        if facts.member.is_some() && !facts.is_automated() || facts.external_etcd.is_some() {
             return Ok(facts);
         }
         let mut proposal = None;

@@ -50,6 +50,7 @@ fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
         Problem::PeerIsNewer => "another host has newer data",
         Problem::PeersUnqueryable => "etcd is running but cannot be queried",
         Problem::ArchiveAdvancing => "the cluster is serving, but not reachable from this host",
+        Problem::EtcdElsewhere => "its API server uses an etcd on other hosts",
         Problem::NoSavedFiles => "it has no member, and the backups lack its files",
         Problem::FilesLost | Problem::FilesMissing => "host files are missing",
         Problem::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
@@ -102,6 +103,9 @@ fn describe_newest_data(facts: &RecoveryFacts) -> String {
     if facts.is_cluster_serving() {
         let backups = if saved.is_some() { "" } else { ", but no backup of it was read" };
         return format!("No data is known to be at risk: the cluster is serving it{backups}.");
+    }
+    if facts.external_etcd.is_some() {
+        return "Only the etcd hosts can show whether data is at risk.".to_owned();
     }
     if facts.is_archive_advancing {
         return "Data is at risk in a restore: the cluster is taking writes elsewhere.".to_owned();
@@ -183,7 +187,13 @@ pub(super) fn preview_sections(case: Case<'_>, decision: &Decision) -> Vec<Brief
 /// Returns `false` for the problems whose own steps lead to a restore.
 const fn is_restore_discouraged(problem: Problem) -> bool {
     !problem.needs_restore()
-        && !matches!(problem, Problem::Behind | Problem::NoSavedFiles | Problem::AddressChanged)
+        && !matches!(
+            problem,
+            Problem::Behind
+                | Problem::NoSavedFiles
+                | Problem::AddressChanged
+                | Problem::EtcdElsewhere
+        )
 }
 
 pub(super) fn section(

@@ -1,0 +1,73 @@
+//! Recognizes a control-plane host whose API server uses an etcd on other hosts.
+
+use std::path::{Path, PathBuf};
+
+use super::SavedFiles;
+use super::kubeadm::host::{API_SERVER, StaticPod};
+use super::kubeadm::pods::StaticPods;
+use super::kubeadm::{control_plane_files, find_pod};
+use super::layout::host_file_error;
+use crate::Error;
+use crate::support::this_host;
+
+/// The way in which this host's API server reaches etcd.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ExternalEtcd {
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) cacert: Option<PathBuf>,
+    /// The client certificate and its key.
+    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+    /// The files that a replacement of this host needs, whether or not they exist.
+    pub(crate) host_files: Vec<PathBuf>,
+}
+
+impl ExternalEtcd {
+    /// Reads the API server's manifest in `manifests`, or else among this host's `saved` files.
+    pub(crate) fn read(
+        manifests: &Path,
+        host_name: &str,
+        saved: Option<&SavedFiles>,
+    ) -> Result<Option<Self>, Error> {
+        let path = manifests.join(API_SERVER);
+        let on_disk = StaticPod::read(&path).map_err(host_file_error(&path))?;
+        let pod = on_disk.or_else(|| find_pod(&saved?.files, API_SERVER));
+        let is_local = |url: &str| this_host::has_url(host_name, url);
+        Ok(pod.and_then(|pod| Self::of_api_server(&pod, manifests, is_local)))
+    }
+
+    fn of_api_server(
+        pod: &StaticPod,
+        manifests: &Path,
+        is_local: impl Fn(&str) -> bool,
+    ) -> Option<Self> {
+        let endpoints = pod.flag("etcd-servers")?.split(',').map(str::trim);
+        let is_external = |url: &str| url.starts_with("http") && !is_local(url);
+        let path = |flag| pod.host_path_from_flag(flag);
+        endpoints.clone().all(is_external).then(|| Self {
+            endpoints: endpoints.map(str::to_owned).collect(),
+            cacert: path("etcd-cafile"),
+            certificate: path("etcd-certfile").zip(path("etcd-keyfile")),
+            host_files: control_plane_files(&StaticPods::new(manifests)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcd_is_external_only_if_no_endpoint_is_on_this_host() {
+        let cases = [
+            ("https://e1:2379,https://e2:2379", 2),
+            ("https://e1:2379,https://own:2379", 0),
+            ("$(SERVERS)", 0),
+            ("unix:///run/kine.sock", 0),
+        ];
+        for (servers, count) in cases {
+            let pod = StaticPod::parse(&format!("['--etcd-servers={servers}']")).unwrap();
+            let found = ExternalEtcd::of_api_server(&pod, "/m".as_ref(), |it| it.contains("own"));
+            assert_eq!(found.map_or(0, |it| it.endpoints.len()), count, "{servers}");
+        }
+    }
+}
