@@ -96,7 +96,12 @@ impl Scene {
             "public_key": backup.path("keys/signing.pub"),
             "retry_for": "1ms",
         });
-        let config = json!({"repository": repository, "node": {"state_dir": backup.path("node")}});
+        let config = json!({
+            "repository": repository,
+            "node": {"state_dir": backup.path("node")},
+            // As the agent has it. Each rollback watches the archive for two intervals.
+            "stream": {"interval": "1s"},
+        });
         fs::write(backup.path("config.yaml"), config.to_string()).unwrap();
 
         let url = |name| format!("file://{}", backup.path(name));
