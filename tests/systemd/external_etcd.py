@@ -72,5 +72,6 @@ def external_etcd():
 
     run("e3", "systemctl stop etcdr-agent; mv /etc/kubernetes /root/lost")
     report = diagnose("e3", ["etcd_elsewhere"], RECOVER)
+    check("etcd on this host" not in str(report["found"]), "a remote member is called local")
     follow({"instructions": report["instructions"][:1]}, "e3", before=f"export {IDENTITY}")
-    run("e3", "diff -r /etc/kubernetes /root/lost; systemctl start etcdr-agent")
+    run("e3", "diff -r -x etcdr-recovery /etc/kubernetes /root/lost; systemctl start etcdr-agent")

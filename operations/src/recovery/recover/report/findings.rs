@@ -20,8 +20,14 @@ use crate::support::instructions::{capitalize, format_paths};
 
 /// Describes the members, the local database and the host, with one sentence per finding.
 pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
-    let mut findings =
-        vec![format!("etcd on this host {}", describe_member(facts, &facts.own_member_state))];
+    let state = describe_member(facts, &facts.own_member_state);
+    let mut findings = match facts.external_etcd {
+        None => vec![format!("etcd on this host {state}")],
+        Some(_) if facts.own_member_state.is_running() => {
+            vec![format!("etcd at the configured endpoint {state}")]
+        }
+        Some(_) => Vec::new(),
+    };
     for peer in &facts.peers {
         let former_clause =
             if peer.is_former_member { ", which is outside the current cluster," } else { "" };
@@ -37,6 +43,7 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     let directory = facts.data_dir.display();
     findings.push(match &facts.database {
         Some(data) => describe_database(facts, data),
+        None if facts.external_etcd.is_some() => "This host has no etcd member".to_owned(),
         None => format!("{directory} has no database"),
     });
     if let Some(data) = &facts.database
@@ -208,7 +215,7 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     );
     if let Some(problem) = &facts.unit_problem {
         findings.push(format!("etcdr cannot run the recovery on this host: {problem}"));
-    } else if facts.member.is_none() {
+    } else if facts.member.is_none() && facts.external_etcd.is_none() {
         findings.push(NO_MEMBER_FINDING.to_owned());
     }
     findings
