@@ -117,6 +117,10 @@ fn render_checks(checks: &[&DrillCheck]) -> String {
         let text = match check.outcome {
             DrillOutcome::Passed => check.found.clone(),
             _ if check.is_skipped() => check.note.clone().unwrap_or_default(),
+            DrillOutcome::Warning => {
+                let note = check.note.as_ref().map(|note| format!(". {note}")).unwrap_or_default();
+                format!("{}; expected: {}{note}", check.found, check.expected)
+            }
             _ => format!("{}; expected: {}", check.found, check.expected),
         };
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
