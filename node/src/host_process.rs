@@ -122,21 +122,34 @@ impl ProcessFilter {
             return false;
         }
 
-        let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(fs::read_to_string);
-        let sockets: Vec<PathBuf> = tables
-            .iter()
-            .flatten()
-            .flat_map(|table| table.lines().filter_map(parse_listening_socket))
-            .filter(|(bound, _)| {
-                self.listen_addresses.iter().any(|address| addresses_conflict(*address, *bound))
-            })
-            .map(|(_, inode)| format!("socket:[{inode}]").into())
-            .collect();
-
-        let mut targets =
-            dir_entries(&proc_dir(pid).join("fd")).filter_map(|fd| fs::read_link(fd).ok());
-        targets.any(|target| sockets.contains(&target))
+        has_any_socket(pid, &listening_sockets(&self.listen_addresses))
     }
+}
+
+/// Returns the ID of a process that listens on a TCP port of this host.
+#[must_use]
+pub fn find_listener(port: u16) -> Option<i32> {
+    let sockets = listening_sockets(&[SocketAddr::from(([0; 4], port))]);
+    let listener = other_process_ids().find(|pid| has_any_socket(*pid, &sockets));
+    listener.map(|pid| pid.as_raw_nonzero().get())
+}
+
+/// Returns the sockets that listen on any of `addresses`, as the targets of descriptors.
+fn listening_sockets(addresses: &[SocketAddr]) -> Vec<PathBuf> {
+    let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(fs::read_to_string);
+    tables
+        .iter()
+        .flatten()
+        .flat_map(|table| table.lines().filter_map(parse_listening_socket))
+        .filter(|(bound, _)| addresses.iter().any(|address| addresses_conflict(*address, *bound)))
+        .map(|(_, inode)| format!("socket:[{inode}]").into())
+        .collect()
+}
+
+fn has_any_socket(pid: Pid, sockets: &[PathBuf]) -> bool {
+    let mut targets =
+        dir_entries(&proc_dir(pid).join("fd")).filter_map(|fd| fs::read_link(fd).ok());
+    targets.any(|target| sockets.contains(&target))
 }
 
 fn read_command_line(pid: Pid) -> Vec<String> {

@@ -87,7 +87,7 @@ pub use detached::{
 pub use dial::server_certificate_expires;
 pub use discovery::SrvDiscovery;
 pub use error::{Error, TlsFault, TlsFilesError};
-pub use host_process::{ProcessFilter, ProcessStatus};
+pub use host_process::{ProcessFilter, ProcessStatus, find_listener};
 pub use http::{read_v2_root, read_versions};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};

@@ -24,6 +24,7 @@ pub(crate) mod layout;
 pub(crate) mod member;
 pub(crate) mod peer_urls;
 pub(crate) mod pki;
+pub(crate) mod process;
 pub(crate) mod profile;
 pub(crate) mod readdress;
 pub(crate) mod relocation;
@@ -40,8 +41,9 @@ mod k3s;
 pub(crate) mod kubeadm;
 pub(crate) mod systemd;
 
-// The hosts on which etcdr only prints the steps.
+// The hosts on which only the operator stops and starts etcd.
 pub(crate) mod manual;
+pub(crate) mod observed;
 pub(crate) mod server_commands;
 pub(crate) mod unmanaged;
 

@@ -9,6 +9,7 @@ pub(crate) mod file_stamp;
 pub(crate) mod go_yaml;
 pub(crate) mod instructions;
 pub(crate) mod key_prefix;
+pub(crate) mod mountinfo;
 pub(crate) mod process_settings;
 pub(crate) mod program;
 pub(crate) mod response_timeout;

@@ -35,7 +35,9 @@ mod verify;
 pub use build::SourceBytes;
 #[expect(deprecated, reason = "it remains part of the public API")]
 pub use old_member::requests_after;
-pub use old_member::{OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries};
+pub use old_member::{
+    OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries, wal_ids,
+};
 pub use rebuild::WrittenRecords;
 pub use receipt::{receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};

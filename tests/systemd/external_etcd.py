@@ -2,7 +2,7 @@
 
 import json
 
-from harness import IDENTITY, address, await_archive, await_health, check, diagnose, follow, run
+from harness import IDENTITY, address, await_archive, await_health, check, cluster, diagnose, follow, run
 
 ETCD_HOSTS = ("e1", "e2")
 INSTALL = """cd /shared; etcdr agent install --repository /shared/backups \
@@ -42,6 +42,25 @@ def drill_outcome(code):
     return next(it["outcome"] for it in checks if it["name"] == "cluster.files")
 
 
+def roll_back_and_lose_a_host():
+    secret = "etcdctl get /registry/secrets/default/a --keys-only | grep ."
+    with_key = f"export {IDENTITY}"
+    run("e1", "etcdr snapshot save --agent unix:///run/etcdr/agent.sock --warnings-ok")
+    run("e1", "etcdctl del /registry/secrets/default/a")
+    report = diagnose("e1", ["healthy", "objects_deleted"], f"{RECOVER} --to latest --restore")
+    check("--clients-stopped" in str(report["instructions"]), "the API servers may keep running")
+    follow(report, *ETCD_HOSTS, before=with_key)
+    run("e2", secret)
+
+    await_archive()
+    cluster("power-off", "e2")
+    follow(diagnose("e1", ["quorum_lost"], RECOVER), "e1", before=with_key)
+    cluster("wipe", "e2")
+    run("e2", "echo '# template' > /etc/default/etcd")
+    follow(diagnose("e2", ["member_lost"], RECOVER), "e2", before=with_key)
+    run("e2", f"{secret}; {INSTALL}")
+
+
 def external_etcd():
     make_control_plane("e3")
     key = SECRET_KEY.encode().hex()
@@ -69,6 +88,7 @@ def external_etcd():
     for host in ETCD_HOSTS:
         run(host, "systemctl reset-failed; systemctl start --no-block etcd")
     await_health("e1")
+    roll_back_and_lose_a_host()
 
     run("e3", "systemctl stop etcdr-agent; mv /etc/kubernetes /root/lost")
     report = diagnose("e3", ["etcd_elsewhere"], RECOVER)

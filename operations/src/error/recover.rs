@@ -81,6 +81,17 @@ pub enum RecoverError {
         /// The cause of the failure.
         reason: String,
     },
+    /// A unit or a container that only the operator controls is not in the state for the next step.
+    #[error("cannot continue with {starter}: {reason}")]
+    #[non_exhaustive]
+    ManualStepNeeded {
+        /// The unit or the container.
+        starter: String,
+        /// The problem.
+        reason: String,
+        /// The command that shows etcd's log. It is empty if that is unknown.
+        show_log: String,
+    },
     /// The restore needs a decision or a declaration. Contains the flag and the reason.
     #[error("refusing to restore without {0}")]
     ConsentRequired(String),
@@ -208,7 +219,12 @@ impl Diagnose for RecoverError {
                 (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
             }
             Self::EtcdCannotServe(_) => (NotCovered, NOTHING_CHANGED_NOTE, fix_service_advice()),
-            Self::UnitFailed { unit, .. } => (Failed, NOTHING_DELETED_NOTE, journal_advice(unit)),
+            Self::UnitFailed { unit, .. } => {
+                (Failed, NOTHING_DELETED_NOTE, log_advice(&format!("journalctl -u {unit}")))
+            }
+            Self::ManualStepNeeded { show_log, .. } => {
+                (Failed, NOTHING_DELETED_NOTE, log_advice(show_log))
+            }
             Self::ConsentRequired(_) | Self::Unevaluated(_) => {
                 (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into())
             }
@@ -310,8 +326,8 @@ fn no_source_advice() -> Message {
     ]
 }
 
-fn journal_advice(unit: &str) -> Message {
-    let command = Message::code(format!("journalctl -u {unit}"));
+fn log_advice(show_log: &str) -> Message {
+    let command = if show_log.is_empty() { "etcd's log".into() } else { Message::code(show_log) };
     message!["Check ", command, ". Then run the command again to continue."]
 }
 

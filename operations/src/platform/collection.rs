@@ -13,6 +13,7 @@ use etcdr_schemas::{Message, Notice, NoticeKind, Sha256Digest, message};
 use super::kubeadm::find_pod;
 use super::kubeadm::named_files::{self, Naming};
 use super::layout::API_SERVER;
+use super::observed::record::RECORD_PATH;
 use super::saved::regular_file_content;
 use super::systemd::units::{Service, Unit, UnitError, UnitFiles};
 
@@ -22,8 +23,10 @@ const MAX_TOTAL_BYTES: u64 = 4 << 20;
 const MAX_VISITED_PATHS: usize = 1000;
 
 /// Files that many healthy hosts lack. kubeadm writes `super-admin.conf` on the first host only,
-/// and `instance-config.yaml` only in recent versions. The chart guesses the name of k3s's unit.
-const OPTIONAL_FILES: [&str; 3] = ["super-admin.conf", "instance-config.yaml", "k3s.service"];
+/// and `instance-config.yaml` only in recent versions. The chart guesses the name of k3s's unit,
+/// and an update removes the record of a member that has become a unit of its own.
+const OPTIONAL_FILES: [&str; 4] =
+    ["super-admin.conf", "instance-config.yaml", "k3s.service", RECORD_PATH];
 /// The static pods whose flags name further files.
 const COMPONENTS: [&str; 3] = [API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
@@ -92,7 +95,12 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
 fn files_of_unit(name: &str, files: &UnitFiles<'_>) -> Result<Vec<PathBuf>, UnitError> {
     match Service::read(name, files)? {
         Some(service) if service.distribution().is_some() => Ok(service.definition_files),
-        _ => Ok(Unit::read(name, files)?.iter().flat_map(Unit::files).collect()),
+        _ => {
+            let Some(unit) = Unit::read(name, files)? else { return Ok(Vec::new()) };
+            // A script may start a container, whose paths are not those of the host.
+            let is_script = unit.check_program().is_err();
+            Ok(unit.files().into_iter().filter(|path| !is_script || path.exists()).collect())
+        }
     }
 }
 

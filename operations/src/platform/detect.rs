@@ -10,11 +10,12 @@ pub(crate) use super::kubeadm::host::MANIFESTS;
 use super::kubeadm::pods::StaticPods;
 use super::layout::HostLayout;
 use super::member::LocalMember;
+use super::observed::record::{Record, is_record};
 use super::saved::HostView;
 use super::systemd::search::{find_unit, saved_unit};
 use super::systemd::units::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 use super::unmanaged::{default_data_dir, guess_server};
-use super::{k3s, kubeadm, systemd};
+use super::{k3s, kubeadm, observed, systemd};
 use crate::Error;
 use crate::setup::settings::Settings;
 
@@ -31,6 +32,8 @@ pub(crate) struct MemberSearch<'a> {
     pub(crate) units: Option<UnitSearch<'a>>,
     /// The settings whose etcd credentials take precedence where a platform provides none.
     pub(crate) settings: Option<&'a Settings>,
+    /// The record of this host's member, which takes precedence over its other files.
+    pub(crate) record: Option<&'a Record>,
 }
 
 /// What the operator has said about this host's member.
@@ -64,19 +67,61 @@ impl<'a> MemberSearch<'a> {
             manifests: Some(manifests),
             units: (!is_offline && is_systemd_running()).then_some(units),
             settings: Some(settings),
+            record: None,
         }
     }
 
     /// Returns a search of the default places.
     pub(crate) fn new(host_name: &'a str) -> Self {
         let manifests = Some(Path::new(MANIFESTS));
-        Self { host_name, manifests, units: Some(UnitSearch::default()), settings: None }
+        Self {
+            host_name,
+            manifests,
+            units: Some(UnitSearch::default()),
+            settings: None,
+            record: None,
+        }
     }
 }
 
 /// Returns the member that a host's files describe. This is the only place that tells platforms
 /// apart.
 pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
+    match find_record(search, &mut view)? {
+        Some(record) => {
+            let member = observed::member(record, &configured_credentials(search)?);
+            Ok(Detection { member: Some(member), problem: None })
+        }
+        None => detect_platform(search, view),
+    }
+}
+
+/// Returns the record that describes the member, unless the operator has named another unit.
+fn find_record(search: MemberSearch<'_>, view: &mut HostView<'_>) -> Result<Option<Record>, Error> {
+    let Some(units) = search.units else { return Ok(None) };
+    let applies = |record: &Record| units.name.is_none_or(|name| record.has_unit(name));
+    let record = match (view, search.record) {
+        (HostView::Saved(files), _) => Record::find(files)?,
+        (HostView::Restored { saved: Some(saved), .. }, None) => {
+            // A replacement machine may have been set up in another way than the saved host.
+            let is_set_up = || {
+                let found = detect_platform(search, HostView::OnDisk);
+                found.is_ok_and(|it| it.member.is_some_and(|it| it.profile.is_configured))
+            };
+            let record = Record::find(&saved.files)?.filter(|it| applies(it) && !is_set_up());
+            saved.files.retain(|file| record.is_some() || !is_record(file));
+            record
+        }
+        (HostView::OnDisk | HostView::Restored { .. }, record) => record.cloned(),
+    };
+    Ok(record.filter(applies).map(|record| record.with_data_dir(units.data_dir)))
+}
+
+fn configured_credentials(search: MemberSearch<'_>) -> Result<ConnectOptions, Error> {
+    search.settings.map_or_else(|| Ok(ConnectOptions::new("")), Settings::own_member)
+}
+
+fn detect_platform(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
     let pods = search.manifests.map(StaticPods::new);
     if let Some(pods) = &pods {
         let host = match view {
@@ -125,8 +170,7 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
         unit => unit,
     };
     if let Ok(Some(unit)) = unit {
-        let configured = search.settings.map(Settings::own_member).transpose()?;
-        let member = systemd::member(unit, &configured.unwrap_or_else(|| ConnectOptions::new("")));
+        let member = systemd::member(unit, &configured_credentials(search)?);
         return Ok(Detection { member: Some(member), problem: None });
     }
 
@@ -177,6 +221,11 @@ pub(crate) fn saved_member(
 /// Returns the directories of a host whose member is unknown.
 pub(crate) fn default_layout(manifests: &Path) -> HostLayout {
     StaticPods::new(manifests).layout()
+}
+
+/// Returns the data directory of the member that a platform runs on this host, if any.
+pub(crate) fn own_data_dir() -> Option<PathBuf> {
+    Some(detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?.data_dir)
 }
 
 /// Returns the file of the token that the data of this host's member at `endpoint` needs, if any.

@@ -67,6 +67,11 @@ pub(super) fn last_error_in_pod_log(log: &Path) -> Option<String> {
     lines_since_ready(&text).find_map(|line| fatal_error(&container_output(line)?, false))
 }
 
+/// Returns the last fatal error in what etcd has written since its last start.
+pub(super) fn last_error_in_output(output: &str) -> Option<String> {
+    lines_since_ready(output).find_map(|line| fatal_error(line, false))
+}
+
 /// Returns what the container wrote. Docker wraps each line in a JSON object, and the other
 /// runtimes put the time, the stream and a tag before it.
 fn container_output(line: &str) -> Option<String> {

@@ -119,6 +119,7 @@ fn member(server: Server) -> LocalMember {
         tokens: Some(tokens.clone()),
         copies_database: true,
         manual_commands: (!server.is_automated()).then(|| commands.clone()),
+        manual_control: None,
         phrases: Phrases {
             hold: "Stop k3s, and hold it down with a drop-in. Its pods keep running",
             release: "Remove the drop-in, and start k3s",

@@ -109,6 +109,7 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
         tokens: None,
         copies_database: false,
         manual_commands: None,
+        manual_control: None,
         phrases: Phrases {
             hold: if has_api_server {
                 "Move the manifests away, restart the kubelet, and stop etcd and the API server"

@@ -14,7 +14,7 @@ use super::peer_urls::{
     format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
 };
 use super::profile::Profile;
-use crate::support::process_settings::is_true;
+use crate::support::process_settings::{ProcessSettings, is_true};
 use crate::support::this_host;
 
 /// This host's member.
@@ -61,6 +61,11 @@ impl LocalMember {
         [self.data_dir.as_path()].into_iter().chain(self.wal_dir.as_deref())
     }
 
+    /// Returns the directory that contains the WAL files.
+    pub(crate) fn wal_files_dir(&self) -> PathBuf {
+        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))
+    }
+
     /// Returns the `--initial-cluster` value for a cluster of only this member.
     pub(crate) fn single_member_initial_cluster(&self) -> String {
         format_initial_cluster(&self.name, &self.peer_urls)
@@ -83,8 +88,25 @@ impl LocalMember {
             data_dir: self.data_dir.clone(),
             // Always set the WAL directory, because a partly deleted data directory does not show
             // whether etcd keeps its WAL elsewhere.
-            wal_dir: Some(self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))),
+            wal_dir: Some(self.wal_files_dir()),
             advertise: Some(parse_urls(&self.peer_urls)?),
         })
     }
+}
+
+/// Returns the options for connecting to an etcd with these `settings` at `endpoint`. Without
+/// `configured` credentials, they have its peer certificate, which is valid for clients too.
+pub(super) fn connect_with_own_certificate(
+    settings: &ProcessSettings,
+    configured: &ConnectOptions,
+    endpoint: &str,
+) -> ConnectOptions {
+    let mut connect = configured.with_endpoint(endpoint);
+    let path = |names: [&str; 2]| names.into_iter().find_map(|name| settings.path(name));
+    if endpoint.starts_with("https") {
+        connect.cacert = connect.cacert.or(path(["trusted-ca-file", "peer-trusted-ca-file"]));
+        connect.cert = connect.cert.or(path(["peer-cert-file", "cert-file"]));
+        connect.key = connect.key.or(path(["peer-key-file", "key-file"]));
+    }
+    connect
 }

@@ -32,7 +32,17 @@ pub(crate) struct Profile {
     pub(crate) copies_database: bool,
     /// The operator's commands, on a platform where a recovery only prints its steps.
     pub(crate) manual_commands: Option<ServerCommands>,
+    /// The operator's commands, on a host where a recovery does all but stop and start etcd.
+    pub(crate) manual_control: Option<ManualControl>,
     pub(crate) phrases: Phrases,
+}
+
+/// The commands with which an operator controls etcd. They are empty if they are unknown.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ManualControl {
+    pub(crate) stop: String,
+    pub(crate) start: String,
+    pub(crate) show_log: String,
 }
 
 impl Profile {

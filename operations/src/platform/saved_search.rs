@@ -12,6 +12,7 @@ use super::detect::saved_member;
 use super::kubeadm::host::{API_SERVER, ETCD, Host};
 use super::kubeadm::{named_files, saved_host};
 use super::member::LocalMember;
+use super::observed::record::{Record, is_record};
 use super::pki::{is_authority, is_shared_across_hosts};
 use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
@@ -188,6 +189,12 @@ impl SavedFiles {
         if self.host.is_some() || self.is_from_other_host {
             return None;
         }
+        // The addresses of a container's own network identify no host.
+        if let Ok(Some(record)) = Record::find(&self.files)
+            && (record.is_portable() || saver.is_some_and(|it| is_same_host_name(it, host_name)))
+        {
+            return Some(true);
+        }
         if let Some(member) = saved_member(&self.files, saver.unwrap_or_default(), None) {
             let urls = member.peer_urls;
             return Some(urls.split(',').any(|url| this_host::has_url(host_name, url)));
@@ -199,7 +206,8 @@ impl SavedFiles {
     /// Drops the files of another host, except those that are the same on all hosts. A unit's files
     /// describe one member, so other hosts have no use for any of them.
     fn keep_only_cluster_secrets(&mut self) {
-        let has_unit = self.files.iter().any(|it| it.path.extension() == Some("service".as_ref()));
+        let is_unit = |file: &HostFile| file.path.extension() == Some("service".as_ref());
+        let has_unit = self.files.iter().any(|file| is_unit(file) || is_record(file));
         self.files
             .retain(|it| is_k3s_or_rke2_token(&it.path) || is_authority(&it.path) && !has_unit);
     }

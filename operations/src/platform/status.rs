@@ -86,6 +86,8 @@ pub(crate) struct ServiceStatus {
     pub(crate) time_to_start: Option<Duration>,
     /// `true` if systemd has given up on the unit, possibly at its start limit.
     pub(crate) has_failed_unit: bool,
+    /// `true` if etcd runs or is about to be started. Not every platform sets it.
+    pub(crate) is_active: bool,
     /// The ID of etcd's process.
     pub(crate) pid: Option<i32>,
     /// The ID and the name of another process that has locked the database.
@@ -103,6 +105,7 @@ impl ServiceStatus {
             } else {
                 ProcessState::Running
             },
+            is_active: true,
             pid: Some(pid),
             time_to_start: ETCD_START_TIME.checked_sub(age),
             ..Self::default()

@@ -1,7 +1,7 @@
 //! etcd as a systemd unit of its own. Any control plane runs on other hosts.
 
 pub(super) mod control;
-mod health;
+pub(super) mod health;
 pub(crate) mod obstacles;
 mod relocation;
 pub(super) mod search;
@@ -24,7 +24,7 @@ use super::control::{Admission, Learner, Platform, Recovered};
 use super::health::HostHealth;
 use super::layout::DATABASE;
 use super::layout::HostLayout;
-use super::member::LocalMember;
+use super::member::{LocalMember, connect_with_own_certificate};
 use super::profile::{Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
@@ -37,21 +37,14 @@ struct Systemd {
     control: UnitControl,
 }
 
-/// Returns the member of a unit. The `configured` credentials take precedence over the unit's peer
-/// certificate, which is valid for clients too.
+/// Returns the member of a unit. The `configured` credentials take precedence over its own.
 pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
     let settings = &unit.settings;
     let urls = settings.client_urls();
     let client_url = urls.first().cloned().unwrap_or_default();
     let endpoint = urls.iter().find(|url| **url == configured.endpoint).unwrap_or(&client_url);
 
-    let mut connect = configured.with_endpoint(endpoint);
-    let path = |names: [&str; 2]| names.into_iter().find_map(|name| settings.path(name));
-    if endpoint.starts_with("https") {
-        connect.cacert = connect.cacert.or(path(["trusted-ca-file", "peer-trusted-ca-file"]));
-        connect.cert = connect.cert.or(path(["peer-cert-file", "cert-file"]));
-        connect.key = connect.key.or(path(["peer-key-file", "key-file"]));
-    }
+    let connect = connect_with_own_certificate(settings, configured, endpoint);
 
     let control = UnitControl::new(unit.clone());
     let client_files = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
@@ -71,6 +64,7 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
         tokens: None,
         copies_database: false,
         manual_commands: None,
+        manual_control: None,
         phrases: Phrases {
             hold: "Stop etcd, and hold it down with a drop-in",
             release: "Remove the drop-in, and start etcd",

@@ -30,6 +30,7 @@ mod execute;
 mod files;
 mod installed;
 mod member;
+mod observed;
 mod paths;
 mod probe;
 mod rehearsal;

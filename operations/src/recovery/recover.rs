@@ -125,7 +125,10 @@ async fn run_request(
 
     let (facts, recovery) = &Box::pin(probe::gather_facts(request, context)).await?;
     let assessment = assess(facts);
-    let request = &request.with_proposal(facts.proposal.as_ref().map(|it| &it.host));
+    let request = &RecoveryRequest {
+        manual_stop: facts.manual_control().map(|control| control.stop.clone()),
+        ..request.with_proposal(facts.proposal.as_ref().map(|it| &it.host))
+    };
     let case = Case { request, facts, assessment: &assessment };
     let journal = if request.mode == Mode::Execute && facts.proposal.is_none() {
         execute::record_abandonment(context, facts, recovery).await?

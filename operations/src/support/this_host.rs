@@ -26,6 +26,11 @@ pub fn has_url(host_name: &str, url: &str) -> bool {
     }
 }
 
+/// Returns the port in a URL, or in an address with a port.
+pub(crate) fn port_of(url: &str) -> Option<u16> {
+    url.trim_end_matches('/').rsplit_once(':')?.1.parse().ok()
+}
+
 /// Returns `true` if no process on this host can listen on `address`.
 pub(crate) fn lacks_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)

@@ -9,10 +9,10 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use etcdr_schemas::MemberId;
 use etcdr_schemas::pb::disk::{
     ConfChange, Entry, HardState, SnapshotMetadata, WalMetadata, WalRecord, WalSnapshot,
 };
+use etcdr_schemas::{ClusterId, MemberId};
 use prost::Message;
 
 use super::membership::NewCluster;
@@ -527,12 +527,7 @@ pub fn initial_segment(cluster: &NewCluster, member: MemberId) -> Vec<u8> {
     let commit = voters.len() as u64;
     let first_voter = voters.first().map_or(0, |member| member.id.0);
 
-    let mut log = Encoder::default();
-    // A segment starts with the checksum of the previous segment, which is 0 for the first.
-    log.push(RecordKind::Crc, None);
-    let metadata = WalMetadata { node_id: member.0, cluster_id: cluster.id().0 };
-    log.push(RecordKind::Metadata, Some(metadata.encode_to_vec()));
-    log.push(RecordKind::Snapshot, Some(WalSnapshot::default().encode_to_vec()));
+    let mut log = begin_log(cluster.id(), member);
 
     // All members must get identical entries, because raft assumes that entries with the same index
     // and term have the same contents.
@@ -556,6 +551,25 @@ pub fn initial_segment(cluster: &NewCluster, member: MemberId) -> Vec<u8> {
         WalSnapshot { index: commit, term: RESTORE_TERM, conf_state: Some(cluster.conf_state()) };
     log.push(RecordKind::Snapshot, Some(mark.encode_to_vec()));
     log.finish()
+}
+
+/// Builds the first WAL segment of a member that has been added to a cluster and has no data yet.
+///
+/// etcd writes the same records when it joins. On a start with this segment, it waits for the
+/// leader to connect, and receives the data from there.
+#[must_use]
+pub fn empty_segment(cluster: ClusterId, member: MemberId) -> Vec<u8> {
+    begin_log(cluster, member).finish()
+}
+
+fn begin_log(cluster: ClusterId, member: MemberId) -> Encoder {
+    let mut log = Encoder::default();
+    // A segment starts with the checksum of the previous segment, which is 0 for the first.
+    log.push(RecordKind::Crc, None);
+    let metadata = WalMetadata { node_id: member.0, cluster_id: cluster.0 };
+    log.push(RecordKind::Metadata, Some(metadata.encode_to_vec()));
+    log.push(RecordKind::Snapshot, Some(WalSnapshot::default().encode_to_vec()));
+    log
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub fn old_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<OldMember> 
 
     let default_wal_dir = data_dir.join(WAL_DIR);
     let wal_dirs = wal_dir.into_iter().chain([default_wal_dir.as_path()]);
-    let (cluster_id, member_id) = wal_dirs.filter_map(|dir| read_wal_ids(dir).ok()?).next().unzip();
+    let (cluster_id, member_id) = wal_dirs.filter_map(wal_ids).next().unzip();
     let member = member_id.and_then(|id| {
         let bucket = db.bucket(buckets::MEMBERS).ok()??;
         let record = db.get(&bucket, id.to_string().as_bytes()).ok()??;
@@ -93,6 +93,12 @@ pub fn unapplied_entries(database: &Path) -> Option<UnappliedEntries> {
         .map(|error| Damage { reason: StopReason::Unreadable, message: error.to_string() });
     let damage = unreadable.or(tail.damage).or_else(|| wal.first_damage().cloned());
     Some(UnappliedEntries { requests, damage })
+}
+
+/// Returns the IDs of the member that owns a WAL, or `None` if they cannot be read.
+#[must_use]
+pub fn wal_ids(wal_dir: &Path) -> Option<(ClusterId, MemberId)> {
+    read_wal_ids(wal_dir).ok()?
 }
 
 /// Reads the cluster and member IDs from the metadata record at the start of the first WAL segment.

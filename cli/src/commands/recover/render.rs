@@ -67,6 +67,8 @@ pub(super) fn render_result(
         format!("Recovered {} in {seconds} s.", report.host)
     } else if report.steps.is_empty() {
         "Nothing needed to be done.".to_owned()
+    } else if undo_command.is_some() {
+        "The data is restored, but etcd is not running yet.".to_owned()
     } else {
         "Done.".to_owned()
     }];

@@ -6,6 +6,7 @@ use crate::error::recover::RecoverError;
 use crate::platform::SavedFiles;
 use crate::platform::health::HostHealth;
 use crate::platform::systemd::units::{Unit, replaces_template};
+use crate::support::process_settings::ProcessSettings;
 
 /// Adapts the findings about saved files to a host whose etcd runs as `unit`.
 pub(super) fn examine_files(health: &mut HostHealth, unit: &Unit, saved: Option<&SavedFiles>) {
@@ -40,17 +41,27 @@ pub(super) fn check_unit(
     health: &HostHealth,
     has_peers: bool,
 ) -> Result<(), RecoverError> {
-    let reason = if let Some(point) = &health.unmounted_disk {
-        format!("{} is not mounted", point.display())
-    } else if let Some(file) = &health.lost_setting_file {
-        format!("{} is missing, and no snapshot has a copy of it", file.display())
-    } else if unit.settings.is_enabled("force-new-cluster") {
-        "it sets force-new-cluster, which would split the cluster at the next restart".to_owned()
-    } else if !unit.settings.has_peer_urls() && has_peers {
-        "it does not set initial-advertise-peer-urls, so it is not configured as a member"
-            .to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(RecoverError::UnitNotReady { unit: unit.name.clone(), reason })
+    let is_unconfigured = !unit.settings.has_peer_urls() && has_peers;
+    let unconfigured =
+        "it does not set initial-advertise-peer-urls, so it is not configured as a member";
+    find_unusable_setting(&unit.settings, health)
+        .or(is_unconfigured.then(|| unconfigured.to_owned()))
+        .map_or(Ok(()), |reason| {
+            Err(RecoverError::UnitNotReady { unit: unit.name.clone(), reason })
+        })
+}
+
+/// Returns the reason why etcd must not run a recovered member with `settings`, if there is one.
+pub(crate) fn find_unusable_setting(
+    settings: &ProcessSettings,
+    health: &HostHealth,
+) -> Option<String> {
+    if let Some(point) = &health.unmounted_disk {
+        return Some(format!("{} is not mounted", point.display()));
+    }
+    if let Some(file) = &health.lost_setting_file {
+        return Some(format!("{} is missing, and no snapshot has a copy of it", file.display()));
+    }
+    let reason = "it sets force-new-cluster, which would split the cluster at the next restart";
+    settings.is_enabled("force-new-cluster").then(|| reason.to_owned())
 }

@@ -1,5 +1,6 @@
 //! Reads the state of etcd's unit.
 
+use std::path::Path;
 use std::time::Duration;
 
 use etcdr_node::ProcessStatus;
@@ -19,17 +20,28 @@ use crate::support::response_timeout::response_timeout;
 /// The time before a restart within which an error counts as that of the previous attempt.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(120);
 
-/// Reads the state of a unit, and the journal of its last start if that failed.
+/// Reads the state of a unit, and finds the obstacles to its start.
 pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
+    let data_dir = unit.settings.data_dir();
+    let mut status = of_service(&unit.name, &data_dir).await;
+    let user = find_missing_user(unit).await;
+    status.obstacles.extend(user.map(|user| missing_user(&user, &data_dir)));
+    status.obstacles.extend(find_start_obstacle(unit).await);
+    status
+}
+
+/// Reads the state of any service that starts etcd, and the journal of its last start if that
+/// failed.
+pub(crate) async fn of_service(unit: &str, data_dir: &Path) -> ServiceStatus {
     let properties = "--property=LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
                           MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";
-    let shown = query("systemctl", &["show", properties, "--", &unit.name]).await;
+    let shown = query("systemctl", &["show", properties, "--", unit]).await;
     let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
 
     let started = get("ExecMainStartTimestampMonotonic=").parse().ok().map(Duration::from_micros);
     let mut status = ServiceStatus::default();
     if let Some(process) = get("MainPID=").parse().ok().and_then(ProcessStatus::of) {
-        let holder = LockHolder::of(&unit.settings.data_dir().join(DATABASE));
+        let holder = LockHolder::of(&data_dir.join(DATABASE));
         let is_retry = is_retrying(get("NRestarts="), get("ActiveState="), holder.is_some());
         status = ServiceStatus::of_process(process);
         let since = started.map(|started| started.saturating_sub(MAX_RESTART_DELAY));
@@ -50,30 +62,24 @@ pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
         };
     }
     if get("FreezerState=") == "frozen" {
-        status.process = ProcessState::Frozen(format!("systemctl thaw {}", quote(&unit.name)));
+        status.process = ProcessState::Frozen(format!("systemctl thaw {}", quote(unit)));
     }
 
-    let obstacles = [
-        (get("LoadState=") == "masked").then(|| masked_unit(&unit.name)),
-        find_missing_user(unit).await.map(|user| missing_user(&user, &unit.settings.data_dir())),
-        find_start_obstacle(unit).await,
-    ];
     ServiceStatus {
         // A process that systemd keeps restarting is always young.
         time_to_start: if get("NRestarts=") == "0" { status.time_to_start } else { None },
         has_failed_unit: get("ActiveState=") == "failed",
-        obstacles: obstacles.into_iter().flatten().collect(),
+        // A unit whose state cannot be read may be running.
+        is_active: !["inactive", "failed"].contains(&get("ActiveState=")),
+        obstacles: Vec::from_iter((get("LoadState=") == "masked").then(|| masked_unit(unit))),
         ..status
     }
 }
 
 pub(crate) fn commands(unit: &Unit, status: Option<&ServiceStatus>) -> ServiceCommands {
     let name = quote(&unit.name);
-    let has_failed = status.is_some_and(|it| it.has_failed_unit);
-    let reset =
-        if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
     ServiceCommands {
-        start: format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}"),
+        start: start_command(&unit.name, status),
         start_delay: "",
         show_log: format!("journalctl -u {name} -n 50 --no-pager"),
         show_api_server_log: None,
@@ -82,6 +88,14 @@ pub(crate) fn commands(unit: &Unit, status: Option<&ServiceStatus>) -> ServiceCo
         data_dir_setting: "etcd's data-dir setting",
         settings_files: unit.definition_files.clone(),
     }
+}
+
+pub(crate) fn start_command(unit: &str, status: Option<&ServiceStatus>) -> String {
+    let name = quote(unit);
+    let has_failed = status.is_some_and(|it| it.has_failed_unit);
+    let reset =
+        if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
+    format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}")
 }
 
 /// Returns `true` if systemd has restarted the unit after a failure, and nothing shows yet that
@@ -94,10 +108,10 @@ fn is_retrying(restarts: &str, active_state: &str, is_database_locked: bool) -> 
 }
 
 /// Returns the unit's last error, unless it was logged earlier than `since` after the boot.
-async fn last_unit_error(unit: &Unit, pid: &str, since: Option<Duration>) -> Option<String> {
+async fn last_unit_error(unit: &str, pid: &str, since: Option<Duration>) -> Option<String> {
     let since = since?;
     // If a process exits at once, journald may record neither its unit nor its invocation ID.
-    let [by_unit, by_pid] = [format!("_SYSTEMD_UNIT={}", unit.name), format!("_PID={pid}")];
+    let [by_unit, by_pid] = [format!("_SYSTEMD_UNIT={unit}"), format!("_PID={pid}")];
     let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
     last_error_in_journal(&query("journalctl", &filter).await, since)
 }

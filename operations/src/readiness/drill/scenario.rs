@@ -5,6 +5,7 @@ use std::path::Path;
 use etcdr_node::EtcdBinary;
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::DrillScenario;
+use etcdr_schemas::{Message, message};
 use tokio::time::timeout;
 
 use super::abort::ScenarioAbort;
@@ -17,6 +18,8 @@ use super::restoration::time_limit_abort;
 use super::runner::{ScenarioObservations, ScenarioRunner};
 use super::sandbox::Sandbox;
 use super::steps::StageTimer;
+use crate::platform::detect::own_data_dir;
+use crate::platform::observed::find_copyable_etcd;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::FileRepository;
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
@@ -112,18 +115,34 @@ async fn create_runner<'a>(
     Ok(runner)
 }
 
-/// Adds the version that saved the newest snapshot to the `abort` for a missing binary.
+/// Adds the version that saved the newest snapshot to the `abort` for a missing binary, and the
+/// command that copies this host's own etcd, if a drill can run that.
 async fn name_saved_version(
     abort: ScenarioAbort,
     repository: &Repository,
     request: &DrillRequest,
 ) -> ScenarioAbort {
+    const COPY: &str = "/usr/local/bin/etcd";
+
     let read = async {
         let newest = repository.list(&request.cluster).await.ok()?.ids.into_iter().max()?;
-        repository.manifest(&request.cluster, &newest).await.ok()?.manifest.source.server_version
+        Some(repository.manifest(&request.cluster, &newest).await.ok()?.manifest)
     };
-    let Some(version) = read.await else { return abort };
-    ScenarioAbort { expected: format!("etcd {version}, as in the newest snapshot"), ..abort }
+    let Some(snapshot) = read.await else { return abort };
+    let Some(version) = &snapshot.source.server_version else { return abort };
+    let expected = format!("etcd {version}, as in the newest snapshot");
+
+    let is_wanted = request.etcd.dirs.is_empty()
+        && request.defect.is_none()
+        && Path::new(COPY).symlink_metadata().is_err();
+    let data_dir = own_data_dir();
+    let executable = Box::pin(find_copyable_etcd(&snapshot, data_dir.as_deref())).await;
+    let Some(executable) = executable.filter(|_| is_wanted) else {
+        return ScenarioAbort { expected, ..abort };
+    };
+    let command = Message::code(format!("install -m 755 {} {COPY}", executable.display()));
+    let advice = message!["Copy the etcd of this host's member: ", command];
+    ScenarioAbort { expected, advice, ..abort }
 }
 
 /// Finds the etcd binaries. [`Defect::NoEtcd`] searches `empty_dir` instead, so that the search

@@ -17,6 +17,7 @@ use super::paths::{
 use super::probe::HostFacts;
 use crate::Error;
 use crate::platform::agent_config::CONFIG_PATH;
+use crate::platform::observed::record::RECORD_PATH;
 use crate::setup::settings::Settings;
 use crate::support::yaml_edit::{self, scalar};
 
@@ -85,8 +86,8 @@ pub(super) fn agent_configuration(request: &Request, host: &HostFacts) -> Result
     let Config { drills, files, .. } = &installed.config;
     let saves_files = request.is_update && !request.omits_host_files && !files.is_empty();
     let mut added_files = Vec::from_iter(saves_files.then(|| CONFIG_PATH.to_owned()));
-    // Earlier versions saved nothing on such a server, although nobody chose that.
-    if request.is_update && host.needs_token() && !installed.text.contains(NO_FILES) {
+    // Earlier versions saved nothing on such a host, although nobody chose that.
+    if request.is_update && host.renews_host_files() && !installed.text.contains(NO_FILES) {
         added_files = host.host_files.iter().map(path_text).collect();
     }
     let added_keys = Vec::from_iter(host.has_copy(DRILL_KEY_PATH).then(|| DRILL_KEY_PATH.into()));
@@ -159,6 +160,8 @@ fn new_configuration(request: &Request, host: &HostFacts) -> String {
         text += &format!("files:\n{}", list("  ", host.host_files.iter().map(path_text)));
     } else if host.needs_token() {
         text += &format!("# Keep the server token elsewhere: a restore needs it.\n{NO_FILES}\n");
+    } else if host.renews_host_files() {
+        text += &format!("{NO_FILES}\n");
     }
     text += "# Continuous backup.\nstream:\n  enabled: true\n";
     if request.heartbeat_url.is_some() {
@@ -211,7 +214,7 @@ pub(super) fn settings_for_checks(
 
     let mut config = parse(&text)?;
     config.agent.state_dir = None;
-    config.files.retain(|path| path != CONFIG_PATH);
+    config.files.retain(|path| path != CONFIG_PATH && path != RECORD_PATH);
     config.drills.public_keys.retain(|path| !host.has_copy(path));
     Settings::new(config, Default::default()).map_err(|problems| {
         invalid_flag(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))

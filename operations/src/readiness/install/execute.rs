@@ -8,6 +8,7 @@ use etcdr_schemas::SnapshotId;
 
 use super::changes::{Changes, FileKind, Owner, PlannedFile, remove_if_present};
 use super::error::{RETRY_ADVICE, failure, failure_with};
+use super::observed::RecordPlan;
 use super::paths::{PUBLIC_KEY_PATH, REPOSITORY_DROP_IN};
 use super::probe::HostFacts;
 use super::storage::ENVIRONMENT_PATH;
@@ -15,6 +16,7 @@ use super::units::AGENT_UNIT;
 use super::{Context, Request, confirm, rehearsal};
 use crate::Error;
 use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
+use crate::platform::observed::record::RECORD_PATH;
 use crate::setup::settings::Settings;
 use crate::support::program::run_program;
 
@@ -88,6 +90,9 @@ impl Installation<'_> {
     async fn install(&self, owner: Owner, restarts: bool) -> Result<SnapshotId, String> {
         self.changes.apply(owner)?;
         remove_if_present(RESTORED_CONFIG_PATH.as_ref()).map_err(|error| error.to_string())?;
+        if self.host.record == RecordPlan::Remove {
+            remove_if_present(RECORD_PATH.as_ref()).map_err(|error| error.to_string())?;
+        }
         systemctl(&["daemon-reload"]).await?;
         if restarts {
             systemctl(&["try-restart", AGENT_UNIT]).await?;

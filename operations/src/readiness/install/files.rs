@@ -5,6 +5,7 @@ use std::path::Path;
 use super::access::{Access, SYSTEM_PATHS, Views};
 use super::changes::{FileKind, PlannedFile};
 use super::configuration::prune_configuration;
+use super::observed::RecordPlan;
 use super::paths::{HEADER, PRUNE_CONFIG_PATH, REPOSITORY_DROP_IN, access_drop_in_name};
 use super::probe::HostFacts;
 use super::storage::plan_environment;
@@ -12,6 +13,7 @@ use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_file, unit_word};
 use super::{Request, Sandbox, sandbox_watch};
 use crate::Error;
 use crate::platform::agent_config::CONFIG_PATH;
+use crate::platform::observed::record::RECORD_PATH;
 
 /// Returns the files in the order of writing, in which each follows those that it names.
 pub(super) fn plan_files(
@@ -26,6 +28,9 @@ pub(super) fn plan_files(
     files.extend(host.copies.iter().cloned());
     if request.is_update || host.current().is_none() {
         files.extend(plan_environment(&host.variables, &[AGENT_UNIT, AUDIT_UNIT]));
+    }
+    if let RecordPlan::Write(record) = &host.record {
+        files.push(PlannedFile::new(RECORD_PATH, FileKind::Derived, record.to_text()));
     }
     files.push(PlannedFile::new(CONFIG_PATH, FileKind::Text, configuration));
     if prunes {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcdr_node::Client;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, MemberId, Revision};
 
 use super::error::refusal;
 use super::installed::Installed;
@@ -27,15 +27,22 @@ const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct ProvedMember {
     pub(super) access: EtcdAccess,
     pub(super) cluster_id: ClusterId,
+    pub(super) member_id: MemberId,
     pub(super) revision: Revision,
     pub(super) members: Vec<Member>,
     /// The files that its data needs, as far as a few keys show.
     pub(super) needs: Vec<Need>,
 }
 
+impl ProvedMember {
+    pub(super) const fn ids(&self) -> (ClusterId, MemberId) {
+        (self.cluster_id, self.member_id)
+    }
+}
+
 /// What this host has to do with the etcd to back up.
 pub(super) enum HostRole {
-    /// A static pod or a unit runs a member.
+    /// A static pod, a unit or a container runs a member.
     Member(Box<LocalMember>),
     /// Its API server uses that etcd.
     Client(ExternalEtcd),
@@ -114,7 +121,7 @@ pub(super) fn find(
         }
         _ if endpoint.is_some() && request.unit.is_none() => return Ok(HostRole::Unknown),
         Some(problem) => problem.to_string(),
-        None => "this host has neither kubeadm's etcd.yaml nor a unit that runs etcd".into(),
+        None => "this host has neither kubeadm's etcd.yaml nor an etcd that root manages".into(),
     };
     let next = "Run this on an etcd host. To describe the member yourself, pass --endpoint, and \
                 --cacert, --cert and --key if etcd uses TLS.";
@@ -223,5 +230,5 @@ async fn request_snapshot(access: EtcdAccess) -> Result<ProvedMember, Error> {
     let members = client.member_list(false).await?;
     let needs = needs::of_cluster(&client).await?;
     let (cluster_id, revision) = (status.cluster_id, status.revision);
-    Ok(ProvedMember { access, cluster_id, revision, members, needs })
+    Ok(ProvedMember { access, cluster_id, member_id: status.member_id, revision, members, needs })
 }

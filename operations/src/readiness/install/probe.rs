@@ -10,7 +10,8 @@ use etcdr_schemas::{ExitCode, key_text};
 use super::changes::{FileKind, PlannedFile, read_existing_text};
 use super::error::refusal;
 use super::installed::Installed;
-use super::member::{self, ProvedMember};
+use super::member::{HostRole, ProvedMember};
+use super::observed::{RecordPlan, find_and_connect};
 use super::paths::{
     CREDENTIALS_PATH, DRILL_KEY_PATH, HEADER, HEARTBEAT_PATH, PRUNE_CONFIG_PATH, PUBLIC_KEY_PATH,
     SIGNING_KEY_PATH, STORE_CACERT_PATH, access_drop_in_name,
@@ -21,15 +22,17 @@ use super::{Context, Request, Sandbox};
 use crate::Error;
 use crate::platform::agent_config::CONFIG_PATH;
 use crate::platform::member::LocalMember;
+use crate::platform::observed::record::RECORD_PATH;
 use crate::setup::settings::Settings;
 use crate::support::program::run_program;
 use crate::systemd::unit_using_port;
 
 /// The facts about this host, and the contents of the files that the request names.
 pub(super) struct HostFacts {
-    /// The static pod or the unit, or `None` if only the flags describe the member.
+    /// The static pod, the unit or the container, or `None` if only the flags describe the member.
     pub(super) runner: Option<LocalMember>,
     pub(super) member: ProvedMember,
+    pub(super) record: RecordPlan,
     /// The value of `files`.
     pub(super) host_files: Vec<PathBuf>,
     pub(super) location: Location,
@@ -56,6 +59,11 @@ impl HostFacts {
     /// Returns `true` if the member's data cannot be used without a server token.
     pub(super) fn needs_token(&self) -> bool {
         self.runner.as_ref().is_some_and(|runner| runner.profile.tokens.is_some())
+    }
+
+    /// Returns `true` if an update lists the host files again, unless the user has chosen none.
+    pub(super) fn renews_host_files(&self) -> bool {
+        self.needs_token() || matches!(self.record, RecordPlan::Write(_) | RecordPlan::Remove)
     }
 
     /// Returns the configuration that this host's agent runs with.
@@ -107,12 +115,9 @@ pub(super) async fn read_host(
     storage.in_place.extend(certificates.map(|(_, it)| PathBuf::from(it)).filter(|it| it.exists()));
     let copies = [storage.files, read_keys(request, installed.as_ref())?].concat();
 
-    let host_name = &context.host_name;
-    let role = member::find(request, installed.as_ref(), host_name)?;
-    let member = member::connect(&request.etcd, &role, installed.as_ref(), host_name).await?;
-    let saved = role.host_files().filter(|_| !request.omits_host_files);
-    let host_files = saved.map_or_else(Vec::new, |it| [it, vec![CONFIG_PATH.into()]].concat());
-
+    let found = find_and_connect(request, installed.as_ref(), &context.host_name);
+    let (role, member, record) = Box::pin(found).await?;
+    let host_files = list_host_files(request, &role, &record);
     let drop_in = read_existing_text(unit_path(&access_drop_in_name(AGENT_UNIT)))?;
     let is_weak = drop_in.is_some_and(|text| !text.contains("TemporaryFileSystem="));
     let is_managed = |text: &String| request.prunes || request.is_update && text.contains(HEADER);
@@ -129,6 +134,7 @@ pub(super) async fn read_host(
             .collect(),
         runner: role.member().cloned(),
         member,
+        record,
         host_files,
         location,
         recipients,
@@ -136,6 +142,18 @@ pub(super) async fn read_host(
         variables,
         installed,
     })
+}
+
+/// Returns the value of `files`, including the files that the installation writes.
+fn list_host_files(request: &Request, role: &HostRole, record: &RecordPlan) -> Vec<PathBuf> {
+    let Some(mut files) = role.host_files().filter(|_| !request.omits_host_files) else {
+        return Vec::new();
+    };
+    if matches!(record, RecordPlan::Write(_)) && !files.contains(&RECORD_PATH.into()) {
+        files.push(RECORD_PATH.into());
+    }
+    files.push(CONFIG_PATH.into());
+    files
 }
 
 fn read_new_recipients(request: &Request, current: &Config) -> Result<Vec<String>, Error> {

@@ -7,6 +7,7 @@ use etcdr_schemas::{Subcommand, SuggestedCommand};
 
 use super::access::Views;
 use super::configuration::RETENTION;
+use super::observed::RecordPlan;
 use super::paths::DRILL_KEY_PATH;
 use super::probe::HostFacts;
 use super::{Context, Request, Sandbox};
@@ -127,6 +128,15 @@ fn describe_member(host: &HostFacts) -> Vec<String> {
         format!(" {} ({runs_as})", runner.name)
     });
     let mut lines = vec![format!("etcd{name} permits snapshots at {endpoint}")];
+    lines.extend(match &host.record {
+        RecordPlan::Write(record) => {
+            Some(format!("Its data is in {} on this host", record.data_dir().display()))
+        }
+        RecordPlan::Impossible => Some(
+            "Its data is in no volume, so `etcdr recover` cannot restore it in place".to_owned(),
+        ),
+        RecordPlan::Keep | RecordPlan::Remove => None,
+    });
     if let Some((certificate, _)) = &access.certificate {
         let is_etcds = |runner: &crate::platform::member::LocalMember| {
             let mut own = ["cert-file", "peer-cert-file"].iter();

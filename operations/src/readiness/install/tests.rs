@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::Location;
-use etcdr_schemas::{ClusterId, Revision};
+use etcdr_schemas::{ClusterId, MemberId, Revision};
 
 use super::access::{Access, Views};
 use super::changes::{Changes, FileKind, PlannedFile, replace_path};
@@ -24,9 +24,11 @@ fn host() -> HostFacts {
     let access = EtcdAccess { endpoint: Some("https://a:2379".into()), ..EtcdAccess::default() };
     HostFacts {
         runner: None,
+        record: Default::default(),
         member: ProvedMember {
             access,
             cluster_id: ClusterId(1),
+            member_id: MemberId(1),
             revision: Revision(5),
             members: Vec::new(),
             needs: Vec::new(),

@@ -17,6 +17,7 @@ use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_path};
 use super::{Context, probe, removal};
 use crate::Error;
 use crate::platform::agent_config::CONFIG_PATH;
+use crate::platform::observed::record::RECORD_PATH;
 
 pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<InstallReport, Error> {
     probe::check_host(context).await?;
@@ -35,8 +36,12 @@ pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<Ins
     }
 
     let mut units = vec!["etcdr-audit.timer", AUDIT_UNIT, AGENT_UNIT, WATCH_UNIT];
-    let mut paths: Vec<PathBuf> =
-        vec![DRILL_KEY_PATH.into(), ENVIRONMENT_PATH.into(), HIDING_DROP_IN_PATH.into()];
+    let mut paths: Vec<PathBuf> = vec![
+        DRILL_KEY_PATH.into(),
+        ENVIRONMENT_PATH.into(),
+        HIDING_DROP_IN_PATH.into(),
+        RECORD_PATH.into(),
+    ];
     paths.extend(COPIES.map(|(path, _)| path.into()));
     paths.extend(COPIED_FILES.map(|(_, name)| Path::new(CREDENTIALS_PATH).with_file_name(name)));
     for unit in [AGENT_UNIT, AUDIT_UNIT] {

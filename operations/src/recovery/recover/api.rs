@@ -112,5 +112,6 @@ fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
         address: options.address,
         peer_addresses: options.peer_addresses,
         left_behind: options.left_behind.0,
+        manual_stop: None,
     }
 }

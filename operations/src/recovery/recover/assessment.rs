@@ -211,9 +211,10 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
     let has_only_shared_files =
         facts.backups.host_files.as_ref().is_some_and(|saved| saved.is_from_other_host);
     // Without usable data, the host needs a restore or a join. Both also restore the host files and
-    // start what runs etcd.
-    let are_files_the_cause =
-        has_usable_data(facts) && facts.moving().is_none() || !health.missing_files.is_empty();
+    // start what runs etcd. An operator needs the files earlier, to create and stop that.
+    let are_files_the_cause = has_usable_data(facts) && facts.moving().is_none()
+        || !health.missing_files.is_empty()
+        || facts.manual_control().is_some();
     let needs_manager =
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 

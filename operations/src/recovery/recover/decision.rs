@@ -183,7 +183,7 @@ impl Case<'_> {
             Some(TaskObjection::WrongRemedy) => self.advise(problem),
             Some(TaskObjection::ForeignBackup) => self.foreign_backup_steps(),
             Some(TaskObjection::SourceChoiceRequired(reason)) => self.source_choices(reason),
-            None if checks.failure.is_some() => Vec::new(),
+            None if checks.failure.is_some() => self.lift_veto(&plan.task),
             None => self.requested_steps(&plan.task, checks),
         };
         let is_wrong_remedy = plan.objection == Some(TaskObjection::WrongRemedy);

@@ -347,6 +347,11 @@ impl<'a> RecoveryRun<'a> {
     /// Ends the hold, and waits for the etcd process. etcd may still need the other members before
     /// it can serve.
     async fn release(&self, host: &LocalMember) -> Result<Done, Error> {
+        if host.profile.manual_control.is_some() {
+            self.host_control.finish_untouched_journal()?;
+            let started = hand_over(host, &self.request.follow_up(Action::Recover));
+            return Ok(Done::with("Kept the existing data").and(started));
+        }
         host.platform.release().await?;
         self.host_control.finish_untouched_journal()?;
 
@@ -360,6 +365,12 @@ impl<'a> RecoveryRun<'a> {
         }
         Ok(Done::with("Started etcd on its existing data"))
     }
+}
+
+/// Leaves the start of etcd to the operator, who then makes the `next` request.
+fn hand_over(host: &LocalMember, next: &RecoveryRequest) -> Done {
+    let step = host.profile.manual_control.iter().map(|it| Step::start_manually(it, next));
+    Done::leaving(step.map(FollowUp::Required))
 }
 
 /// Returns `true` if `--undo` can reverse `task`, whose journal is `last`.

@@ -146,7 +146,25 @@ impl RecoveryTask {
 
     /// Returns `true` if etcdr can execute this task on this host.
     pub(crate) fn is_supported(&self, facts: &RecoveryFacts) -> bool {
-        facts.is_automated() || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace)
+        let awaits_stop = facts.manual_control().is_some()
+            && (*self == Self::StopPods || self.needs_stop() && facts.is_member_active());
+        facts.is_automated() && !awaits_stop
+            || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace)
+    }
+
+    /// Returns `true` if etcd must be stopped for the next stage of the task.
+    pub(crate) fn needs_stop(&self) -> bool {
+        match self {
+            Self::Restore(_)
+            | Self::JoinCluster(..)
+            | Self::MoveMember
+            | Self::UndoMove
+            | Self::StopPods => true,
+            Self::ResumeInterrupted(journal) => journal.done == RecoveryPhase::Decided,
+            Self::AlreadyJoined | Self::RestoreHostFiles | Self::StartPods | Self::ReclaimSpace => {
+                false
+            }
+        }
     }
 
     /// Returns the client URL and the options, if the task starts or continues a join.

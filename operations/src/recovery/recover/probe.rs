@@ -48,6 +48,7 @@ use super::request::{Action, RecoveryRequest};
 use crate::Error;
 use crate::platform::detect::{MemberSearch, detect};
 use crate::platform::layout::HostLayout;
+use crate::platform::observed::observation::current_record;
 use crate::platform::saved::HostView;
 use crate::support::wait::PollTimer;
 
@@ -107,7 +108,9 @@ async fn host_round(
     context: &Context<'_>,
     backups: AvailableBackups,
 ) -> Result<RecoveryFacts, Error> {
-    let facts = Box::pin(relocation::HostReader { request, context, backups }.read()).await?;
+    let record = if request.ignores_units { None } else { Box::pin(current_record()).await? };
+    let reader = relocation::HostReader { request, context, backups, record };
+    let facts = Box::pin(reader.read()).await?;
     check_requested_move(request, &facts)?;
 
     let facts = RecoveryFacts { spare_dir: spare_dir::find_spare_dir(context, &facts), ..facts };

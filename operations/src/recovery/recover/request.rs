@@ -33,6 +33,9 @@ pub(crate) struct RecoveryRequest {
     pub(crate) address: Option<IpAddr>,
     pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
     pub(crate) left_behind: Vec<SkippedData>,
+    /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is
+    /// empty if it is unknown.
+    pub(crate) manual_stop: Option<String>,
 }
 
 /// The treatment of leased keys in a restore.
@@ -148,6 +151,7 @@ impl RecoveryRequest {
             global_arguments: self.global_arguments.clone(),
             unit: self.unit.clone(),
             ignores_units: self.ignores_units,
+            manual_stop: self.manual_stop.clone(),
             ..Self::default()
         }
     }

@@ -2,7 +2,8 @@
 
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::request::RecoveryRequest;
+use super::request::{Action, Mode, RecoveryRequest};
+use crate::platform::profile::ManualControl;
 
 /// Commands for one machine, with their explanation.
 #[derive(Debug, Clone)]
@@ -10,7 +11,7 @@ pub(crate) struct Step {
     pub(crate) place: Place,
     pub(crate) why: String,
     pub(crate) commands: Vec<String>,
-    /// The request that the first command makes, if that is `etcdr recover`.
+    /// The request that the commands make, if they run `etcdr recover`.
     pub(crate) request: Option<Box<RecoveryRequest>>,
 }
 
@@ -27,12 +28,18 @@ pub(crate) enum Place {
 }
 
 impl Step {
+    /// Creates a step. An empty command is one that etcdr does not know, and is left out.
     pub(crate) fn new(
         place: Place,
         why: impl Into<String>,
         commands: impl IntoIterator<Item = String>,
     ) -> Self {
-        Self { place, why: why.into(), commands: commands.into_iter().collect(), request: None }
+        let (unknown, commands): (Vec<_>, _) = commands.into_iter().partition(String::is_empty);
+        let mut why = why.into();
+        if !unknown.is_empty() && why.ends_with(':') {
+            why.replace_range(why.len() - 1.., ".");
+        }
+        Self { place, why, commands, request: None }
     }
 
     /// Creates a step with one command for this host.
@@ -45,10 +52,38 @@ impl Step {
         Self::new(Place::Described, why, [])
     }
 
-    /// Creates a step that runs `etcdr recover`.
+    /// Creates a step that runs `etcdr recover`, after any stop that is the operator's task.
     pub(crate) fn recover(place: Place, why: impl Into<String>, request: RecoveryRequest) -> Self {
-        let command = request.render();
+        let why = why.into();
+        let needs_stop = request.mode == Mode::Execute
+            && (request.action.replaces_data() || request.action == Action::Stop);
+        let (why, command) = match request.manual_stop.as_deref().filter(|_| needs_stop) {
+            None => (why, request.render()),
+            Some(_) if matches!(place, Place::Member(_) | Place::Described) => {
+                let why =
+                    format!("{}. This prints that host's commands:", why.trim_end_matches(':'));
+                return Self::recover(
+                    place,
+                    why,
+                    RecoveryRequest { mode: Mode::Diagnose, ..request },
+                );
+            }
+            Some(stop) if request.action == Action::Stop => {
+                return Self::new(place, why, [stop.to_owned()]);
+            }
+            Some("") => (format!("First stop etcd, and keep it stopped. {why}"), request.render()),
+            Some(stop) => (why, format!("{stop} && {}", request.render())),
+        };
         Self { request: Some(Box::new(request)), ..Self::new(place, why, [command]) }
+    }
+
+    /// Creates the step in which the operator starts etcd, and then makes the `next` request.
+    pub(crate) fn start_manually(control: &ManualControl, next: &RecoveryRequest) -> Self {
+        if control.start.is_empty() {
+            return Self::here("Start etcd, and then continue:", next.render());
+        }
+        let why = format!("Start etcd, and continue. If it exits, read `{}`:", control.show_log);
+        Self::here(why, control.start.clone()).and_then(&next.render())
     }
 
     /// Converts a platform's instruction. This host's member is named `own_name`.

@@ -4,6 +4,7 @@ use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;
 use super::unit::Unit;
+use crate::support::this_host::port_of;
 
 /// Returns the etcd unit that listens on the port of `address` when it runs, if there is one.
 #[must_use]
@@ -12,14 +13,13 @@ pub fn unit_using_port(address: &str) -> Option<String> {
 }
 
 pub(super) fn find_unit_using_port(files: &UnitFiles<'_>, address: &str) -> Option<String> {
-    let port = |url: &str| url.trim_end_matches('/').rsplit_once(':').map(|it| it.1.to_owned());
-    let wanted = Some(port(address)?);
+    let wanted = Some(port_of(address)?);
     files.service_names("etcd").into_iter().find(|name| match Unit::read(name, files) {
         Ok(unit) => {
             let urls = unit.map(|unit| unit.settings.listen_urls()).unwrap_or_default();
-            urls.iter().any(|url| port(url) == wanted)
+            urls.iter().any(|url| port_of(url) == wanted)
         }
         // Only root can read the settings of Kubespray's unit, which has the agent's default port.
-        Err(_) => name == "etcd-events.service" && wanted == port(&Config::default().agent.http),
+        Err(_) => name == "etcd-events.service" && wanted == port_of(&Config::default().agent.http),
     })
 }

@@ -2,16 +2,16 @@
 
 use std::fmt;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use etcdr_node::ProcessFilter;
 use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;
 use super::unit::{Unit, real};
+use crate::platform::process::Process;
 use crate::support::process_settings::ProcessSettings;
-use crate::support::text_file::read_text;
-use crate::support::this_host;
+use crate::support::this_host::{self, port_of};
 
 /// The units that are assumed to run etcd, even if their command does not show it.
 const WELL_KNOWN_UNITS: [&str; 2] = ["etcd.service", "etcdr-node.service"];
@@ -66,7 +66,7 @@ impl UnitSearch<'_> {
 
     /// Searches a view of this host's files, and this host's processes.
     pub(crate) fn find_in_view(&self, files: &UnitFiles<'_>) -> Result<Option<Unit>, UnitProblem> {
-        self.find(files, &running_etcd_processes(files.host_name))
+        self.find(files, &running_etcd_processes())
     }
 
     /// Searches `files` and the units of the `running` processes.
@@ -132,10 +132,9 @@ impl UnitSearch<'_> {
 
 /// Returns `true` if `endpoint` is a client URL of the unit, or has its port on this host.
 pub(crate) fn serves_endpoint(unit: &Unit, endpoint: &str, host_name: &str) -> bool {
-    let port = |url: &str| url.trim_end_matches('/').rsplit(':').next().map(str::to_owned);
     let is_local = this_host::has_url(host_name, endpoint);
     let urls = unit.settings.client_urls();
-    urls.iter().any(|url| url == endpoint || is_local && port(url) == port(endpoint))
+    urls.iter().any(|url| url == endpoint || is_local && port_of(url) == port_of(endpoint))
 }
 
 /// Checks that the unit's files describe the etcd that systemd starts, and the one that runs.
@@ -166,11 +165,10 @@ pub(crate) fn is_systemd_running() -> bool {
 }
 
 /// Returns the etcd processes of system services, except those of drills.
-fn running_etcd_processes(host_name: &str) -> Vec<RunningEtcd> {
+fn running_etcd_processes() -> Vec<RunningEtcd> {
     let read_process = |pid| {
-        let directory = PathBuf::from(format!("/proc/{pid}"));
-        let unit = service_of(&fs::read_to_string(directory.join("cgroup")).ok()?)?;
-        Some(RunningEtcd { unit, settings: read_process_settings(&directory, host_name) })
+        let unit = service_of(&Process(pid).cgroups())?;
+        Some(RunningEtcd { unit, settings: Process(pid).etcd_settings() })
     };
     let is_member = |process: &RunningEtcd| {
         !process.unit.starts_with("etcdr-") || WELL_KNOWN_UNITS.contains(&process.unit.as_str())
@@ -180,26 +178,11 @@ fn running_etcd_processes(host_name: &str) -> Vec<RunningEtcd> {
 }
 
 /// Returns the system service that the content of `/proc/PID/cgroup` names.
-pub(super) fn service_of(cgroups: &str) -> Option<String> {
+pub(crate) fn service_of(cgroups: &str) -> Option<String> {
     let paths = cgroups.lines().filter_map(|line| {
         line.strip_prefix("0::").or_else(|| Some(line.split_once(":name=systemd:")?.1))
     });
     let mut units =
         paths.filter(|it| !it.contains("/user.slice/")).flat_map(|it| it.rsplit('/').next());
     units.find(|unit| unit.ends_with(".service")).map(str::to_owned)
-}
-
-fn read_process_settings(directory: &Path, host_name: &str) -> Option<ProcessSettings> {
-    let read_list = |name: &str| -> Option<Vec<String>> {
-        let text = read_text(&directory.join(name)).ok()?;
-        Some(text.split_terminator('\0').map(str::to_owned).collect())
-    };
-    let variables = read_list("environ")?;
-    let variables = variables.iter().filter_map(|it| it.split_once('='));
-    let environment = variables.map(|(name, value)| (name.into(), value.into())).collect();
-
-    let working_dir = fs::read_link(directory.join("cwd")).ok()?;
-    let files = UnitFiles::on_disk(host_name);
-    let arguments = read_list("cmdline")?;
-    ProcessSettings::read(arguments.get(1..)?, &environment, working_dir, |it| files.read(it)).ok()
 }

@@ -1,5 +1,7 @@
 //! Reads the command that a service runs, whatever its program is.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::files::{UnitError, UnitFiles};
@@ -64,6 +66,21 @@ impl Service {
         let is_server = self.arguments.first().is_some_and(|verb| verb == "server");
         ["k3s", "rke2"].into_iter().find(|name| is_server && self.program.ends_with(name))
     }
+}
+
+/// Returns the files that define a service, as far as they can be determined, and the script that
+/// it runs, if any.
+pub(crate) fn defining_files(name: &str, files: &UnitFiles<'_>) -> Vec<PathBuf> {
+    if let Ok(Some(Service { mut definition_files, program, .. })) = Service::read(name, files) {
+        definition_files.extend(is_script(&program).then_some(program));
+        return definition_files;
+    }
+    files.read_unit(name).unwrap_or_default().into_iter().map(|(path, _)| path).collect()
+}
+
+pub(super) fn is_script(program: &Path) -> bool {
+    let mut start = [0; 2];
+    File::open(program).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
 
 impl Directives<'_> {

@@ -1,11 +1,10 @@
 //! Reads a service that runs an etcd member.
 
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::files::{LOCAL_UNITS_DIR, UnitError, UnitFiles, mount_points};
-use super::service::Service;
+use super::service::{Service, is_script};
 use super::specifiers::check_known;
 use super::syntax;
 use crate::support::process_settings::{ProcessSettings, StartCommand};
@@ -113,13 +112,8 @@ impl Unit {
 
     /// Checks that the unit's program is not a script, which may start a container.
     pub(crate) fn check_program(&self) -> Result<(), String> {
-        let Some(path) = self.program_file() else { return Ok(()) };
-        let program = self.program.display();
-
-        let mut start = [0; 2];
-        let is_read = File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok();
-        if is_read && start == *b"#!" {
-            return Err(format!("it starts etcd through the script {program}"));
+        if self.program_file().is_some_and(|path| is_script(&path)) {
+            return Err(format!("it starts etcd through the script {}", self.program.display()));
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use etcdr_schemas::file_watch::{self, Access};
 
+use crate::support::mountinfo::{Mount, parse_mounts};
 use crate::systemd::UnitFiles;
 
 /// The number of symbolic links that Linux follows in one path.
@@ -19,13 +20,6 @@ pub(super) struct MountTable {
     mounts: Vec<Mount>,
     /// The mount points in `/etc/fstab` and in mount units.
     configured: Vec<PathBuf>,
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Mount {
-    id: String,
-    pub(super) point: PathBuf,
-    is_automount: bool,
 }
 
 /// A mount point without its file system.
@@ -90,18 +84,8 @@ impl MountTable {
         file_watch::access(Access::Read, place.as_ref(), move |_| operation(&path))
     }
 
-    /// Parses the format of `proc_pid_mountinfo(5)`.
     pub(super) fn parse(text: &str) -> Self {
-        let parse_line = |line: &str| {
-            let (mount, file_system) = line.split_once(" - ")?;
-            let mut fields = mount.split(' ');
-            Some(Mount {
-                id: fields.next()?.to_owned(),
-                point: fields.nth(3)?.replace("\\040", " ").into(),
-                is_automount: file_system.starts_with("autofs "),
-            })
-        };
-        Self { mounts: text.lines().filter_map(parse_line).collect(), configured: Vec::new() }
+        Self { mounts: parse_mounts(text), configured: Vec::new() }
     }
 }
 

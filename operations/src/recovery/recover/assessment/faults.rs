@@ -202,7 +202,9 @@ fn fault_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Faul
         ProcessState::StartLimit => Fault::StartLimit,
         ProcessState::Unknown => Fault::Unknown,
         ProcessState::Failed(error) => {
-            let Some((flag, value)) = rejected_flag(&error) else {
+            // A record has too few settings to show whether a flag has been corrected.
+            let rejected = rejected_flag(&error).filter(|_| facts.manual_control().is_none());
+            let Some((flag, value)) = rejected else {
                 return Some(Fault::Exited(error));
             };
             let current = facts.member.as_ref().and_then(|member| match flag_of_variable(flag) {

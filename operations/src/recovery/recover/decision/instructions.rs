@@ -69,6 +69,11 @@ impl Case<'_> {
                     "Stop etcd manually. On the host that you restore, pass --others-stopped.";
                 return vec![Step::text(why)];
             }
+            RecoveryTask::ResumeInterrupted(_)
+                if !task.needs_stop() && request.manual_stop.is_some() =>
+            {
+                return self.continue_after_start();
+            }
             RecoveryTask::ResumeInterrupted(_) => "To continue the recovery:",
             RecoveryTask::MoveMember => "The data is intact. Move the member, and keep its data:",
             RecoveryTask::JoinCluster(..)
@@ -79,6 +84,15 @@ impl Case<'_> {
             | RecoveryTask::ReclaimSpace => "To proceed:",
         };
         vec![Step::recover(Place::ThisHost, why, self.confirmed_request(request.action.clone()))]
+    }
+
+    /// Returns the step that finishes a recovery whose etcd the operator starts.
+    fn continue_after_start(self) -> Vec<Step> {
+        let next = self.diagnosis().confirmed();
+        match self.facts.manual_control().filter(|_| !self.facts.is_member_active()) {
+            Some(control) => vec![Step::start_manually(control, &next)],
+            None => vec![Step::here("To continue the recovery:", next.render())],
+        }
     }
 
     /// Returns the request that executes `action`, with this run's move and its declarations about

@@ -7,7 +7,7 @@ use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::recovery::recover::assessment::faults::Fault;
 use crate::recovery::recover::plan::vetoes::{Veto, find_vetoes};
-use crate::recovery::recover::plan::{check_no_split_brain, plan_recovery};
+use crate::recovery::recover::plan::{RecoveryTask, check_no_split_brain, plan_recovery};
 use crate::recovery::recover::request::{Mode, RecoveryRequest};
 use crate::recovery::recover::step::{Place, Step};
 
@@ -25,6 +25,19 @@ impl Case<'_> {
         let later = steps.iter().skip(index + 1).filter(|step| step.place != Place::ThisHost);
         let earlier = steps.iter().take(index).cloned();
         Some(earlier.chain(self.explain_veto(order, &veto)).chain(later.cloned()).collect())
+    }
+
+    /// Returns the repair that the requested `task` waits for, unless it is that of the cause.
+    pub(super) fn lift_veto(self, task: &RecoveryTask) -> Vec<Step> {
+        let Self { request, facts, assessment } = self;
+        let fault = find_vetoes(request, facts, task).into_iter().next().and_then(|it| it.fault);
+        let fault = fault.filter(|_| assessment.cause.is_none());
+        let mut steps = fault.map(|it| self.repair_without_start(&it)).unwrap_or_default();
+        if steps.last().is_some_and(|step| step.request.is_none()) {
+            let preview = RecoveryRequest { mode: Mode::Diagnose, ..request.clone() };
+            steps.push(Step::recover(Place::ThisHost, "Then check again:", preview));
+        }
+        steps
     }
 
     /// Returns what the command `order` would be refused for, by the functions that it runs itself.

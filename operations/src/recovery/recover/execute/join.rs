@@ -5,7 +5,10 @@
 
 use async_trait::async_trait;
 use etcdr_node::{Client, ConnectOptions};
-use etcdr_schemas::ClusterId;
+use etcdr_restore_engine::durable::create_dirs;
+use etcdr_restore_engine::restore::wal_ids;
+use etcdr_restore_engine::{outfile, wal};
+use etcdr_schemas::{ClusterId, MemberId};
 
 use crate::platform::control::{Admission, Learner};
 use crate::platform::layout::host_file_error;
@@ -143,6 +146,55 @@ impl ClusterJoin<'_> {
             }
         }
         Ok(ids.len())
+    }
+
+    /// Adds a learner, and writes an empty WAL with its IDs. etcd then joins with unchanged
+    /// settings, because it ignores `initial-cluster` and its state once it has a WAL.
+    pub(crate) async fn prepare_learner(&self) -> Result<MemberId, Error> {
+        let wal_dir = self.host.wal_files_dir();
+        let on_disk = wal_ids(&wal_dir);
+        let mut wait = PollTimer::start(self.on_event);
+        let ids = loop {
+            let obstacle = match self.find_or_add_learner(on_disk).await {
+                Ok(Some(ids)) => break ids,
+                Ok(None) => Obstacle::NoCluster("it does not list the learner yet".to_owned()),
+                Err(obstacle) => obstacle,
+            };
+            wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
+                .await?;
+        };
+
+        if on_disk != Some(ids) {
+            self.host.platform.hold(self.on_event).await?;
+            self.move_data_aside()?;
+            self.host.platform.prepare_directories().await?;
+            create_dirs(&wal_dir, 0o700).map_err(host_file_error(&wal_dir))?;
+            outfile::replace(&wal_dir.join(wal::SEGMENT_NAME), &wal::empty_segment(ids.0, ids.1))
+                .map_err(Error::HostWrite)?;
+        }
+        self.host.platform.prepare_directories().await?;
+        Ok(ids.1)
+    }
+
+    /// Returns the IDs of the member that is `on_disk` or has not started yet. If the cluster lists
+    /// neither, makes the next change toward one.
+    async fn find_or_add_learner(
+        &self,
+        on_disk: Option<(ClusterId, MemberId)>,
+    ) -> Result<Option<(ClusterId, MemberId)>, Obstacle> {
+        let (others, own_member) =
+            query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
+        let listed =
+            others.member_with_peer_urls(&own_member).map(|it| (others.cluster_id(), it.id));
+        if listed.is_some() && listed == on_disk {
+            return Ok(listed);
+        }
+        match others.next(&own_member)? {
+            Step::Start { cluster, member, .. } => Ok(Some((cluster, member))),
+            step @ (Step::Add | Step::Remove(_)) => {
+                others.carry_out(&step, &own_member).await.map(|()| None)
+            }
+        }
     }
 
     async fn remove_old_member(&self) -> Result<(), Obstacle> {

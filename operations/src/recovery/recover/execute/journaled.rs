@@ -7,10 +7,10 @@ use etcdr_node::Client;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::manifest::Member;
 
-use super::RecoveryRun;
 use super::new_journal::journal_origin_for_database;
 use super::restore::restore_in_place;
 use super::save::{Unsaved, save_snapshot};
+use super::{RecoveryRun, hand_over};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::agent_config;
@@ -50,6 +50,10 @@ impl RecoveryRun<'_> {
             JournaledStage::StartRestored => Box::pin(self.start_restored(host, journal)).await,
             JournaledStage::FindCluster => Box::pin(self.find_cluster(host, journal)).await,
             JournaledStage::RetireMember => Box::pin(self.retire_member(host, journal)).await,
+            JournaledStage::PrepareLearner => Box::pin(self.prepare_learner(host, journal)).await,
+            JournaledStage::HandOver => {
+                Ok(hand_over(host, &self.request.follow_up(Action::Recover).confirmed()))
+            }
             JournaledStage::Join => Box::pin(self.join(host, journal)).await,
             JournaledStage::StartMoved => Box::pin(self.start_moved(host, journal)).await,
             JournaledStage::ReturnToOldAddress => {

@@ -68,6 +68,15 @@ impl RecoveryRun<'_> {
         Ok(Done::with(format!("Found cluster {cluster}, and moved the old data aside")))
     }
 
+    pub(super) async fn prepare_learner(
+        &self,
+        host: &LocalMember,
+        journal: &Journal,
+    ) -> Result<Done, Error> {
+        let id = self.cluster_join(host, journal).prepare_learner().await?;
+        Ok(Done::with(format!("Prepared {} for the new member {id}", host.data_dir.display())))
+    }
+
     /// Starts a new member, and confirms that it serves.
     pub(super) async fn join(
         &self,

@@ -47,6 +47,10 @@ pub(crate) enum JournaledStage {
     /// Identify the cluster to join, and remove the lost members that block the join.
     FindCluster,
     RetireMember,
+    /// Add the learner, and write its IDs to the disk, where they override etcd's settings.
+    PrepareLearner,
+    /// End this run with the command that starts etcd. The next run continues.
+    HandOver,
     Join,
     StartMoved,
     /// Start etcd at the address from before the move, and finish the journal.
@@ -65,7 +69,12 @@ pub(crate) fn list_stages(facts: &RecoveryFacts, plan: &RecoveryPlan) -> Vec<Sta
     use RecoveryPhase::Decided;
     let has_move = facts.relocation.is_some();
     let is_renumbered = facts.relocation.as_ref().is_some_and(|it| it.record.from != it.record.to);
-    let journaled = |kind, done| Stage::Journaled(journaled_stages(kind, done, is_renumbered));
+    let awaits_start =
+        facts.manual_control().is_some() && (plan.task.needs_stop() || !facts.is_member_active());
+    let journaled = |kind, done| {
+        let stages = journaled_stages(kind, done, is_renumbered);
+        Stage::Journaled(if awaits_start { until_start(stages) } else { stages })
+    };
     let (starts_move, restores_files, last) = match &plan.task {
         RecoveryTask::ReclaimSpace => return vec![Stage::ReclaimSpace],
         RecoveryTask::Restore(_) => (true, true, journaled(Kind::Restore, Decided)),
@@ -84,7 +93,7 @@ pub(crate) fn list_stages(facts: &RecoveryFacts, plan: &RecoveryPlan) -> Vec<Sta
     let saves = plan.replaces_newest_data || ends_lineage(facts, &plan.task);
     let stages = [
         (starts_move && has_move, Stage::PrepareMove),
-        (saves && facts.member.is_some(), Stage::SaveCurrentData),
+        (saves && facts.member.is_some() && !awaits_start, Stage::SaveCurrentData),
         // A move writes the missing files together with those that it changes.
         (restores_files && !has_move && facts.backups.host_files.is_some(), Stage::RestoreFiles),
         (facts.member.is_some(), last),
@@ -133,6 +142,18 @@ fn journaled_stages(kind: Kind, done: RecoveryPhase, is_renumbered: bool) -> Vec
     stages.extend(is_renumbered.then_some(S::AnnounceMove));
     stages.extend((kind == Kind::Restore).then_some(S::AwaitPeers));
     stages.push(S::Finish);
+    stages
+}
+
+/// Returns the `stages` that precede the start of etcd, which is left to the operator.
+fn until_start(mut stages: Vec<JournaledStage>) -> Vec<JournaledStage> {
+    use JournaledStage as S;
+
+    let is_join = stages.contains(&S::Join);
+    let starts = [S::StartRestored, S::Join, S::StartMoved, S::ReturnToOldAddress, S::Release];
+    stages.truncate(stages.iter().take_while(|stage| !starts.contains(stage)).count());
+    stages.extend(is_join.then_some(S::PrepareLearner));
+    stages.push(S::HandOver);
     stages
 }
 
@@ -207,6 +228,8 @@ fn describe_journaled(
             let url = task.join().map_or("", |(url, _)| url);
             &format!("Remove this member from the cluster at {url}, and move {directory} aside")
         }
+        JournaledStage::PrepareLearner => "Add a learner, and prepare its data directory",
+        JournaledStage::HandOver => "Print the commands that start etcd and finish the recovery",
         JournaledStage::Join => "Join as a learner, catch up, and become a voting member",
         JournaledStage::StartMoved => "Start etcd on its data, with the new peer URL",
         JournaledStage::ReturnToOldAddress => "Put back the old files, and start etcd on its data",

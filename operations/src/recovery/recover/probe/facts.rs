@@ -20,11 +20,11 @@ use super::split::{Holder, Split};
 use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::health::HostHealth;
 use crate::platform::member::LocalMember;
-use crate::platform::profile::ControlPlane;
+use crate::platform::profile::{ControlPlane, ManualControl};
 use crate::platform::relocation::{Move, MoveObstacle};
 use crate::platform::server_commands::ServerCommands;
 use crate::platform::server_token::TokenStore;
-use crate::platform::status::ServiceStatus;
+use crate::platform::status::{ServiceStatus, StartObstacle};
 use crate::platform::unmanaged::guess_server;
 use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::LocalDatabase;
@@ -79,6 +79,8 @@ pub(crate) struct RecoveryFacts {
 
     /// The state of this host's member.
     pub(crate) own_member_state: MemberState,
+    /// The other process that answers on the port of this host's member, if there is one.
+    pub(crate) port_holder: Option<StartObstacle>,
     /// `true` if this host's member started moments ago on intact data, and is not ready yet.
     pub(crate) is_own_member_starting: bool,
     /// The state of each API server, in sentences. Empty unless this host's is not ready.
@@ -153,6 +155,7 @@ impl RecoveryFacts {
             requested_database: None,
             is_file_requested: false,
             own_member_state: MemberState::ConnectionRefused,
+            port_holder: None,
             is_own_member_starting: false,
             api_server_problems: Vec::new(),
             peers: Vec::new(),
@@ -223,9 +226,19 @@ impl RecoveryFacts {
         }
     }
 
-    /// Returns `true` if a recovery can stop and start this host's member.
+    /// Returns `true` if a recovery can replace the data of this host's member.
     pub(crate) fn is_automated(&self) -> bool {
         self.member.as_ref().is_some_and(|member| member.profile.manual_commands.is_none())
+    }
+
+    /// Returns the commands with which the operator stops and starts etcd during a recovery.
+    pub(crate) fn manual_control(&self) -> Option<&ManualControl> {
+        self.member.as_ref()?.profile.manual_control.as_ref()
+    }
+
+    /// Returns `true` if this host's etcd runs, or is about to be started.
+    pub(crate) fn is_member_active(&self) -> bool {
+        self.own_member_state.is_running() || self.service.as_ref().is_some_and(|it| it.is_active)
     }
 
     /// Returns the commands of the Kubernetes server that the operator recovers by hand.

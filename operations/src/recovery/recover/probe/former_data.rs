@@ -20,7 +20,9 @@ pub(super) async fn find_former_database(
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Option<LocalDatabase> {
-    let member = facts.member.as_ref().filter(|_| may_have_moved(facts))?;
+    // A container may have the default URLs, like a package's etcd in the default directories.
+    let is_managed = facts.manual_control().is_none();
+    let member = facts.member.as_ref().filter(|_| is_managed && may_have_moved(facts))?;
     let defaults = DEFAULT_DATA_DIRS.into_iter().chain([RPM_DATA_DIR]).map(PathBuf::from);
     let mut seen = Vec::from_iter(facts.database.as_ref().map(|data| data.path.clone()));
     let mut found = Vec::new();

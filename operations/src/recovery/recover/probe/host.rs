@@ -10,6 +10,7 @@ use crate::Error;
 use crate::platform::detect::{Detection, MemberHints, MemberSearch, detect};
 use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::member::LocalMember;
+use crate::platform::observed::record::Record;
 use crate::platform::saved::HostView;
 use crate::platform::unmanaged::default_data_dir;
 use crate::recovery::recover::context::Context;
@@ -37,6 +38,7 @@ pub(super) fn read_host_facts(
     request: &RecoveryRequest,
     context: &Context<'_>,
     mut backups: AvailableBackups,
+    record: Option<&Record>,
     staged: &[HostFile],
 ) -> Result<RecoveryFacts, Error> {
     let view = HostView::Restored {
@@ -47,7 +49,8 @@ pub(super) fn read_host_facts(
             || matches!(request.action, Action::RestoreDirectory(_)),
         keeps_unknown_files: request.action == Action::RestoreFiles,
     };
-    let Detection { member: host, problem } = detect(member_search(request, context), view)?;
+    let search = MemberSearch { record, ..member_search(request, context) };
+    let Detection { member: host, problem } = detect(search, view)?;
     let saved_files = backups.host_files.as_ref();
     let is_described =
         request.data_dir.is_some() || request.unit.is_some() || request.move_from.is_some();

@@ -3,16 +3,19 @@
 use std::net::IpAddr;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, TlsFault};
+use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_schemas::manifest::Member;
 
 use super::facts::RecoveryFacts;
 use super::members::{MemberState, MemberStatus, Peer, is_same_host};
 use crate::platform::member::LocalMember;
+use crate::platform::observed::observation::find_port_holder;
 use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::readdress::first_address;
 use crate::platform::saved_search::is_same_host_name;
+use crate::platform::status::{Persistence, Removal, StartObstacle};
 use crate::recovery::recover::host::relocation::{Proposal, peer_address};
-use crate::support::this_host::lacks_address;
+use crate::support::this_host::{has_url, lacks_address};
 
 /// Returns `true` if a listed member runs on this host. A member with this host's name at an
 /// address of another machine does not, unless its data is here.
@@ -31,6 +34,28 @@ pub(super) fn is_own_member(facts: &RecoveryFacts, host: &LocalMember, member: &
 /// address that this host lacks can still lead to a process on it.
 pub(super) fn leads_elsewhere(host: &LocalMember, endpoint: &str) -> bool {
     first_address(endpoint).is_some_and(lacks_address) && !host.profile.process.is_running()
+}
+
+/// Returns the obstacle that another etcd is, if it answers for this host's stopped member.
+pub(super) async fn find_impostor(
+    facts: &RecoveryFacts,
+    connect: &ConnectOptions,
+    answer: &MemberState,
+) -> Option<StartObstacle> {
+    let endpoint = &connect.endpoint;
+    let member = facts.member.as_ref().filter(|_| answer.is_running() && has_url("", endpoint))?;
+    if is_in_use(&member.data_dir).unwrap_or(true) || member.platform.is_running().await {
+        return None;
+    }
+
+    let (pid, holder) = find_port_holder(endpoint).await;
+    let command = pid.map_or("ss -ltnp".to_owned(), |pid| format!("ps -fp {pid}"));
+    Some(StartObstacle {
+        code: "port_taken",
+        summary: format!("{holder} answers at {endpoint}, and is not this host's member"),
+        removal: Removal::Manual { advice: "Stop that process. To see it:", command },
+        persistence: Persistence::Remains,
+    })
 }
 
 /// Returns `true` if the member lists may have addresses that the cluster has given up.

@@ -31,6 +31,7 @@ pub(super) async fn inspect_service(
 ) -> Inspection {
     let Some(member) = &facts.member else { return Inspection::default() };
     let mut service = member.platform.inspect().await;
+    service.obstacles.splice(..0, facts.port_holder.clone());
     if facts.own_member_state.status().is_none() {
         service.lock_holder = find_lock_holder(member, &service);
     }

@@ -22,6 +22,7 @@ use crate::Error;
 use crate::platform::SavedFiles;
 use crate::platform::agent_config;
 use crate::platform::member::LocalMember;
+use crate::platform::observed::record::Record;
 use crate::platform::readdress::{AddressChange, first_address};
 use crate::platform::relocation::{FileChanges, MoveObstacle, overlay};
 use crate::platform::swap::FileSwap;
@@ -38,6 +39,7 @@ pub(super) struct HostReader<'a> {
     pub(super) request: &'a RecoveryRequest,
     pub(super) context: &'a Context<'a>,
     pub(super) backups: AvailableBackups,
+    pub(super) record: Option<Record>,
 }
 
 impl HostReader<'_> {
@@ -84,7 +86,13 @@ impl HostReader<'_> {
     }
 
     fn read_with(&self, staged: &[HostFile]) -> Result<RecoveryFacts, Error> {
-        read_host_facts(self.request, self.context, self.backups.clone(), staged)
+        read_host_facts(
+            self.request,
+            self.context,
+            self.backups.clone(),
+            self.record.as_ref(),
+            staged,
+        )
     }
 
     /// Returns the move that this host needs, unless the operator has ordered something else.

@@ -9,6 +9,7 @@ use super::facts::RecoveryFacts;
 use super::identity;
 use super::members::{self, MemberState, Peer, is_same_host};
 use crate::platform::member::LocalMember;
+use crate::platform::status::StartObstacle;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::local::LocalDatabase;
 use crate::recovery::recover::request::RecoveryRequest;
@@ -19,6 +20,7 @@ use crate::support::this_host;
 /// The answers of the members.
 pub(super) struct MemberSurvey {
     own_state: MemberState,
+    port_holder: Option<StartObstacle>,
     peers: Vec<Peer>,
     stop_declarations: StopDeclarations,
     /// The members that are listed anywhere but in the journal.
@@ -28,9 +30,11 @@ pub(super) struct MemberSurvey {
 impl MemberSurvey {
     /// Returns the facts with these answers, and the listed members.
     pub(super) fn add_to(self, facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
-        let Self { own_state: own_member_state, peers, stop_declarations, listed } = self;
+        let Self { own_state: own_member_state, port_holder, peers, stop_declarations, listed } =
+            self;
         let database = facts.database.map(|data| complete_if_changing(data, &own_member_state));
-        (RecoveryFacts { database, own_member_state, peers, stop_declarations, ..facts }, listed)
+        let facts = RecoveryFacts { database, own_member_state, port_holder, ..facts };
+        (RecoveryFacts { peers, stop_declarations, ..facts }, listed)
     }
 }
 
@@ -71,6 +75,8 @@ pub(super) async fn read_members(
         query_own_member(request, connect, facts),
         members::query_peers(connect, others, &known, &request.give_up)
     );
+    let port_holder = Box::pin(identity::find_impostor(facts, connect, &own_state)).await;
+    let own_state = if port_holder.is_some() { MemberState::ConnectionRefused } else { own_state };
     if identity::may_meet_strangers(facts) {
         identity::dismiss_strangers(facts, connect, &mut peers).await;
     }
@@ -106,7 +112,7 @@ pub(super) async fn read_members(
         own_member: listed.iter().find(|member| is_own(member)).cloned(),
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
-    MemberSurvey { own_state, peers, stop_declarations, listed }
+    MemberSurvey { own_state, port_holder, peers, stop_declarations, listed }
 }
 
 async fn query_own_member(

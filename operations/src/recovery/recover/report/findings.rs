@@ -38,6 +38,7 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
         ));
     }
 
+    findings.extend(facts.port_holder.iter().map(|holder| capitalize(&holder.summary)));
     findings.extend(facts.api_server_problems.iter().cloned());
 
     let directory = facts.data_dir.display();

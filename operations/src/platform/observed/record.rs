@@ -1,0 +1,205 @@
+//! The record of a member's process, which stands in for it while etcd is down or its host is lost.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use etcdr_repository::HostFile;
+use serde::{Deserialize, Serialize};
+
+use super::cgroup::Engine;
+use crate::Error;
+use crate::platform::layout::host_file_error;
+use crate::platform::saved::regular_file_content;
+use crate::support::process_settings::ProcessSettings;
+use crate::support::text_file::read_text;
+
+/// It is outside `/etc/etcdr`, where a second saved file would make a recovery restore the agent's
+/// configuration without its secrets.
+pub(crate) const RECORD_PATH: &str = "/etc/etcdr-member/member.json";
+pub(super) const VERSION: u32 = 1;
+
+/// The way in which a host runs its member. All paths are those of the host, unless marked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(super) version: u32,
+    pub(crate) starter: Starter,
+    /// The settings that a recovery depends on, by the names of their flags.
+    pub(super) settings: BTreeMap<String, String>,
+    /// The URLs at which a client on this host can reach the member, best first.
+    pub(crate) client_urls: Vec<String>,
+    /// The data directory as etcd sees it.
+    pub(super) inner_data_dir: PathBuf,
+    /// `true` if the addresses in the member's URLs need not be the host's.
+    pub(super) has_own_network: bool,
+    /// The owner of the data, as an argument of `chown`.
+    pub(super) owner: String,
+    /// The settings, certificates and definitions that a replacement of the host needs.
+    pub(crate) files: Vec<PathBuf>,
+}
+
+/// The thing that an operator stops and starts to control the member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Starter {
+    Unit(String),
+    Container(Container),
+    Unknown,
+}
+
+/// A container. Its ID is not recorded, because it changes whenever the container is created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Container {
+    pub(super) engine: Engine,
+    pub(super) name: String,
+    pub(super) compose: Option<Compose>,
+}
+
+/// The service of a Compose project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Compose {
+    pub(super) project: String,
+    pub(super) service: String,
+    pub(super) directory: PathBuf,
+    pub(super) files: Vec<PathBuf>,
+}
+
+impl Record {
+    /// Reads this host's record, if it has one.
+    pub(crate) fn read() -> Result<Option<Self>, Error> {
+        match read_text(RECORD_PATH.as_ref()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => text.and_then(|text| Self::parse(text.as_bytes())).map(Some),
+        }
+        .map_err(host_file_error(RECORD_PATH.as_ref()))
+    }
+
+    /// Returns the record among saved files, if they have one.
+    pub(crate) fn find(files: &[HostFile]) -> Result<Option<Self>, Error> {
+        let bytes = files.iter().find(|file| is_record(file)).and_then(regular_file_content);
+        bytes.map(Self::parse).transpose().map_err(host_file_error(RECORD_PATH.as_ref()))
+    }
+
+    fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let document: serde_json::Value = serde_json::from_slice(bytes)?;
+        if document.get("version") != Some(&VERSION.into()) {
+            return Err(io::Error::other("the record needs a newer version of etcdr"));
+        }
+        let record: Self = serde_json::from_value(document)?;
+        if !record.data_dir().is_absolute() || record.client_urls.is_empty() {
+            return Err(io::Error::other("the record lacks a data directory or a client URL"));
+        }
+        Ok(record)
+    }
+
+    pub(crate) fn to_text(&self) -> String {
+        serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
+    }
+
+    pub(super) fn etcd_settings(&self) -> ProcessSettings {
+        ProcessSettings::from_flags(self.settings.clone().into_iter().collect())
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.etcd_settings().data_dir()
+    }
+
+    /// Returns `true` if `name`, with or without `.service`, is the unit that starts the member.
+    pub(crate) fn has_unit(&self, name: &str) -> bool {
+        self.starter == Starter::Unit(format!("{}.service", name.trim_end_matches(".service")))
+    }
+
+    /// Returns `true` if both records are of the same member, at different times.
+    pub(crate) fn is_same_member(&self, other: &Self) -> bool {
+        match (&self.starter, &other.starter) {
+            (Starter::Container(own), Starter::Container(other)) => {
+                (own.engine, &own.name) == (other.engine, &other.name)
+            }
+            (Starter::Unit(own), Starter::Unit(other)) => own == other,
+            (Starter::Unknown, Starter::Unknown) => self.data_dir() == other.data_dir(),
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if any machine can run the member without a change of its settings.
+    pub(crate) fn is_portable(&self) -> bool {
+        self.has_own_network && self.etcd_settings().urls("initial-cluster", "").len() <= 1
+    }
+
+    /// Returns the record with `endpoint` as the first client URL.
+    pub(crate) fn with_endpoint(mut self, endpoint: &str) -> Self {
+        self.client_urls.retain(|url| url != endpoint);
+        self.client_urls.insert(0, endpoint.to_owned());
+        self
+    }
+
+    /// Returns the record with the operator's data directory. etcd's own name for it means the
+    /// recorded one, because a restore to that path on the host would miss the volume.
+    pub(crate) fn with_data_dir(mut self, directory: Option<&Path>) -> Self {
+        if let Some(directory) = directory.filter(|it| *it != self.inner_data_dir) {
+            let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.into());
+            self.settings.insert("data-dir".to_owned(), directory.display().to_string());
+        }
+        self
+    }
+}
+
+pub(crate) fn is_record(file: &HostFile) -> bool {
+    file.path == Path::new(RECORD_PATH)
+}
+
+impl fmt::Display for Starter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unit(name) => f.write_str(name),
+            Self::Container(Container { engine, name, .. }) => {
+                write!(f, "the {} container {name}", engine.program())
+            }
+            Self::Unknown => f.write_str("a process without a unit"),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A record of version 1, which every later release must read.
+    const STORED: &str = r#"{
+        "version": 1,
+        "starter": {"container": {"engine": "docker", "name": "app-etcd-1", "compose": {
+            "project": "app", "service": "etcd", "directory": "/app", "files": ["/app/c.yaml"]}}},
+        "settings": {"name": "cp1", "data-dir": "/d"},
+        "client_urls": ["http://127.0.0.1:12379"],
+        "inner_data_dir": "/etcd",
+        "has_own_network": true,
+        "owner": "1001:0",
+        "files": ["/app/c.yaml"]
+    }"#;
+
+    pub(crate) fn record() -> Record {
+        Record::parse(STORED.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn record_is_read_back_or_rejected() {
+        assert_eq!(Record::parse(record().to_text().as_bytes()).unwrap(), record());
+        for (old, new) in [
+            ("\"version\": 1", "\"version\": 2"),
+            ("\"/d\"", "\"d\""),
+            ("\"docker\"", "\"rm -rf\""),
+            ("\"http://127.0.0.1:12379\"", ""),
+            ("}", ""),
+        ] {
+            assert!(Record::parse(STORED.replace(old, new).as_bytes()).is_err(), "{new}");
+        }
+    }
+
+    #[test]
+    fn path_in_the_container_means_the_volume() {
+        for (given, expected) in [(None, "/d"), (Some("/etcd"), "/d"), (Some("/new"), "/new")] {
+            let record = record().with_data_dir(given.map(Path::new));
+            assert_eq!(record.data_dir(), Path::new(expected));
+        }
+    }
+}

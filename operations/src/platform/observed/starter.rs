@@ -1,0 +1,107 @@
+//! Finds the unit or the container that starts a process.
+
+use std::path::Path;
+
+use super::cgroup::{Engine, Placement, placement};
+use super::engine::{Inspection, inspect};
+use super::record::Starter;
+use crate::platform::process::Process;
+use crate::platform::status::query;
+use crate::platform::systemd::units::service_of;
+
+/// The label in which podman records the unit that has started a container.
+const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
+
+/// Returns what starts `process`, and the details of its container. Returns `None` unless root
+/// manages the process, because any user and any pod can run an etcd with forged IDs.
+pub(super) async fn find_starter(process: Process) -> Option<(Starter, Option<Inspection>)> {
+    let is_root = process.owner()?.0 == 0;
+    let container = match placement(&process.cgroups()) {
+        Placement::Pod => return None,
+        Placement::Container(engine, id) => confirm_container(process, engine, &id).await,
+        Placement::Other => None,
+    };
+    let Some((engine, inspection)) = container else {
+        let unit = find_unit(process).await.map(Starter::Unit);
+        return unit.or(is_root.then_some(Starter::Unknown)).map(|starter| (starter, None));
+    };
+
+    let container = inspection.container(engine);
+    let mut unit = inspection.label(UNIT_LABEL).map(str::to_owned);
+    if let Some(name) = &unit
+        && main_process(name).await.is_none()
+    {
+        // podman-compose sets the label whether or not the unit exists.
+        unit = None;
+    }
+    let is_client = |it: &Process| starts_container(&it.command_line(), engine, &container.name);
+    for client in Process::all().filter(is_client).collect::<Vec<_>>() {
+        if unit.is_none() && client.owner().is_some_and(|(user, _)| user == 0) {
+            unit = find_unit(client).await;
+        }
+    }
+    Some((unit.map_or(Starter::Container(container), Starter::Unit), Some(inspection)))
+}
+
+/// Returns the container `id`, if root's engine runs `process` in it.
+async fn confirm_container(
+    process: Process,
+    engine: Engine,
+    id: &str,
+) -> Option<(Engine, Inspection)> {
+    let inspection = inspect(engine, id).await.ok()??;
+    process.shares("ns/mnt", Process(inspection.pid()?)).then_some((engine, inspection))
+}
+
+/// Returns the system service whose command has started `process`.
+///
+/// systemd gives each command a session of its own. So do `sshd` and `cron` for the commands of
+/// their users, which are in their cgroup but not under their control.
+async fn find_unit(process: Process) -> Option<String> {
+    for candidate in [Some(process), process.session_leader()].into_iter().flatten() {
+        let Some(unit) = service_of(&candidate.cgroups()) else { continue };
+        if main_process(&unit).await == Some(candidate) {
+            return Some(unit);
+        }
+    }
+    None
+}
+
+async fn main_process(unit: &str) -> Option<Process> {
+    let shown = query("systemctl", &["show", "--property=MainPID", "--", unit]).await;
+    shown.trim().strip_prefix("MainPID=")?.parse().ok().filter(|pid| *pid > 0).map(Process)
+}
+
+/// Returns `true` if a command line is that of an engine's client which runs the container `name`.
+fn starts_container(command_line: &[String], engine: Engine, name: &str) -> bool {
+    let Some((program, arguments)) = command_line.split_first() else { return false };
+    let has = |word: &str| arguments.iter().any(|argument| argument == word);
+    let is_named = has(&format!("--name={name}"))
+        || arguments
+            .windows(2)
+            .any(|pair| matches!(pair, [flag, it] if flag == "--name" && it == name));
+    Path::new(program).ends_with(engine.program())
+        && (has("run") && is_named || has("start") && has(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_client_that_starts_the_container_leads_to_its_unit() {
+        for (command, expected) in [
+            ("/usr/bin/docker run --restart=on-failure:5 --net=host --name=etcd1 etcd", true),
+            ("docker run --name etcd1 --rm image", true),
+            ("docker start -a etcd1", true),
+            ("docker run --name etcd12 image", false),
+            ("docker run --name backup --volumes-from etcd1 image", false),
+            ("docker logs -f etcd1", false),
+            ("podman run --name etcd1 image", false),
+            ("", false),
+        ] {
+            let words: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
+            assert_eq!(starts_container(&words, Engine::Docker, "etcd1"), expected, "{command}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Parses the mount table of a process, in the format of `proc_pid_mountinfo(5)`.
+
+use std::path::PathBuf;
+
+/// One entry of a mount table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Mount {
+    pub(crate) id: String,
+    /// The file system's device, as `MAJOR:MINOR`.
+    pub(crate) device: String,
+    /// The directory of the file system that is mounted.
+    pub(crate) root: PathBuf,
+    pub(crate) point: PathBuf,
+    pub(crate) is_automount: bool,
+}
+
+/// Returns the mounts in their order, in which a later one covers an earlier one.
+pub(crate) fn parse_mounts(text: &str) -> Vec<Mount> {
+    let parse_line = |line: &str| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let fields: Vec<_> = mount.split(' ').collect();
+        let [id, _, device, root, point, ..] = fields[..] else { return None };
+        Some(Mount {
+            id: id.to_owned(),
+            device: device.to_owned(),
+            root: unescape(root),
+            point: unescape(point),
+            is_automount: file_system.starts_with("autofs "),
+        })
+    };
+    text.lines().filter_map(parse_line).collect()
+}
+
+fn unescape(field: &str) -> PathBuf {
+    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+    escapes.iter().fold(field.to_owned(), |text, (code, it)| text.replace(code, it)).into()
+}
