@@ -76,10 +76,13 @@ def external_etcd():
         printed = run(host, INSTALL).stdout
         check("key1" in printed and "control-plane host" in printed, f"no note: {printed}")
     check(drill_outcome(3) == "warning", "the missing key is not reported")
+    preview = f"{RECOVER} --to now --restore --clients-stopped --others-stopped 2>&1"
+    check("key1" in run("e1", preview, None).stdout, "recover does not name the missing key")
 
     printed = run("e3", INSTALL).stdout
     check("key1" not in printed, f"a needless note: {printed}")
     check(drill_outcome(0) == "passed", "the key is not found")
+    check("key1" not in run("e1", preview, None).stdout, "recover does not find the key")
 
     for host in ETCD_HOSTS:
         run(host, "systemctl kill -s KILL etcd; systemctl stop etcd")

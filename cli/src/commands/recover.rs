@@ -35,7 +35,7 @@ const MULTIPLE_HOSTS_HEADING: &str = "Multiple hosts";
 const MOVE_HEADING: &str = "Another address or machine";
 const SYSTEMD_HEADING: &str = "etcd under systemd";
 
-/// Diagnose and recover kubeadm, k3s or an etcd under systemd
+/// Diagnose and recover etcd on kubeadm, k3s, systemd or in a container
 ///
 /// Run this as root on an etcd host. Without --yes, it changes nothing: it reports what is
 /// wrong, checks that the fix would work, and prints one command for each host. If the data is

@@ -266,6 +266,8 @@ notice_kinds! {
     RecoverArchiveIgnored = "recover.archive_ignored", Warning;
     /// An abandoned host must stay off the network.
     RecoverFenceHost = "recover.fence_host", Warning;
+    /// The data needs an encryption key that is not in the backups.
+    RecoverKeysNotSaved = "recover.keys_not_saved", Note;
     /// A preflight check failed and would block the recovery.
     RecoverPreflightFailed = "recover.preflight_failed", Warning;
     /// This host may still be recorded as stopped.

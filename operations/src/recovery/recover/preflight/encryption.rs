@@ -1,13 +1,17 @@
-//! Checks that this host's API server can decrypt the data that is to be restored.
+//! Checks that the API servers can decrypt the data that is to be restored.
 
 use std::collections::BTreeMap;
 
 use etcdr_restore_engine::kubernetes::{Encoding, encoding};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_schemas::{Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
+use crate::backup::host_files::needs::{self, Need};
 use crate::platform::layout::host_file_error;
+use crate::platform::snapshot_files::SavedFileSearch;
+use crate::setup::settings::Settings;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::snapshots::get::{EncryptionConfig, KeySource};
 
@@ -26,6 +30,27 @@ pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<Encryption
         None => EncryptionConfig::read(&path),
     };
     config.map_err(host_file_error(&path))
+}
+
+/// Returns a note if the backups lack a key that API servers on other hosts need for `keys`.
+pub(crate) async fn unsaved_keys_note(
+    settings: &Settings,
+    keys: KeySource,
+    revision: Revision,
+) -> Result<Option<Notice>, Error> {
+    let mut needs = spawn_blocking(move || needs::of_database(&keys.open_mvcc_records()?)).await??;
+    needs.retain(Need::is_irreplaceable);
+    if !needs.is_empty() && !settings.config.repository.has_files() {
+        let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+        let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
+        needs = search.provide(needs, revision).await?.missing;
+    }
+    Ok((!needs.is_empty()).then(|| {
+        NoticeKind::RecoverKeysNotSaved.with(format!(
+            "the API servers need {} for this data, and the backups have no copy",
+            needs::describe(&needs)
+        ))
+    }))
 }
 
 /// Checks that `config` can decrypt every current value in `keys`. Each value is actually

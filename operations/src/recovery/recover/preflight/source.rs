@@ -382,6 +382,13 @@ async fn verify_source(
     let source =
         RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
     let impact = Box::pin(ClientImpact::read(facts, &source, open_keys())).await?;
+    let is_backup = matches!(source.location, SourceLocation::Backup(_));
+    if is_backup && impact.has_api_servers_elsewhere() && token.is_none() {
+        let revision = revision.unwrap_or_default();
+        let note = encryption::unsaved_keys_note(context.settings, open_keys().await?, revision);
+        // The API servers may have the keys, so host files that cannot be read prevent nothing.
+        Box::pin(note).await.ok().flatten().inspect(|note| context.report_notice(note));
+    }
     let is_point_in_time = matches!(built, resolve::Source::PointInTime(..));
     let is_reusable = data_dir.is_some() && is_point_in_time;
     let accounts_warning = accounts_warning(&built)?;
