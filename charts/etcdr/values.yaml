@@ -54,8 +54,8 @@ signing: ""
 # Name of this cluster in the repository. Clusters that share a repository need different names.
 cluster: default
 
-# kubeadm, k3s, rke2 or custom. Determines etcd's endpoint and certificate paths. With custom, set them
-# under `etcd`.
+# kubeadm, k3s, rke2, talos, k0s or custom. Determines etcd's endpoint and certificate paths. With custom,
+# set them under `etcd`. With talos, the pods run as user 60, without host tools or host files.
 platform: kubeadm
 etcd:
   endpoint: ""

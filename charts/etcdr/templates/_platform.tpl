@@ -1,6 +1,7 @@
 {{/*
 Where etcd is. kubeadm keeps a client certificate for its own health checks. k3s and RKE2 write theirs
-below the folder of the server, and label the nodes that run etcd.
+below the folder of the server, and label the nodes that run etcd. On Talos, only user 60 can read the
+certificates, and they are mounted one by one, because the key of etcd's CA is next to them.
 */}}
 {{- define "etcdr.etcd" -}}
 {{- if eq .Values.platform "custom" }}
@@ -12,6 +13,20 @@ cacert: ca.crt
 cert: healthcheck-client.crt
 key: healthcheck-client.key
 nodeLabel: node-role.kubernetes.io/control-plane
+{{- else if eq .Values.platform "talos" -}}
+endpoint: https://127.0.0.1:2379
+certificates: /system/secrets/etcd
+cacert: ca.crt
+cert: admin.crt
+key: admin.key
+nodeLabel: node-role.kubernetes.io/control-plane
+{{- else if eq .Values.platform "k0s" -}}
+endpoint: https://127.0.0.1:2379
+certificates: /var/lib/k0s/pki
+cacert: etcd/ca.crt
+cert: apiserver-etcd-client.crt
+key: apiserver-etcd-client.key
+nodeLabel: node-role.kubernetes.io/control-plane
 {{- else -}}
 endpoint: https://127.0.0.1:2379
 certificates: /var/lib/rancher/{{ .Values.platform }}/server/tls/etcd
@@ -20,6 +35,18 @@ cert: client.crt
 key: client.key
 nodeLabel: node-role.kubernetes.io/etcd
 {{- end }}
+{{- end }}
+
+{{/*
+The user of all pods, unless that is root. Such a user cannot write to the directories that the kubelet
+creates on the host, so the pods write only to emptyDir and extra volumes.
+*/}}
+{{- define "etcdr.user" -}}
+{{- if eq .Values.platform "talos" }}60{{ end }}
+{{- end }}
+
+{{- define "etcdr.hasHostTools" -}}
+{{- if and .Values.hostTools.enabled (not (include "etcdr.user" .)) }}true{{ end }}
 {{- end }}
 
 {{/*
@@ -39,7 +66,13 @@ that file alone would either fail or create it on the host.
 {{- range list "pki" "manifests" "admin.conf" "super-admin.conf" "controller-manager.conf" "kubelet.conf" "scheduler.conf" }}
 {{- $paths = append $paths (print "/etc/kubernetes/" .) }}
 {{- end }}
-{{- else if ne .Values.platform "custom" }}
+{{- else if eq .Values.platform "k0s" }}
+{{- $mounts = dict "/etc/k0s" "DirectoryOrCreate" }}
+{{- range list "ca.crt" "ca.key" "sa.key" "sa.pub" "front-proxy-ca.crt" "front-proxy-ca.key" "etcd/ca.crt" "etcd/ca.key" }}
+{{- $paths = append $paths (print "/var/lib/k0s/pki/" .) }}
+{{- end }}
+{{- $paths = append $paths "/etc/k0s" }}
+{{- else if has .Values.platform (list "k3s" "rke2") }}
 {{- $server := printf "/var/lib/rancher/%s/server" .Values.platform }}
 {{- $mounts = dict $server "Directory" "/etc/rancher" "Directory" }}
 {{- range list "token" "tls" "cred" "db/etcd/name" "db/etcd/config" }}

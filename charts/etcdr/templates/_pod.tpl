@@ -74,7 +74,7 @@ tolerations: {{- prepend ($values.tolerations | default list) $toleration | uniq
 {{- with $values.image.pullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-securityContext: {{- include "etcdr.rootWithoutRights" . | nindent 2 }}
+securityContext: {{- include "etcdr.podSecurity" .root | nindent 2 }}
 volumes: {{- include "etcdr.volumes" . | nindent 2 }}
 {{- end }}
 
@@ -112,9 +112,13 @@ volumeMounts: {{- include "etcdr.volumeMounts" . | nindent 2 }}
 Root without any capability reads what belongs to root, such as kubeadm's keys, and nothing else that
 others cannot. On hosts with SELinux, only this type may read files of the host.
 */}}
-{{- define "etcdr.rootWithoutRights" -}}
-runAsUser: 0
-runAsGroup: 0
+{{- define "etcdr.podSecurity" -}}
+{{- $user := include "etcdr.user" . -}}
+runAsUser: {{ $user | default 0 }}
+runAsGroup: {{ $user | default 0 }}
+{{- with $user }}
+fsGroup: {{ . }}
+{{- end }}
 seccompProfile: {type: RuntimeDefault}
 seLinuxOptions: {type: spc_t}
 {{- end }}

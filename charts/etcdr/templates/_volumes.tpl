@@ -34,17 +34,25 @@ source}: (dict "root" $ "workload" "agent"). One with a `key` is left out if an 
 {{- $wanted := list }}
 
 {{- if eq .workload "agent" }}
-  {{- $certificates := (include "etcdr.etcd" $root | fromYaml).certificates }}
-  {{- $wanted = append $wanted (dict "name" "certificates" "path" $certificates "readOnly" true "type" "Directory") }}
+  {{- $etcd := include "etcdr.etcd" $root | fromYaml }}
+  {{- $ownVolume := ternary dict (dict "emptyDir" dict) (empty (include "etcdr.user" $root)) }}
+  {{- if eq $root.Values.platform "talos" }}
+    {{- range list "cacert" "cert" "key" }}
+      {{- $path := print $etcd.certificates "/" (get $etcd .) }}
+      {{- $wanted = append $wanted (dict "name" (print "etcd-" .) "path" $path "readOnly" true "type" "File") }}
+    {{- end }}
+  {{- else }}
+    {{- $wanted = append $wanted (dict "name" "certificates" "path" $etcd.certificates "readOnly" true "type" "Directory") }}
+  {{- end }}
   {{- range $path, $type := (include "etcdr.hostFiles" $root | fromYaml).mounts }}
     {{- $name := print "files-" (sha256sum $path | trunc 8) }}
     {{- $wanted = append $wanted (dict "name" $name "path" $path "readOnly" true "type" $type) }}
   {{- end }}
   {{- /* Commands on the host reach the agent through this socket, even without an API server. */}}
-  {{- $wanted = append $wanted (dict "name" "run" "path" (trimPrefix "unix://" $settings.admin | dir)) }}
-  {{- $wanted = append $wanted (dict "name" "state" "path" $settings.stateDir "key" "config.agent.state_dir") }}
+  {{- $wanted = append $wanted (merge (dict "name" "run" "path" (trimPrefix "unix://" $settings.admin | dir)) $ownVolume) }}
+  {{- $wanted = append $wanted (merge (dict "name" "state" "path" $settings.stateDir "key" "config.agent.state_dir") $ownVolume) }}
   {{- with $settings.spool }}
-    {{- $wanted = append $wanted (dict "name" "spool" "path" . "key" "config.capture.spool.directory") }}
+    {{- $wanted = append $wanted (merge (dict "name" "spool" "path" . "key" "config.capture.spool.directory") $ownVolume) }}
   {{- end }}
 {{- end }}
 
@@ -78,6 +86,8 @@ source}: (dict "root" $ "workload" "agent"). One with a `key` is left out if an 
   {{- $identity := list $path $source (empty .readOnly) }}
   {{- if and $extra.readOnly (not .readOnly) }}
     {{- fail (printf "\n\ncannot write to %s (%s): its entry in extraVolumeMounts is read-only\n" $path .key) }}
+  {{- else if and (include "etcdr.user" $root) $source.hostPath (not (or $extra .readOnly)) }}
+    {{- fail (printf "\n\ncannot write to %s (%s): platform=%s writes to no directory of the host. Use object storage, or a volume in extraVolumes\n" $path .key $root.Values.platform) }}
   {{- else if not (or $extra (has $identity $seen)) }}
     {{- $seen = append $seen $identity }}
     {{- $directories = append $directories (dict "name" .name "path" $path "readOnly" .readOnly "source" $source) }}

@@ -3,7 +3,7 @@
 {{- $settings := include "etcdr.settings" . | fromJson }}
 {{- $pod := dict "root" $ "workload" "agent" "role" "agent" "besideEtcd" true
   "credentials" $values.repository.credentials "signs" true }}
-{{- if $values.hostTools.enabled }}
+{{- if include "etcdr.hasHostTools" . }}
 {{- $_ := set $pod "volumes" (list
   (include "etcdr.configVolume" (dict "root" $ "role" "host" "credentials" $values.hostTools.credentials) | fromYaml)
   (dict "name" "host-tools" "hostPath" (dict "path" $values.hostTools.folder "type" "DirectoryOrCreate"))) }}
@@ -49,7 +49,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 1
-        {{- if $values.hostTools.enabled }}
+        {{- if include "etcdr.hasHostTools" . }}
         - name: host-tools
           image: {{ include "etcdr.image" . }}
           args: [agent, host-tools, {{ $values.hostTools.folder }}, --from, /etc/etcdr]

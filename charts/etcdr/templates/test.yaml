@@ -2,9 +2,12 @@
 {{- $admin := (include "etcdr.settings" . | fromJson).admin }}
 {{- $run := trimPrefix "unix://" $admin | dir }}
 {{- $pod := dict "root" $ "workload" "job" "role" "check" "besideEtcd" true
-  "credentials" .Values.repository.credentials
-  "volumes" (list (dict "name" "run" "hostPath" (dict "path" $run))) }}
-# `helm test` takes a snapshot through an agent and verifies the stored data.
+  "credentials" .Values.repository.credentials }}
+{{- $reachesAgent := not (include "etcdr.user" .) }}
+{{- if $reachesAgent }}
+{{- $_ := set $pod "volumes" (list (dict "name" "run" "hostPath" (dict "path" $run))) }}
+{{- end }}
+# `helm test` takes a snapshot through an agent whose socket is on the host, and verifies the stored data.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -15,6 +18,7 @@ metadata:
 spec:
   restartPolicy: Never
   {{- include "etcdr.podSpec" $pod | nindent 2 }}
+  {{- if $reachesAgent }}
   initContainers:
     - name: save
       image: {{ include "etcdr.image" . }}
@@ -22,6 +26,7 @@ spec:
       securityContext: {{- include "etcdr.security" . | nindent 8 }}
       volumeMounts:
         - {name: run, mountPath: {{ quote $run }}}
+  {{- end }}
   containers:
     - name: verify
       image: {{ include "etcdr.image" . }}

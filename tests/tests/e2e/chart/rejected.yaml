@@ -1,5 +1,8 @@
 # Values that `helm install` rejects, with the key that its error names.
 
+# User 60 cannot write to a directory that the kubelet creates.
+- {names: repository.url, values: {platform: talos, repository: {url: "file:///var/backups"}}}
+
 # Files that no volume provides.
 - {names: config.etcd.cacert, values: {config: {etcd: {cacert: /x/y}}}}
 - {names: config.etcd.cert, values: {config: {etcd: {cert: /x/y}}}}

@@ -119,6 +119,32 @@
     release/agent.yaml: {files: [/var/lib/rancher/rke2/server/token, /etc/rancher/rke2, /etc/rancher/node/password]}
     pod/release: {spec: {containers: [{volumeMounts: [{mountPath: /etc/rancher, readOnly: true}]}]}}
 
+- name: Talos
+  values: {platform: talos, prune: {enabled: true}}
+  expect:
+    every pod:
+      spec:
+        securityContext: {runAsUser: 60, runAsGroup: 60, fsGroup: 60}
+        containers: [{securityContext: {capabilities: {drop: [ALL], add: null}}}]
+        volumes: {not: [{hostPath: {type: DirectoryOrCreate}}]}
+    release/agent.yaml: {files: [], etcd: {key: /system/secrets/etcd/admin.key}}
+    pod/release-test: {spec: {initContainers: null}}
+    pod/release:
+      spec:
+        containers: {not: [{name: host-tools}]}
+        volumes:
+          - hostPath: {path: /system/secrets/etcd/admin.key, type: File}
+          - {name: run, emptyDir: {}, hostPath: null}
+          - {name: state, emptyDir: {}, hostPath: null}
+
+- name: k0s
+  values: {platform: k0s}
+  expect:
+    release/agent.yaml:
+      etcd: {cacert: /var/lib/k0s/pki/etcd/ca.crt}
+      files: [/var/lib/k0s/pki/sa.key, /etc/k0s]
+    pod/release: {spec: {volumes: [{hostPath: {path: /var/lib/k0s/pki}}, {hostPath: {path: /etc/k0s}}]}}
+
 - name: credentials
   values: {repository: {credentials: store}, prune: {enabled: true, credentials: deleter}}
   expect:
