@@ -52,7 +52,8 @@ impl EtcdBinary {
     /// binary does not report an etcd version.
     pub async fn locate(dir: Option<&Path>, path: Option<&OsStr>) -> Result<Self, Error> {
         let dirs: Vec<PathBuf> = match (dir, path) {
-            (Some(dir), _) => vec![dir.to_owned()],
+            // etcd runs in another working directory.
+            (Some(dir), _) => vec![std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned())],
             // Skip relative entries, which could run any file in the working directory.
             (None, Some(path)) => {
                 std::env::split_paths(path).filter(|dir| dir.is_absolute()).collect()

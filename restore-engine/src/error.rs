@@ -137,8 +137,8 @@ pub enum Error {
     },
     /// The source was written by a newer etcd than this version of etcdr supports.
     #[error(
-        "the database has {what} {version}, but this release of etcdr only supports etcd up to \
-         version {newest}"
+        "the database has {what} {version}, but this release of etcdr can convert only the data \
+         of etcd up to version {newest}"
     )]
     Newer {
         /// The kind of version: `storage version` or `cluster version`.
@@ -147,6 +147,14 @@ pub enum Error {
         version: String,
         /// The newest supported minor version of etcd.
         newest: TargetVersion,
+    },
+    /// The source is from an untested etcd version, and has contents that no tested one writes.
+    #[error("{description}")]
+    UnknownContents {
+        /// The version and the unknown contents.
+        description: String,
+        /// The name of the source in its repository, unless it is a file.
+        backup: Option<String>,
     },
     /// The caller's arguments are invalid.
     #[error("{message}")]
@@ -405,6 +413,7 @@ impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         use ExitCode::{Claimed, Damaged, Failed, NotCovered, Usage};
         let lacks_space = |safe, advice| Diagnosis::transient(Failed, safe, advice);
+        let refused = |advice: Message| Diagnosis::permanent(Failed, NO_FILES_MOVED, advice);
         match self {
             Self::Read { source, .. } => {
                 Diagnosis::transient(Failed, DATABASE_UNCHANGED, CHECK_STORAGE_ADVICE)
@@ -450,9 +459,8 @@ impl Diagnose for Error {
             Self::NotCovered { .. } => {
                 Diagnosis::permanent(NotCovered, DATABASE_UNCHANGED, CHOOSE_REVISION_ADVICE)
             }
-            Self::Newer { newest, .. } => {
-                Diagnosis::permanent(Failed, NO_FILES_MOVED, downgrade_advice(*newest))
-            }
+            Self::Newer { newest, .. } => refused(downgrade_advice(*newest).into()),
+            Self::UnknownContents { backup, .. } => refused(etcdutl_advice(backup.as_deref())),
             Self::Request { .. } => Diagnosis::permanent(Usage, DATABASE_UNCHANGED, usage_advice()),
             Self::Occupied { .. } => {
                 Diagnosis::permanent(Failed, NO_FILES_MOVED, CHOOSE_TARGET_ADVICE)
@@ -475,10 +483,27 @@ impl Diagnose for Error {
 
 fn downgrade_advice(newest: TargetVersion) -> String {
     format!(
-        "Upgrade etcdr. Alternatively, restore the snapshot with etcdutl from the etcd release \
-         that created it. Then start etcd and run `etcdctl downgrade enable {newest}`. When the \
-         downgrade has finished, take a new snapshot."
+        "Upgrade etcdr. To restore a later 3.x version as it is, request no target version. To \
+         run an older version, start the restored cluster and run `etcdctl downgrade enable \
+         {newest}`. When the downgrade has finished, take a new snapshot."
     )
+}
+
+fn etcdutl_advice(backup: Option<&str>) -> Message {
+    let file = if backup.is_some() { "snapshot.db" } else { "FILE" };
+    let export = backup.map(|name| {
+        message!["run ", Subcommand::SnapshotExport.args([]).value(name).value(file), ", and then "]
+    });
+    message![
+        "Upgrade etcdr. Alternatively, ",
+        export.unwrap_or_default(),
+        "use the etcdutl of that etcd release, with your members' flags: ",
+        Message::code(format!(
+            "etcdutl snapshot restore {file} --data-dir NEW-DIR --bump-revision 1000000000 \
+             --mark-compacted"
+        )),
+        "."
+    ]
 }
 
 // Directory layouts that prevent a restore.

@@ -7,6 +7,7 @@ pub(crate) mod fields;
 pub mod membership;
 pub mod mvcc;
 pub(crate) mod request;
+pub mod schema;
 pub mod segment;
 pub mod snap;
 pub mod wal;

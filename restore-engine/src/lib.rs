@@ -15,7 +15,7 @@
 //!   through [`durable::Disk`], which tests can stop at any step.
 //! - File formats, one per module: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (records of
 //!   the `key` bucket), [`buckets`], [`facts`] (the revision, compaction state and raft position of
-//!   a database), [`membership`], [`wal`], [`snap`].
+//!   a database), [`membership`], [`schema`] (data of an untested version), [`wal`], [`snap`].
 //! - [`stream`]: a single sequential pass over snapshot data, which splits the data, limits its
 //!   size and hashes it while it is written.
 //! - [`scan`]: all records in revision order. Computes HashKV, the live keys and the state at a
@@ -107,4 +107,4 @@ pub use disk::pipe::{BackgroundWriter, write_in_background};
 pub use disk::{durable, local, outfile, temporary};
 pub use error::quote;
 pub use error::{Error, Obstacle, Result};
-pub use format::{bolt, buckets, facts, membership, mvcc, segment, snap, wal};
+pub use format::{bolt, buckets, facts, membership, mvcc, schema, segment, snap, wal};

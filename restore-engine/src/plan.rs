@@ -14,9 +14,11 @@ use etcdr_schemas::{
 };
 use serde::Serialize;
 
+use crate::disk::local::FileOwner;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 use crate::format::membership::{InitialCluster, NewCluster, PeerUrl};
+use crate::format::schema::parse_version;
 use crate::kubernetes;
 use crate::stream::{ExpectedChecksum, FileFormat, HashVerifier, RestoreSource};
 
@@ -128,7 +130,12 @@ pub struct Plan {
     pub(crate) source: RestoreSource,
     pub(crate) cluster: NewCluster,
     pub(crate) targets: Vec<Target>,
-    pub(crate) target_version: TargetVersion,
+    /// The version that the caller has asked for, if any.
+    pub(crate) requested_version: Option<TargetVersion>,
+    /// The owner of the restored files, instead of that of the old ones.
+    pub(crate) owner: Option<FileOwner>,
+    /// Whether a data directory that is a mount point also gets a receipt inside.
+    pub(crate) has_receipt_in_volume: bool,
     pub(crate) replace_existing_data: bool,
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
@@ -136,6 +143,17 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Gives the restored files and their data directory to this user and group.
+    pub const fn set_owner(&mut self, uid: u32, gid: u32) {
+        self.owner = Some(FileOwner { uid, gid });
+    }
+
+    /// Also writes the receipt into a data directory that is a mount point. In a container, nothing
+    /// next to that directory outlives the restore.
+    pub const fn keep_receipt_in_volume(&mut self) {
+        self.has_receipt_in_volume = true;
+    }
+
     /// Returns the timestamp used in the names of staging directories and moved-aside directories.
     #[must_use]
     pub fn stamp(&self) -> String {
@@ -186,13 +204,13 @@ impl Plan {
 /// - Only one of a numeric bump and `mark_compacted` is set, or the revision would overflow.
 /// - The selection has conflicting options.
 ///
-/// Returns [`Error::Newer`] if the source was written by an unsupported, newer etcd version.
+/// Returns [`Error::Newer`] if the source cannot be converted for the target version.
 pub fn plan(request: RestoreRequest) -> Result<Plan> {
     let RestoreRequest { source, options } = request;
     let facts = &source.facts;
     let bump = options.bump.resolve(facts.revision, options.mark_compacted)?;
     let target_version = options.target_version.unwrap_or(DEFAULT_TARGET);
-    check_storage_version(facts)?;
+    let untested_warning = check_version(facts.storage_version.as_deref(), options.target_version)?;
     let rebuild = options.selection.resolve(options.now)?;
 
     let content = InitialDataInputs {
@@ -237,6 +255,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
 
     report.steps = describe_restore_steps(&report, &source, &options);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
+    report.add_notices(untested_warning);
     report.add_notices(source.notes(options.skip_hash_check));
     report.add_notices(restore_request_notes(&report, &cluster, source.expected.is_none()));
     if let Some(target) = options.targets.first() {
@@ -250,12 +269,21 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         source,
         cluster,
         targets: options.targets,
-        target_version,
+        requested_version: options.target_version,
+        owner: None,
+        has_receipt_in_volume: false,
         replace_existing_data: options.replace,
         skip_hash_check: options.skip_hash_check,
         keep_alarms: options.keep_alarms,
         now: options.now,
     })
+}
+
+/// Checks that the data can get the `requested` version, and returns a warning if it is untested.
+fn check_version(stored: Option<&str>, requested: Option<TargetVersion>) -> Result<Option<Notice>> {
+    let stored = stored.unwrap_or_default().as_bytes();
+    require_convertible("storage version", stored, requested)?;
+    Ok(parse_version(stored).and_then(untested_version_warning))
 }
 
 /// Checks that the targets are distinct members of `cluster`, with matching peer URLs and valid
@@ -631,33 +659,32 @@ impl Bump {
 // those additions. 3.6 added the `storageVersion` record, and 3.7 added nothing. etcd itself only
 // rejects a downgrade if the WAL has entries from the newer version, which cannot happen here
 // because a restored member starts with a new WAL. The records for keys, leases, users and roles
-// have not changed since 3.4 (FORMATS.md 8). An unknown minor version could have added anything, so
-// it is rejected.
+// have not changed since 3.4 (FORMATS.md 8). A later minor version could have changed the meaning
+// of anything, so its data keeps its markers and is never converted.
 
-/// The newest etcd minor version whose database format is supported.
-const NEWEST_SUPPORTED_ETCD: TargetVersion = TargetVersion::V3_7;
-
-/// Rejects a source whose storage version is newer than [`NEWEST_SUPPORTED_ETCD`].
-fn check_storage_version(facts: &ImageFacts) -> Result<()> {
-    match &facts.storage_version {
-        Some(version) => require_supported_version("storage version", version.as_bytes()),
-        None => Ok(()),
-    }
-}
-
-/// Rejects a version newer than [`NEWEST_SUPPORTED_ETCD`]. Text that is not a valid version is
-/// accepted. `what` names the version marker in the error.
-pub(crate) fn require_supported_version(what: &'static str, text: &[u8]) -> Result<()> {
+/// Rejects a later major version, and an untested minor version if there is a `target`. Text that
+/// is not a valid version is accepted. `what` names the version marker in the error.
+pub(crate) fn require_convertible(
+    what: &'static str,
+    text: &[u8],
+    target: Option<TargetVersion>,
+) -> Result<()> {
     match parse_version(text) {
-        Some(version) if (version.major, version.minor) > (3, NEWEST_SUPPORTED_ETCD.minor()) => {
-            Err(Error::Newer { what, version: version.to_string(), newest: NEWEST_SUPPORTED_ETCD })
+        Some(version) if version.major > 3 || version.is_untested() && target.is_some() => {
+            Err(Error::Newer { what, version: version.to_string(), newest: TargetVersion::NEWEST })
         }
         _ => Ok(()),
     }
 }
 
-fn parse_version(text: &[u8]) -> Option<EtcdVersion> {
-    std::str::from_utf8(text).ok()?.parse().ok()
+pub(crate) fn untested_version_warning(version: EtcdVersion) -> Option<Notice> {
+    version.is_untested().then(|| {
+        NoticeKind::RestoreUntestedVersion.with(format!(
+            "The data needs etcd 3.{} or later, and {}.",
+            version.minor,
+            version.describe_untested()
+        ))
+    })
 }
 
 /// Returns the plan step that describes the changes to version markers.
@@ -666,6 +693,9 @@ fn describe_version_changes(facts: &ImageFacts, target: TargetVersion) -> String
         parse_version(version.as_bytes()).is_none_or(|version| version.minor > target.minor())
     });
     match newer_version {
+        Some(version) if version.parse().is_ok_and(EtcdVersion::is_untested) => format!(
+            "Check that every bucket, key and field is known, and keep storage version {version}."
+        ),
         Some(version) => format!(
             "Convert the database from storage version {version} for etcd {target}: remove any \
              pending downgrade and all metadata from versions later than {target}."
@@ -947,15 +977,19 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_newer_versions_are_rejected() {
-        for text in ["3.8.0", "3.8.0-alpha.0", "4.0.0", "3.10.1", "5.1.0"] {
-            let error = require_supported_version("storage version", text.as_bytes())
-                .unwrap_err()
-                .to_string();
-            assert!(error.contains("up to version 3.7"), "{error}");
+    fn newer_versions_are_never_converted() {
+        let accepts = |text: &str| {
+            [None, Some(TargetVersion::V3_7)]
+                .map(|target| require_convertible("version", text.as_bytes(), target).is_ok())
+        };
+        for text in ["3.8.0", "3.8.0-alpha.0", "3.10.1"] {
+            assert_eq!(accepts(text), [true, false], "{text}");
+        }
+        for text in ["4.0.0", "5.1.0"] {
+            assert_eq!(accepts(text), [false, false], "{text}");
         }
         for text in ["3.4.0", "3.6.0", "3.7.9", "2.3.8", "", "\u{0}", "later"] {
-            require_supported_version("storage version", text.as_bytes()).unwrap();
+            assert_eq!(accepts(text), [true, true], "{text}");
         }
     }
 }

@@ -10,13 +10,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use etcdr_schemas::Progress;
 use etcdr_schemas::report::RestoreReceipt;
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
 
 use crate::disk::durable::Disk;
+use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
-use crate::format::{snap, wal};
-use crate::plan::{Plan, Target};
+use crate::format::bolt::Db;
+use crate::format::{schema, snap, wal};
+use crate::plan::{Plan, Target, untested_version_warning};
 use receipt::RestoreOutcome;
 use staging::{InstallOutcome, RestoreStaging, StagedMemberPaths};
 use targets::{SNAP_DIR, WAL_DIR, examine_targets};
@@ -39,7 +41,7 @@ pub use old_member::{
     OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries, wal_ids,
 };
 pub use rebuild::WrittenRecords;
-pub use receipt::{receipt_paths, receipt_text};
+pub use receipt::{receipt_path_in_volume, receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};
 pub use targets::{TargetNotices, check_replaceable};
 
@@ -162,11 +164,13 @@ fn execute<I: Iterator<Item = io::Result<Bytes>>>(
     copy_database_to_members(disk, first, others, progress)?;
     write_raft_files(disk, plan, &staging.members)?;
     verify::verify_raft_files(plan, &staging.members)?;
+    let version_warning = unplanned_version_warning(plan, first)?;
 
     // Rename last, so that an error, a kill or a power loss before this point leaves the target
     // unchanged.
-    let InstallOutcome { moved_aside, cleanup_messages: notices, target_notices: remarks } =
+    let InstallOutcome { moved_aside, cleanup_messages: notices, target_notices: mut remarks } =
         staging.move_into_place(plan)?;
+    remarks.add_notices(version_warning);
     built.change_descriptions.extend(notices);
     Ok(receipt::write_receipts(
         disk,
@@ -178,6 +182,15 @@ fn execute<I: Iterator<Item = io::Result<Bytes>>>(
             finished_at: clock(),
         },
     ))
+}
+
+/// Returns the warning about an untested cluster version. A plan knows only the storage version.
+fn unplanned_version_warning(plan: &Plan, database: &Path) -> Result<Option<Notice>> {
+    if plan.report.notices.iter().any(|notice| notice.is(NoticeKind::RestoreUntestedVersion)) {
+        return Ok(None);
+    }
+    let version = schema::untested_version(&Db::open(LocalFile::open(database)?)?)?;
+    Ok(version.and_then(untested_version_warning))
 }
 
 fn no_member_error() -> Error {

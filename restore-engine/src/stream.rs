@@ -14,6 +14,7 @@ use crate::format::facts::{self, FormerMember, ImageFacts, read_alarm_kinds};
 use intake::{DatabaseFileReceiver, DatabaseSink};
 use scanner::ImageFactsSink;
 
+mod contents;
 pub(crate) mod intake;
 pub(crate) mod leaves;
 mod pages;

@@ -7,6 +7,8 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::{Notice, NoticeKind};
+
 /// The version that an etcd server or binary reports, such as `3.5.30`. A suffix such as `-rc.1` or
 /// `+git` is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,6 +19,31 @@ pub struct EtcdVersion {
     pub minor: u16,
     /// The patch version, such as 30 in `3.5.30`.
     pub patch: u16,
+}
+
+impl EtcdVersion {
+    /// Returns `true` for a 3.x version that is newer than every [`TargetVersion`].
+    #[must_use]
+    pub const fn is_untested(self) -> bool {
+        self.major == 3 && self.minor > TargetVersion::NEWEST.minor()
+    }
+
+    /// Returns a note if this version [is untested](Self::is_untested).
+    #[must_use]
+    pub fn untested_note(self) -> Option<Notice> {
+        self.is_untested().then(|| NoticeKind::EtcdUntestedVersion.with(self.describe_untested()))
+    }
+
+    /// Says that etcdr has not been tested with this minor version.
+    #[must_use]
+    pub fn describe_untested(self) -> String {
+        format!(
+            "this release of etcdr is tested up to etcd {}, and not with {}.{}",
+            TargetVersion::NEWEST,
+            self.major,
+            self.minor
+        )
+    }
 }
 
 /// An error from parsing an etcd version that is not of the form `major.minor.patch`.
@@ -74,6 +101,9 @@ pub enum TargetVersion {
 impl TargetVersion {
     /// All supported target versions, oldest first.
     pub const ALL: [Self; 4] = [Self::V3_4, Self::V3_5, Self::V3_6, Self::V3_7];
+
+    /// The newest version whose formats are known.
+    pub const NEWEST: Self = Self::V3_7;
 
     /// Returns the minor version number.
     #[must_use]

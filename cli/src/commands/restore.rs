@@ -40,7 +40,8 @@ use targets::{RestoreMembership, TargetFlags};
 /// only then renamed into place. An existing data directory is an error unless you pass --replace,
 /// which moves it aside.
 ///
-/// A receipt next to each data directory records what was done and how to start etcd.
+/// A receipt next to each data directory records what was done and how to start etcd. A data
+/// directory that is a mount point, such as a container's volume, also gets one inside.
 ///
 /// If you restore each member on its own host, pass the same `--initial-cluster`,
 /// `--initial-cluster-token`, `--bump-revision N` and exclusion flags on every host. Do not rely on
@@ -132,8 +133,7 @@ pub(super) struct Args {
 
     /// etcd minor version that will run on the restored data [default: compatible with 3.4 to 3.7]
     ///
-    /// etcdr rejects a snapshot whose storage version or cluster version is above 3.7, because it
-    /// does not support that format.
+    /// The data of a later 3.x version keeps its version, so this flag is rejected for it.
     ///
     /// To make the data compatible with the target version, etcdr makes the same changes as an etcd
     /// downgrade:
@@ -203,6 +203,11 @@ pub(super) struct Args {
     #[arg(long)]
     replace: bool,
 
+    /// Give the restored files and their directory to this user and group [default: the owner of
+    /// the old files]
+    #[arg(long, value_name = "UID:GID", value_parser = parse_owner)]
+    owner: Option<(u32, u32)>,
+
     /// Use the previous snapshot if this one is damaged; a warning reports the fallback
     ///
     /// If etcdr skips a corrupt snapshot, it prints the name of that snapshot and exits with code
@@ -257,6 +262,13 @@ fn parse_revision_bump(text: &str) -> Result<Bump, String> {
             _ => Err("expected auto, 0 or a positive number".to_owned()),
         },
     }
+}
+
+/// Parses the value of `--owner`. chown(2) takes the highest ID to mean "unchanged".
+fn parse_owner(text: &str) -> Result<(u32, u32), String> {
+    let parse = |id: &str| id.parse().ok().filter(|id| *id != u32::MAX);
+    let ids = text.split_once(':').and_then(|(uid, gid)| parse(uid).zip(parse(gid)));
+    ids.ok_or_else(|| "expected two numbers, such as 1001:1001".to_owned())
 }
 
 impl Args {
@@ -324,7 +336,8 @@ impl Args {
 
         let name = pinned_source_name(&opened.source().label, built.as_ref());
         let command = command::restore_command_for_other_host(self.file.as_deref(), &name, global)?
-            + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?;
+            + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?
+            + &self.owner.map(|(uid, gid)| format!(" --owner {uid}:{gid}")).unwrap_or_default();
         let members = self.targets.resolve_membership(&opened.source().members, self.replace)?;
         opened.add_notices(members.inferred_values_notice.clone());
 
@@ -344,7 +357,14 @@ impl Args {
             members,
             highest_replaced,
         )?;
-        Ok((opened.plan(options)?, built))
+        let mut planned = opened.plan(options)?;
+        if let Some((uid, gid)) = self.owner {
+            planned.plan_mut().set_owner(uid, gid);
+        }
+        if !self.like_etcdutl {
+            planned.plan_mut().keep_receipt_in_volume();
+        }
+        Ok((planned, built))
     }
 
     /// Restores one source, or prints the plan for a dry run.

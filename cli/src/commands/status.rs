@@ -123,7 +123,10 @@ impl Args {
         // With --watch, a refresh for every report would cost storage requests every few seconds.
         let is_first = Cell::new(true);
         let fetch_report = async || {
-            let status = client.status_with_upkeep(is_first.replace(false)).await?;
+            let mut status = client.status_with_upkeep(is_first.replace(false)).await?;
+            let versions = status.report.members.iter().filter_map(|it| it.version.as_deref());
+            let newest = versions.filter_map(|text| text.parse().ok()).max();
+            status.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
             let code = match overall_health(&status.report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
@@ -299,7 +302,7 @@ fn render_upkeep(status: &WithUpkeep<StatusReport>) -> Vec<String> {
     UpkeepTask::ALL.map(line).into()
 }
 
-/// Renders the notes on missing upkeep.
+/// Renders the notes, such as those on missing upkeep.
 fn render_notes<T, U>(status: &WithUpkeep<T, U>) -> Vec<String> {
     let notes = status.notices.iter();
     notes.map(|note| text_wrap::wrap_labeled_line(&format!("note: {}", note.text))).collect()

@@ -15,6 +15,7 @@ use etcdr_repository::{
 };
 use etcdr_restore_engine::facts::ImageFacts;
 use etcdr_restore_engine::lineage::Measured;
+use etcdr_restore_engine::schema::UntestedData;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
@@ -409,7 +410,9 @@ impl SnapshotSaveContext<'_> {
             snapshot_id_nonce: ordered_nonce(started_at, random),
             stream_throttle: pace,
             size: stream.total(),
-            scanner: SnapshotScanner::new().measuring(revision, self.predecessors.ranges()),
+            scanner: SnapshotScanner::new()
+                .measuring(revision, self.predecessors.ranges())
+                .sent_by(source.status().and_then(|status| status.version.parse().ok())),
         };
         let upload = async {
             let ingested = ingest::store_snapshot_stream(target, stream, self.progress).await?;
@@ -431,7 +434,8 @@ impl SnapshotSaveContext<'_> {
         gate: &G,
     ) -> Result<SaveOutcome, G::Error> {
         let StoredSnapshotData { ingested, started_at, stream_duration, timelines } = image;
-        let UploadedSnapshot { id, verified_object, scan_result, measured, timing } = ingested;
+        let UploadedSnapshot { id, verified_object, scan_result, measured, untested, timing } =
+            ingested;
         let health = self.health;
         let facts = scan_result.facts;
 
@@ -440,10 +444,7 @@ impl SnapshotSaveContext<'_> {
         let failed_queries: Vec<_> =
             health.failed_queries.iter().chain(&comparison.verdict.failed_queries).collect();
 
-        let mut warnings = health.warnings.clone();
-        for failure in &failed_queries {
-            warnings.push(NoticeKind::EtcdQueryFailed.with(failure.render_text()));
-        }
+        let mut warnings = save_warnings(health, &failed_queries, untested.as_ref());
         let (files, file_warnings) = self.store_host_files(&id).await;
         warnings.extend(file_warnings);
         let manifest_warnings = truncate_warnings(&warnings);
@@ -642,6 +643,22 @@ impl LineageRemarks {
 const MAX_MANIFEST_WARNINGS: usize = 32;
 /// The maximum length of each warning in a manifest, in characters.
 const MAX_WARNING_CHARS: usize = 500;
+
+/// Returns the warnings about the cluster and its data.
+fn save_warnings(
+    health: &ClusterHealth,
+    failed_queries: &[&FailedQuery],
+    untested: Option<&UntestedData>,
+) -> Vec<Notice> {
+    let unknown = untested.and_then(UntestedData::describe_unknown).map(|text| {
+        let advice =
+            "Upgrade etcdr. Until then, only an export and etcdutl can restore the backups";
+        NoticeKind::EtcdUnknownContents.with(format!("{text}. {advice}"))
+    });
+    let failures =
+        failed_queries.iter().map(|it| NoticeKind::EtcdQueryFailed.with(it.render_text()));
+    unknown.into_iter().chain(health.warnings.clone()).chain(failures).collect()
+}
 
 /// Returns the text of the warnings, limited in number and length to fit in a manifest.
 fn truncate_warnings(warnings: &[Notice]) -> Vec<String> {

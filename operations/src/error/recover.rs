@@ -13,6 +13,10 @@ const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
 const CHECK_URL_ADVICE: &str = "Check that the URL is correct and that etcd is serving requests \
     there, then run the command again.";
+const MANIFEST_ADVICE: &str = "Fix the static pod manifest, or restore manually by following \
+    docs/how-to/restore-kubernetes.md.";
+const DATA_DIR_ADVICE: &str = "Check which data directory etcd.yaml or the unit uses, and make \
+    sure that no other etcd process uses the same ports. Then run the command again.";
 const DUPLICATE_ADVICE: &str =
     "Move the duplicate out of the static pod manifest directory, then run the command again.";
 const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
@@ -198,13 +202,9 @@ pub enum RecoverError {
 impl Diagnose for RecoverError {
     fn diagnosis(&self) -> Diagnosis {
         let (code, safe, next) = match self {
-            Self::UnsupportedManifest(_) => (
-                NotCovered,
-                NOTHING_CHANGED_NOTE,
-                "Fix the static pod manifest, or restore manually by following \
-                 docs/how-to/restore-kubernetes.md."
-                    .into(),
-            ),
+            Self::UnsupportedManifest(_) => {
+                (NotCovered, NOTHING_CHANGED_NOTE, MANIFEST_ADVICE.into())
+            }
             Self::DuplicateManifest(_) => {
                 (NotCovered, NOTHING_CHANGED_NOTE, DUPLICATE_ADVICE.into())
             }
@@ -254,13 +254,7 @@ impl Diagnose for RecoverError {
                     " prints the commands. To discard the writes, add --rollback."
                 ],
             ),
-            Self::NotRestoredData { .. } => (
-                Failed,
-                NOTHING_DELETED_NOTE,
-                "Check which data directory etcd.yaml or the unit uses, and make sure that no \
-                 other etcd process uses the same ports. Then run the command again."
-                    .into(),
-            ),
+            Self::NotRestoredData { .. } => (Failed, NOTHING_DELETED_NOTE, DATA_DIR_ADVICE.into()),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,

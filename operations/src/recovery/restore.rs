@@ -442,6 +442,11 @@ impl PlannedRestore {
         &self.plan.report
     }
 
+    /// Returns the plan, so that its owner and its receipt can be set.
+    pub const fn plan_mut(&mut self) -> &mut Plan {
+        &mut self.plan
+    }
+
     /// Converts the plan into its description without running it, as for a dry run.
     #[must_use]
     pub fn into_report(self) -> RestorePlan {

@@ -18,9 +18,9 @@ use crate::disk::local::{FileLock, LocalFile};
 use crate::error::{Error, Result};
 use crate::findings;
 use crate::format::bolt::Db;
-use crate::format::buckets;
 use crate::format::snap::{self, SnapFacts};
 use crate::format::wal::{self, ENTRY_CONF_CHANGE, LogFacts};
+use crate::format::{buckets, schema};
 
 /// The WAL frame length at which etcd 3.4 and 3.5.0 to 3.5.4 fail instead of truncating the frame.
 const OLD_ETCD_MAX_WAL_FRAME_BYTES: u64 = 10 << 20;
@@ -96,17 +96,17 @@ fn check_data_dir(
         Ok(())
     })?;
 
-    let RaftSnapshotSelection { selected, skipped } = select_raft_snapshot(&snap_dir, Some(&log))?;
-    let raft_snapshot = selected.map(|(_, snap)| snap);
-    let db_path = database_path(&snap_dir, raft_snapshot.as_ref());
+    let selection = select_raft_snapshot(&snap_dir, Some(&log))?;
+    let db_path = selection.database_path(&snap_dir);
     let DatabaseVerdict { structure, semantic } = check_database(LocalFile::open(&db_path)?)?;
     let rows = semantic.map_or_else(Vec::new, |Semantic { findings, .. }| findings);
 
-    let mut findings = [structure.findings.clone(), skipped].concat();
+    let mut findings = [structure.findings.clone(), selection.skipped.clone()].concat();
     let member = MemberId(log.metadata.node_id);
     let consistent_index =
         structure.facts.as_ref().map(|facts| facts.raft_index.unwrap_or_default());
-    findings.extend(check_etcd_can_start(&log, raft_snapshot.as_ref(), consistent_index));
+    findings.extend(selection.check_start(&log, consistent_index));
+    let raft_snapshot = selection.selected.map(|(_, snap)| snap);
 
     let mut cluster_version = None;
     if let Some(consistent_index) = consistent_index {
@@ -114,7 +114,7 @@ fn check_data_dir(
         if get_bucket_value(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
             findings.push(unknown_member_finding(member));
         }
-        if let Some(members) = read_members(&db)? {
+        if let Some(members) = read_members(&db)?.filter(|_| selection.wal_mark.is_none()) {
             let log = (&log, &changes);
             findings.extend(compare_members_with_wal(
                 raft_snapshot.as_ref(),
@@ -175,6 +175,37 @@ pub(crate) struct RaftSnapshotSelection {
     pub(crate) selected: Option<(PathBuf, SnapFacts)>,
     /// A finding for each newer raft snapshot that etcd would skip.
     pub(crate) skipped: Vec<Finding>,
+    /// The index of the WAL's last committed snapshot record, if the data is from an untested
+    /// version. etcd writes no `.snap` files after 3.7 (etcd#22263), and starts from that record.
+    pub(crate) wal_mark: Option<u64>,
+}
+
+impl RaftSnapshotSelection {
+    /// Returns the path of the database file in `dir` that etcd would open on startup.
+    pub(crate) fn database_path(&self, dir: &Path) -> PathBuf {
+        let selected = self.selected.as_ref().map(|(_, snap)| snap.metadata.index);
+        database_path(dir, self.wal_mark.or(selected))
+    }
+
+    /// Returns the reasons why etcd could not start. See [`check_etcd_can_start`].
+    pub(crate) fn check_start(&self, log: &LogFacts, index: Option<RaftIndex>) -> Vec<Finding> {
+        let snap = self.selected.as_ref().map(|(_, snap)| snap);
+        let mut problems = check_etcd_can_start(log, snap, index);
+        problems.retain(|it| self.wal_mark.is_none() || it.code != findings::SNAP_MISSING.code);
+        problems
+    }
+}
+
+/// Returns the index of the last snapshot record that is committed, or 0.
+fn last_committed_mark(log: &LogFacts) -> u64 {
+    let mut marks = log.snapshot_marks.iter().rev().map(|(index, _)| *index);
+    marks.find(|index| *index <= log.state.commit).unwrap_or_default()
+}
+
+/// Returns `true` if a database can be read, and is marked with an untested version.
+fn is_from_untested_version(path: &Path) -> bool {
+    let db = LocalFile::open(path).and_then(Db::open);
+    matches!(db.and_then(|db| schema::untested_version(&db)), Ok(Some(_)))
 }
 
 /// Selects a raft snapshot in the same way as etcd does on startup.
@@ -185,6 +216,11 @@ pub(crate) fn select_raft_snapshot(
     dir: &Path,
     log: Option<&LogFacts>,
 ) -> Result<RaftSnapshotSelection> {
+    let wal_mark = log.map(last_committed_mark);
+    if wal_mark.is_some() && is_from_untested_version(&database_path(dir, wal_mark)) {
+        return Ok(RaftSnapshotSelection { wal_mark, ..RaftSnapshotSelection::default() });
+    }
+
     let read_error = |source| Error::io("read", dir, source);
     let entries = std::fs::read_dir(dir).map_err(read_error)?;
     let paths = entries.map(|entry| entry.map(|entry| entry.path()));
@@ -213,9 +249,9 @@ pub(crate) fn select_raft_snapshot(
 ///
 /// A database received from the leader is stored next to the local one until its raft snapshot is
 /// applied. etcd uses the received database if the local one is older than that raft snapshot.
-pub(crate) fn database_path(dir: &Path, snap: Option<&SnapFacts>) -> PathBuf {
+fn database_path(dir: &Path, snapshot_index: Option<u64>) -> PathBuf {
     let local = dir.join("db");
-    let Some(index) = snap.map(|snap| snap.metadata.index) else { return local };
+    let Some(index) = snapshot_index else { return local };
     let received = dir.join(format!("{index:016x}.snap.db"));
 
     // An unreadable local database is still selected, so that its corruption is reported.
@@ -240,7 +276,7 @@ fn get_bucket_value(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Opt
 
 /// Checks that the WAL, raft snapshot and database are consistent enough for etcd to start.
 /// `consistent_index` is the database's last applied index, if it is readable.
-pub(crate) fn check_etcd_can_start(
+fn check_etcd_can_start(
     log: &LogFacts,
     snap: Option<&SnapFacts>,
     consistent_index: Option<RaftIndex>,
@@ -269,8 +305,7 @@ pub(crate) fn check_etcd_can_start(
     }
 
     let commit = log.state.commit;
-    let committed_mark = log.snapshot_marks.iter().rev().find(|(index, _)| *index <= commit);
-    let mark_index = committed_mark.map_or(0, |(index, _)| *index);
+    let mark_index = last_committed_mark(log);
     let first_index =
         log.entries.map_or(mark_index.saturating_add(1), |(first_index, _)| first_index);
     let snap_index = match snap {
@@ -604,14 +639,18 @@ mod tests {
         let local = dir.path().join("db");
         let received = dir.path().join("0000000000000003.snap.db");
 
-        assert_eq!(database_path(dir.path(), Some(&snap)), local);
+        assert_eq!(database_path(dir.path(), Some(snap.metadata.index)), local);
         fs::write(&received, "sent").unwrap();
-        assert_eq!(database_path(dir.path(), Some(&snap)), received, "there is no other");
+        assert_eq!(
+            database_path(dir.path(), Some(snap.metadata.index)),
+            received,
+            "there is no other"
+        );
         assert_eq!(database_path(dir.path(), None), local, "nothing names it");
 
         // A corrupt local database is not skipped.
         fs::write(&local, "damaged").unwrap();
-        assert_eq!(database_path(dir.path(), Some(&snap)), local);
+        assert_eq!(database_path(dir.path(), Some(snap.metadata.index)), local);
     }
 
     fn conf_change_entry(index: u64, member: u64, kind: i32, context: &str) -> Entry {

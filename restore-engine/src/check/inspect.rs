@@ -20,7 +20,7 @@ use etcdr_schemas::report::inspect::{
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
 use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term};
 
-use super::data_dir::{self, MembershipChanges, check_etcd_can_start, unknown_member_finding};
+use super::data_dir::{self, MembershipChanges, unknown_member_finding};
 use super::error_to_finding;
 use super::file::file as check_file;
 use super::structure::{
@@ -373,7 +373,7 @@ pub fn data_dir(
         data_dir::select_raft_snapshot(&snap_dir, log.as_ref().map(|(_, raw_log, _)| raw_log));
     let raft_snapshots = ok_or_record_finding(raft_snapshots, "raft snapshot", &mut dir_findings)?
         .unwrap_or_default();
-    dir_findings.extend(raft_snapshots.skipped);
+    dir_findings.extend(raft_snapshots.skipped.clone());
     let snap = raft_snapshots.selected.as_ref().map(|(_, snap)| snap);
     if v2_writes.has_client_keys(snap) {
         dir_findings.push(
@@ -382,7 +382,7 @@ pub fn data_dir(
         );
     }
 
-    let db_path = data_dir::database_path(&snap_dir, snap);
+    let db_path = raft_snapshots.database_path(&snap_dir);
     let mut report = match LocalFile::open(&db_path) {
         Ok(file) => {
             database(subject, Form::DataDirectory, file, is_bad_sector_error, options, progress)?
@@ -401,7 +401,7 @@ pub fn data_dir(
         report.cluster.id_from = Some("log".to_owned());
         // If the database is corrupt, a missing index may just be unreadable, so do not assume 0.
         let index = report.raft.consistent_index.or(report.ok.then(RaftIndex::default));
-        dir_findings.extend(check_etcd_can_start(&raw_log, snap, index));
+        dir_findings.extend(raft_snapshots.check_start(&raw_log, index));
         dir_findings.extend(check_trailing_wal_data(wal_dir.unwrap_or(&default_wal_dir), &raw_log));
 
         let members = report.cluster.members.iter().map(|member| (member.id, member.learner));
@@ -410,13 +410,10 @@ pub fn data_dir(
             if !members.contains_key(&log_facts.member_id) {
                 dir_findings.push(unknown_member_finding(log_facts.member_id));
             }
-            let index = index.unwrap_or_default();
-            dir_findings.extend(data_dir::compare_members_with_wal(
-                snap,
-                (&raw_log, &changes),
-                index,
-                &members,
-            ));
+            if raft_snapshots.wal_mark.is_none() {
+                let (log, index) = ((&raw_log, &changes), index.unwrap_or_default());
+                dir_findings.extend(data_dir::compare_members_with_wal(snap, log, index, &members));
+            }
         }
         report.log = Some(log_facts);
     }

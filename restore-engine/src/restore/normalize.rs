@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{History, PlannedBump};
-use etcdr_schemas::{EtcdVersion, ReadAt, Revision, TargetVersion};
+use etcdr_schemas::{ReadAt, Revision, TargetVersion};
 
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
@@ -15,6 +15,7 @@ use crate::format::buckets;
 use crate::format::facts::read_alarm_kinds;
 use crate::format::membership::NewCluster;
 use crate::format::mvcc::RowKey;
+use crate::format::schema::{self, UntestedData, parse_version};
 use crate::format::wal::RESTORE_TERM;
 use crate::plan::{self, Plan};
 
@@ -42,12 +43,13 @@ pub(super) fn plan_database_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Resul
         roles_dropped: 0,
     };
 
+    let target = choose_target_version(db, plan)?;
     changes.replace_membership(db, &plan.cluster)?;
     if !plan.keep_alarms {
         changes.clear_alarms(db)?;
     }
-    changes.update_cluster_bucket(db, plan.target_version)?;
-    changes.update_meta_bucket(db, plan)?;
+    changes.update_cluster_bucket(db, target)?;
+    changes.update_meta_bucket(db, plan, target)?;
     if plan.report.rebuild.as_ref().is_some_and(|rebuild| rebuild.drop_auth) {
         changes.remove_auth(db)?;
     }
@@ -56,6 +58,22 @@ pub(super) fn plan_database_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Resul
         changes.bump_revision(bump);
     }
     Ok(changes)
+}
+
+/// Returns the version for which the markers are converted, or `None` to keep those of an untested
+/// version. Fails if that version has written anything unknown.
+fn choose_target_version<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<Option<TargetVersion>> {
+    let records = read_metadata_bucket(db, buckets::CLUSTER)?;
+    if let Some(version) = records.get(buckets::cluster::VERSION) {
+        plan::require_convertible("cluster version", version, plan.requested_version)?;
+    }
+
+    let untested = schema::examine(db)?;
+    if let Some(description) = untested.as_ref().and_then(UntestedData::describe_unknown) {
+        let backup = plan.source.expected.map(|_| plan.source.label.clone());
+        return Err(Error::UnknownContents { description, backup });
+    }
+    Ok(untested.is_none().then_some(plan.report.target_version))
 }
 
 impl DatabaseChanges {
@@ -93,20 +111,16 @@ impl DatabaseChanges {
     fn update_cluster_bucket<R: ReadAt>(
         &mut self,
         db: &Db<R>,
-        target: TargetVersion,
+        target: Option<TargetVersion>,
     ) -> Result<()> {
         let mut records = read_metadata_bucket(db, buckets::CLUSTER)?;
-        if let Some(version) = records.get(buckets::cluster::VERSION) {
-            plan::require_supported_version("cluster version", version)?;
-        }
-
         let original_len = records.len();
         // etcd 3.6 would resume the downgrade and rewrite the restored cluster's storage.
         if records.remove(buckets::cluster::DOWNGRADE).is_some() {
             self.descriptions.push("canceled a downgrade that was in progress".to_owned());
         }
         if let Some(version) = records.get(buckets::cluster::VERSION)
-            && is_newer_than_target(version, target)
+            && target.is_some_and(|target| is_newer_than_target(version, target))
         {
             self.descriptions
                 .push(format!("removed the cluster version marker ({})", version.escape_ascii()));
@@ -120,7 +134,12 @@ impl DatabaseChanges {
     }
 
     /// Sets the raft position, storage version and compaction markers in the `meta` bucket.
-    fn update_meta_bucket<R: ReadAt>(&mut self, db: &Db<R>, plan: &Plan) -> Result<()> {
+    fn update_meta_bucket<R: ReadAt>(
+        &mut self,
+        db: &Db<R>,
+        plan: &Plan,
+        target: Option<TargetVersion>,
+    ) -> Result<()> {
         use buckets::meta::{
             CONF_STATE, CONSISTENT_INDEX, FINISHED_COMPACT, SCHEDULED_COMPACT, STORAGE_VERSION,
             TERM,
@@ -137,15 +156,15 @@ impl DatabaseChanges {
             .push(format!("set the raft index to {index} and the term to {RESTORE_TERM}"));
 
         if let Some(version) = records.get(STORAGE_VERSION).cloned()
-            && (plan.target_version < TargetVersion::V3_6
-                || is_newer_than_target(&version, plan.target_version))
+            && let Some(target) = target
+            && (target < TargetVersion::V3_6 || is_newer_than_target(&version, target))
         {
             let text = version.escape_ascii();
-            if plan.target_version < TargetVersion::V3_6 || parse_version(&version).is_none() {
+            if target < TargetVersion::V3_6 || parse_version(&version).is_none() {
                 self.descriptions.push(format!("removed the storage version marker ({text})"));
                 records.remove(STORAGE_VERSION);
             } else {
-                let target_text = format!("{}.0", plan.target_version);
+                let target_text = format!("{target}.0");
                 self.descriptions
                     .push(format!("changed the storage version from {text} to {target_text}"));
                 records.insert(STORAGE_VERSION.to_vec(), target_text.into_bytes());
@@ -226,10 +245,6 @@ impl DatabaseChanges {
 
 fn revision_key(revision: Revision) -> Vec<u8> {
     RowKey::put(revision, 0).encode()
-}
-
-fn parse_version(version: &[u8]) -> Option<EtcdVersion> {
-    std::str::from_utf8(version).ok()?.parse().ok()
 }
 
 /// Returns `true` if `version` is newer than the target's minor version. An unparsable version also

@@ -11,7 +11,7 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::build::BuiltDatabase;
 use super::staged_dir::undo_command_for;
-use super::targets::TargetNotices;
+use super::targets::{RECEIPT_IN_VOLUME, TargetNotices, is_mount_point};
 use crate::disk::durable::{Disk, move_aside_path, sibling_path};
 use crate::error::Result;
 use crate::format::facts::no_keys_note;
@@ -35,6 +35,13 @@ pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
     ]
 }
 
+/// Returns the path of the text receipt inside a data directory that is a mount point. See
+/// [`Plan::keep_receipt_in_volume`].
+#[must_use]
+pub fn receipt_path_in_volume(data_dir: &Path) -> Option<PathBuf> {
+    is_mount_point(data_dir).ok()?.then(|| data_dir.join(RECEIPT_IN_VOLUME))
+}
+
 /// Writes the receipts next to every target. The restore has already succeeded at this point, so a
 /// write failure only adds a warning to the returned receipt.
 pub(super) fn write_receipts(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
@@ -46,8 +53,15 @@ pub(super) fn write_receipts(disk: &Disk, plan: &Plan, outcome: RestoreOutcome) 
     let mut warnings = Vec::new();
     for target in &plan.targets {
         let [json_path, text_path] = receipt_paths(&target.data_dir);
+        let in_volume = receipt_path_in_volume(&target.data_dir);
+        let is_in_volume = in_volume.filter(|_| plan.has_receipt_in_volume).is_some_and(|path| {
+            write_receipt_file(disk, &path, text.as_bytes(), &plan.stamp()).is_ok()
+        });
         for (path, bytes) in [(json_path, json.as_slice()), (text_path, text.as_bytes())] {
-            if let Err(error) = write_receipt_file(disk, &path, bytes, &plan.stamp()) {
+            // The root file system of a container is often read-only.
+            if let Err(error) = write_receipt_file(disk, &path, bytes, &plan.stamp())
+                && !is_in_volume
+            {
                 warnings.push(NoticeKind::RestoreReceiptNotWritten.with(format!(
                     "The restore succeeded, but its receipt was not saved: {error}"
                 )));

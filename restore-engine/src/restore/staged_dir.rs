@@ -17,7 +17,7 @@ use crate::disk::durable::{
     Disk, MOVED_ASIDE_NAME_MARKER, containing_dir, move_aside_path, move_aside_path_in,
     sibling_path,
 };
-use crate::disk::local::{FileAttributes, FileLock, sorted_children, unless_damaged};
+use crate::disk::local::{FileAttributes, FileLock, FileOwner, sorted_children, unless_damaged};
 use crate::error::{Error, Result, quote};
 use crate::plan::{Plan, commands};
 
@@ -358,6 +358,22 @@ pub(super) fn inherit_file_attributes(
     }
 
     denied.into_warning(&target_dir.path, &FileAttributes::read(template_dir)?)
+}
+
+/// Gives `path` and everything in it to `owner`.
+pub(super) fn set_tree_owner(disk: &Disk, path: &Path, owner: FileOwner) -> Result<()> {
+    if path.is_dir() {
+        sorted_children(path)?.iter().try_for_each(|it| set_tree_owner(disk, it, owner))?;
+    }
+    set_owner(disk, path, owner)
+}
+
+pub(super) fn set_owner(disk: &Disk, path: &Path, owner: FileOwner) -> Result<()> {
+    disk.apply_attributes(path, &FileAttributes { owner, ..FileAttributes::read(path)? })?;
+    if FileAttributes::read(path)?.owner == owner {
+        return Ok(());
+    }
+    Err(Error::io("change the owner of", path, std::io::ErrorKind::PermissionDenied.into()))
 }
 
 /// The names of the attributes that the operating system did not allow to be set.

@@ -12,8 +12,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_schemas::HasNotices as _;
 use etcdr_schemas::report::MovedAside;
+use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::staged_dir::{
     self, ClearedTarget, LockedStagingDir, PendingDirSwap, RenameUndoLog, StagedDir,
@@ -237,6 +237,9 @@ impl RestoreStaging {
         for dir in &self.staged_dirs {
             self.target_notices
                 .add_notices(staged_dir::inherit_file_attributes(&self.disk, &dir.staged_tree())?);
+            if let Some(owner) = plan.owner {
+                staged_dir::set_tree_owner(&self.disk, &dir.staging_dir.content_dir, owner)?;
+            }
             // Sync everything before the first rename, because a file system may persist a rename
             // before the contents of the renamed files.
             sync_tree(&self.disk, &dir.staging_dir.root)?;
@@ -258,6 +261,13 @@ impl RestoreStaging {
         // The next restore of this target removes them.
         for dir in &self.staged_dirs {
             let _ = self.disk.remove_tree(&dir.staging_dir.root);
+            // A directory that has stayed in place, such as a new volume, still has its old owner.
+            if let Some(owner) = plan.owner
+                && let Err(error) = staged_dir::set_owner(&self.disk, &dir.target_dir.path, owner)
+            {
+                let warning = NoticeKind::RestoreAttributesNotKept.with(error.to_string());
+                self.target_notices.add_notice(warning);
+            }
         }
         self.staged_dirs.clear();
         self.created_dirs.clear();

@@ -35,11 +35,13 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetN
             }
             require_replaceable_target(&layout, target)?;
         }
-        add_target_notices(&layout, target, &mut remarks)?;
+        add_target_notices(plan, &layout, target, &mut remarks)?;
         layouts.push(layout);
     }
 
-    add_owner_notice(plan, &layouts, &mut remarks);
+    if plan.owner.is_none() {
+        add_owner_notice(plan, &layouts, &mut remarks);
+    }
     Ok((layouts, remarks))
 }
 
@@ -52,6 +54,9 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetN
 
 /// The directory at the root of ext file systems, which does not count as existing data.
 const LOST_AND_FOUND: &str = "lost+found";
+
+/// The name of the receipt inside a data directory that is a mount point.
+pub(super) const RECEIPT_IN_VOLUME: &str = ".etcdr-receipt.txt";
 
 /// The state of a target directory before the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,10 +311,7 @@ fn is_mount_or_symlink(path: &Path) -> Result<bool> {
     if metadata.is_symlink() {
         return if exists(path)? { Ok(true) } else { Err(dangling_link_error(path)) };
     }
-
-    // Resolve the parent, which may be behind a symbolic link.
-    let parent = containing_dir(path).canonicalize().map_err(io_error)?;
-    Ok(mount_of(path).map_err(io_error)? != mount_of(&parent).map_err(io_error)?)
+    is_mount_point(path)
 }
 
 /// Determines the state of the directory at `path`. A pinned directory is never renamed.
@@ -350,16 +352,19 @@ fn is_unmovable_entry(pinned_entries: &[OsString], entry: &Path) -> bool {
 
 /// Returns `true` if `path` is not a mount point and its parent directory is writable.
 fn can_be_renamed(path: &Path) -> Result<bool> {
-    let io_error = |source| Error::io("access", path, source);
-    let parent_dir = containing_dir(path).canonicalize().map_err(io_error)?;
-    let is_mount_point =
-        mount_of(path).map_err(io_error)? != mount_of(&parent_dir).map_err(io_error)?;
-    let is_writable = rustix::fs::access(&parent_dir, rustix::fs::Access::WRITE_OK).is_ok();
-    Ok(!is_mount_point && is_writable)
+    let is_writable = rustix::fs::access(containing_dir(path), rustix::fs::Access::WRITE_OK);
+    Ok(!is_mount_point(path)? && is_writable.is_ok())
 }
 
-/// Returns the sorted entries of `dir`, excluding staging directories, moved-aside data and
-/// `lost+found`.
+pub(super) fn is_mount_point(path: &Path) -> Result<bool> {
+    let io_error = |source| Error::io("access", path, source);
+    // Resolve the parent, which may be behind a symbolic link.
+    let parent = containing_dir(path).canonicalize().map_err(io_error)?;
+    Ok(mount_of(path).map_err(io_error)? != mount_of(&parent).map_err(io_error)?)
+}
+
+/// Returns the sorted entries of `dir`, excluding staging directories, moved-aside data, receipts
+/// and `lost+found`.
 pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
     let io_error = |source| Error::io("read", dir, source);
     let mut paths = Vec::new();
@@ -369,6 +374,7 @@ pub(super) fn data_entries(dir: &Path) -> Result<Vec<PathBuf>> {
         if text != LOST_AND_FOUND
             && !text.starts_with(STAGING_NAME_MARKER)
             && !text.starts_with(MOVED_ASIDE_NAME_MARKER)
+            && !text.starts_with(RECEIPT_IN_VOLUME)
         {
             paths.push(dir.join(&name));
         }
@@ -575,6 +581,7 @@ const WAL_IN_DATA_DIR_NOTE: &str = "The WAL is written inside the data directory
     old WAL over the restored data.";
 
 fn add_target_notices(
+    plan: &Plan,
     layout: &TargetLayout,
     target: &Target,
     remarks: &mut TargetNotices,
@@ -582,7 +589,7 @@ fn add_target_notices(
     for target_dir in &layout.dirs {
         remarks.add_notices(restored_in_place_notice(target_dir));
         remarks.add_notices(other_entries_notice(target_dir));
-        remarks.add_notices(kept_attributes_notice(target_dir)?);
+        remarks.add_notices(kept_attributes_notice(target_dir)?.filter(|_| plan.owner.is_none()));
     }
     add_wal_notices(layout, target, remarks);
     remarks.add_notices(v2_keys_warning(&target.data_dir, target.wal_dir.as_deref()));

@@ -340,14 +340,17 @@ impl DatabaseExtractor {
         if part.is_empty() { Ok(()) } else { sink.write(part) }
     }
 
+    /// Forwards the start of the file, if that is still buffered.
+    pub(crate) fn flush(&mut self, sink: &mut dyn DatabaseSink) -> Result<()> {
+        if self.layout.is_none() { self.process_meta_pages(sink) } else { Ok(()) }
+    }
+
     /// Ends the input, and returns the file's size in bytes and the layout of its database.
     ///
     /// # Errors
     /// Fails if the file is not a database or is truncated.
     pub(crate) fn finish(mut self, sink: &mut dyn DatabaseSink) -> Result<(u64, DatabaseLayout)> {
-        if self.layout.is_none() {
-            self.process_meta_pages(sink)?;
-        }
+        self.flush(sink)?;
 
         let size = self.received_bytes;
         let truncated_error = |expected| Error::Length { expected, actual: size };

@@ -24,6 +24,8 @@ pub(crate) struct KeyBucketLeafScanner {
     page_size: usize,
     /// Whether the bucket's branches are visited as well.
     includes_branches: bool,
+    /// Whether the leaves and branches of all other buckets are visited as well.
+    includes_other_buckets: bool,
     next_page: u64,
     /// The bytes received so far and the full length of each incomplete leaf.
     partial_leaves: Vec<(Vec<u8>, usize)>,
@@ -42,6 +44,11 @@ impl KeyBucketLeafScanner {
     /// Makes the scanner also visit the pages that look like branches of the `key` bucket.
     pub(crate) fn with_branches(self) -> Self {
         Self { includes_branches: true, ..self }
+    }
+
+    /// Makes the scanner visit every page that looks like a leaf or a branch of any bucket.
+    pub(crate) fn with_all_buckets(self) -> Self {
+        Self { includes_other_buckets: true, ..self }
     }
 
     /// Scans the next whole pages, and calls `visit` for each leaf that is complete.
@@ -73,6 +80,7 @@ impl KeyBucketLeafScanner {
             let is_wanted = |header: &Header| {
                 looks_like_key_bucket_leaf(header, rest)
                     || self.includes_branches && starts_with_revision(header, rest, BRANCH)
+                    || self.includes_other_buckets && [LEAF, BRANCH].contains(&header.flags)
             };
             let Some(header) = header.filter(is_wanted) else { continue };
 
@@ -99,6 +107,37 @@ impl KeyBucketLeafScanner {
             && self.total_records <= scanned_bytes / ELEMENT as u64 + u64::from(u16::MAX)
             && self.total_bytes <= 4 * scanned_bytes + MAX_LOGICAL_PAGE;
         usize::try_from(len).ok().filter(|_| is_within_limits)
+    }
+}
+
+/// Regroups chunks of any size into whole pages.
+#[derive(Debug)]
+pub(super) struct WholePages {
+    page_size: usize,
+    /// The start of a page that was split across chunks.
+    partial_page: Vec<u8>,
+}
+
+impl WholePages {
+    pub(super) const fn new(page_size: usize) -> Self {
+        Self { page_size, partial_page: Vec::new() }
+    }
+
+    /// Passes the pages that `bytes` complete to `consume`.
+    pub(super) fn push(&mut self, mut bytes: &[u8], mut consume: impl FnMut(&[u8])) {
+        if !self.partial_page.is_empty() {
+            let missing = self.page_size - self.partial_page.len();
+            let (head, rest) = bytes.split_at(bytes.len().min(missing));
+            self.partial_page.extend_from_slice(head);
+            bytes = rest;
+            if head.len() == missing {
+                consume(&std::mem::take(&mut self.partial_page));
+            }
+        }
+
+        let (pages, rest) = bytes.split_at(bytes.len() - bytes.len() % self.page_size);
+        consume(pages);
+        self.partial_page.extend_from_slice(rest);
     }
 }
 

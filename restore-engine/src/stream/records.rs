@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::RecordRange;
 
-use super::leaves::KeyBucketLeafScanner;
+use super::leaves::{KeyBucketLeafScanner, WholePages};
 use crate::format::bolt::page::Node;
 use crate::format::bolt::parse_inline_bucket_page;
 use crate::format::facts::{ImageFacts, KeyBucketRoot};
@@ -33,10 +33,8 @@ struct LeafSum {
 /// Collects the sums of all leaves and the children of all branches of the `key` bucket.
 #[derive(Debug)]
 pub(super) struct RecordCollector {
-    page_size: usize,
+    input: WholePages,
     scanner: KeyBucketLeafScanner,
-    /// The start of a page that was split across chunks.
-    partial_page: Vec<u8>,
     /// The collected pages, or `None` once a limit has been exceeded.
     pages: Option<CollectedPages>,
 }
@@ -61,33 +59,18 @@ impl RecordCollector {
             bytes: 0,
         };
         let scanner = KeyBucketLeafScanner::new(page_size).with_branches();
-        Self { page_size, scanner, partial_page: Vec::new(), pages: Some(pages) }
+        Self { input: WholePages::new(page_size), scanner, pages: Some(pages) }
     }
 
     /// Processes the next bytes of the database, which need not end at a page boundary.
-    pub(super) fn push(&mut self, mut bytes: &[u8]) {
-        if !self.partial_page.is_empty() {
-            let missing = self.page_size - self.partial_page.len();
-            let (head, rest) = bytes.split_at(bytes.len().min(missing));
-            self.partial_page.extend_from_slice(head);
-            bytes = rest;
-            if head.len() == missing {
-                let page = std::mem::take(&mut self.partial_page);
-                self.push_pages(&page);
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.input.push(bytes, |bytes| {
+            let Some(pages) = &mut self.pages else { return };
+            let scanned = self.scanner.push(bytes, &mut |header, node| pages.add(header.id, node));
+            if scanned.is_none() || pages.bytes > MAX_COLLECTED_BYTES {
+                self.pages = None;
             }
-        }
-
-        let (pages, rest) = bytes.split_at(bytes.len() - bytes.len() % self.page_size);
-        self.push_pages(pages);
-        self.partial_page.extend_from_slice(rest);
-    }
-
-    fn push_pages(&mut self, bytes: &[u8]) {
-        let Some(pages) = &mut self.pages else { return };
-        let scanned = self.scanner.push(bytes, &mut |header, node| pages.add(header.id, node));
-        if scanned.is_none() || pages.bytes > MAX_COLLECTED_BYTES {
-            self.pages = None;
-        }
+        });
     }
 
     /// Walks the `key` bucket and returns its evidence, or `None` if a limit was exceeded or a page

@@ -3,8 +3,9 @@
 use std::fmt;
 
 use etcdr_schemas::lineage::RecordRange;
-use etcdr_schemas::{Revision, Sha256Digest, Sha256State};
+use etcdr_schemas::{EtcdVersion, Revision, Sha256Digest, Sha256State};
 
+use super::contents::ContentsCollector;
 use super::intake::{
     DatabaseExtractor, DatabaseLayout, DatabaseSink, ReceivedDatabaseFile, SnapshotFileHasher,
 };
@@ -12,6 +13,7 @@ use super::pages::PageSummaryCollector;
 use super::records::RecordCollector;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
+use crate::format::schema::UntestedData;
 use crate::lineage::Measured;
 
 /// The result of scanning a complete, intact snapshot file.
@@ -68,6 +70,22 @@ impl SnapshotScanner {
     pub fn measuring(mut self, expected: Revision, wanted: Vec<RecordRange>) -> Self {
         self.facts_sink.request = Some((expected, wanted));
         self
+    }
+
+    /// Makes the scanner also look for unknown contents if the `server` that sends the file is of
+    /// an untested version. This uses at most 64 MiB more.
+    #[must_use]
+    pub fn sent_by(mut self, server: Option<EtcdVersion>) -> Self {
+        self.facts_sink.untested_server = server.filter(|version| version.is_untested());
+        self
+    }
+
+    /// Returns what [`Self::sent_by`] has found. Call this once, after the last chunk.
+    pub fn take_untested_data(&mut self) -> Option<UntestedData> {
+        let server = self.facts_sink.untested_server?.to_string();
+        // A file that is shorter than the two largest meta pages is still buffered.
+        self.extractor.flush(&mut self.facts_sink).ok()?;
+        self.facts_sink.contents.take()?.finish(server.as_bytes())
     }
 
     /// Returns the expected size of the file in bytes, or `None` until 128 KiB have been pushed.
@@ -127,6 +145,8 @@ pub(super) struct ImageFactsSink {
     /// The arguments of [`SnapshotScanner::measuring`], until the page size is known.
     request: Option<(Revision, Vec<RecordRange>)>,
     records: Option<Box<RecordCollector>>,
+    untested_server: Option<EtcdVersion>,
+    contents: Option<Box<ContentsCollector>>,
 }
 
 impl DatabaseSink for ImageFactsSink {
@@ -135,6 +155,7 @@ impl DatabaseSink for ImageFactsSink {
         self.records = self.request.take().map(|(expected, wanted)| {
             Box::new(RecordCollector::new(shape.meta.page_size as usize, expected, &wanted))
         });
+        self.contents = self.untested_server.map(|_| Box::new(ContentsCollector::new(&shape.meta)));
         Ok(())
     }
 
@@ -144,6 +165,9 @@ impl DatabaseSink for ImageFactsSink {
         }
         if let Some(records) = &mut self.records {
             records.push(bytes);
+        }
+        if let Some(contents) = &mut self.contents {
+            contents.push(bytes);
         }
         Ok(())
     }

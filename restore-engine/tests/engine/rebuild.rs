@@ -857,7 +857,7 @@ fn only_prefix_that_matches_no_key_is_a_usage_error() {
 }
 
 #[test]
-fn snapshots_from_unknown_newer_etcd_versions_are_rejected() {
+fn snapshots_from_a_later_major_version_are_rejected() {
     let snapshot_with_version = |bucket: &[u8], key: &[u8], version: &str| {
         let mut meta_bucket = meta_rows(9);
         let row = (key.to_vec(), version.as_bytes().to_vec());
@@ -874,7 +874,7 @@ fn snapshots_from_unknown_newer_etcd_versions_are_rejected() {
         ))
     };
 
-    for version in ["3.8.0", "4.0.0"] {
+    for version in ["4.0.0", "5.1.0"] {
         for (bucket, key) in
             [(&b"meta"[..], &b"storageVersion"[..]), (b"cluster", b"clusterVersion")]
         {

@@ -102,6 +102,10 @@ notice_kinds! {
     EtcdAlarm = "etcd.alarm", Warning;
     /// An optional etcd query failed while a snapshot was taken.
     EtcdQueryFailed = "etcd.query_failed", Warning;
+    /// The data of an untested etcd version has contents that etcdr cannot restore.
+    EtcdUnknownContents = "etcd.unknown_contents", Warning;
+    /// etcd is newer than the versions with which etcdr is tested.
+    EtcdUntestedVersion = "etcd.untested_version", Note;
     /// etcd's certificate is not verified, because of `--insecure-skip-tls-verify`.
     EtcdUnverified = "etcd.unverified", Note;
     /// The cluster has keys in etcd's v2 store, which no snapshot contains.
@@ -368,6 +372,8 @@ notice_kinds! {
     RestoreSeveralPeerUrls = "restore.several_peer_urls", Warning;
     /// etcd's systemd unit uses another directory or user than the restored data.
     RestoreUnitMismatch = "restore.unit_mismatch", Note;
+    /// The data is from an untested etcd version, and only that version or a later one can run it.
+    RestoreUntestedVersion = "restore.untested_version", Warning;
     /// Higher revisions in unusable manifests are ignored when calculating the revision bump.
     RestoreUntrustedRevisions = "restore.untrusted_revisions", Warning;
     /// The WAL is written inside the data directory.

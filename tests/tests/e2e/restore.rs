@@ -7,3 +7,4 @@ mod preflight;
 mod rebuild;
 mod round_trip;
 mod suspect_snapshots;
+mod untested_versions;

@@ -139,6 +139,7 @@ impl From<Args> for RestoreArgs {
             target_version: None,
             dry_run: false,
             replace: false,
+            owner: None,
             fallback: false,
             moment: MomentFlags::default(),
             like_etcdutl: true,

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_agent::pages::format::span;
+use etcdr_restore_engine::restore::{receipt_path_in_volume, receipt_paths};
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -150,9 +151,12 @@ fn render_next_step(receipt: &RestoreReceipt, shows_start: bool) -> String {
         return text_wrap::wrap_labeled_line(&format!("next: {step}. Keep a copy of this output."));
     }
     let first_data_dir = plan.members.iter().find_map(|member| member.data_dir.as_deref());
+    let data_dir = Path::new(first_data_dir.unwrap_or_default());
+    let [_, beside] = receipt_paths(data_dir);
+    let path = receipt_path_in_volume(data_dir).filter(|path| path.exists()).unwrap_or(beside);
     text_wrap::wrap_labeled_line(&format!(
-        "next: {step}. All steps, notes and commands are in {}.etcdr-receipt.txt",
-        first_data_dir.unwrap_or_default()
+        "next: {step}. All steps, notes and commands are in {}",
+        path.display()
     ))
 }
 
@@ -209,9 +213,15 @@ fn render_cluster_summary(plan: &RestorePlan) -> Vec<String> {
 
 /// Renders the ID, token, etcd version, revision bump and members of the new cluster.
 fn render_cluster_details(plan: &RestorePlan) -> Vec<String> {
+    let is_untested = plan.notices.iter().any(|it| it.is(NoticeKind::RestoreUntestedVersion));
+    let version = if is_untested {
+        "the backup's version".to_owned()
+    } else {
+        plan.target_version.to_string()
+    };
     let mut lines = vec![
         format!("new cluster   {} with token {}", plan.cluster_id, plan.cluster_token),
-        format!("for etcd      {} and later", plan.target_version),
+        format!("for etcd      {version} and later"),
     ];
     if let Some(bump) = &plan.bump {
         let reason =

@@ -12,6 +12,7 @@ use etcdr_repository::{
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::index::IndexWriter;
 use etcdr_restore_engine::lineage::Measured;
+use etcdr_restore_engine::schema::UntestedData;
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::{ClusterName, Progress, Sha256State, SnapshotId};
 use futures_util::{Stream, StreamExt as _, pin_mut};
@@ -47,6 +48,8 @@ pub(crate) struct UploadedSnapshot {
     pub(crate) scan_result: ScannedSnapshot,
     /// The evidence about the snapshot's lineage, if the scanner was asked for it.
     pub(crate) measured: Option<Measured>,
+    /// The verdict on the data of an untested version, if the scanner was told the version.
+    pub(crate) untested: Option<UntestedData>,
     pub(crate) timing: SnapshotUploadTiming,
 }
 
@@ -90,6 +93,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
         scanner,
         key_index_writer: Some(IndexWriter::default()),
         scan_result: None,
+        untested: None,
     };
 
     let start = Instant::now();
@@ -126,7 +130,8 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
                 upload: upload_elapsed.saturating_sub(stream_elapsed),
                 read_back: start.elapsed().saturating_sub(upload_elapsed),
             };
-            Ok(UploadedSnapshot { id, verified_object, scan_result, measured, timing })
+            let untested = tap.untested;
+            Ok(UploadedSnapshot { id, verified_object, scan_result, measured, untested, timing })
         }
         Err(error) => {
             // Report the read-back error even if the cleanup fails. An orphaned object is harmless.
@@ -167,6 +172,7 @@ struct UploadScanner {
     key_index_writer: Option<IndexWriter>,
     /// The result of the scan, available after the last chunk.
     scan_result: Option<(ScannedSnapshot, Option<Measured>)>,
+    untested: Option<UntestedData>,
 }
 
 impl Tap for UploadScanner {
@@ -187,6 +193,7 @@ impl Tap for UploadScanner {
     }
 
     fn finish(&mut self) -> Result<(), BoxError> {
+        self.untested = self.scanner.take_untested_data();
         self.scan_result = Some(std::mem::take(&mut self.scanner).finish_measuring()?);
         Ok(())
     }

@@ -13,7 +13,7 @@ use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{
-    Diagnose, ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId, TargetVersion,
+    Diagnose, ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId, TargetVersion,
 };
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -116,7 +116,8 @@ impl ScenarioRunner<'_> {
         let progress = self.timer.wrap_progress(self.progress());
         let receipt = planned.carry_out(clock, progress, &self.caller.stop).await;
         let receipt = receipt.map_err(|error| self.failed_restore_abort(&error))?;
-        self.observations.warnings.extend(receipt.plan.notices_at(NoticeLevel::Warning));
+        let warnings = receipt.plan.notices_at(NoticeLevel::Warning).into_iter();
+        self.observations.warnings.extend(warnings.map(lower_untested_version));
         self.observations.rpo = data_loss;
 
         if self.fetched_file.take().is_some() {
@@ -312,9 +313,12 @@ impl ScenarioRunner<'_> {
             manifest.source.server_version.as_deref().and_then(|text| text.parse().ok());
         let saved_minor = saved_minor.map(|version: etcdr_schemas::EtcdVersion| version.minor);
         let requested_minor = self.target_version.map(TargetVersion::minor);
-        let chosen = select_etcd_binary(&self.etcd_binaries, requested_minor, saved_minor);
+        // The data of an untested version is not converted for an older binary.
+        let needed_minor = saved_minor.filter(|minor| *minor > TargetVersion::NEWEST.minor());
+        let chosen = select_etcd_binary(&self.etcd_binaries, requested_minor, saved_minor)
+            .filter(|binary| needed_minor.is_none_or(|minor| binary.version().minor >= minor));
 
-        let expected = match (requested_minor, saved_minor) {
+        let expected = match (needed_minor.or(requested_minor), saved_minor) {
             (Some(minor), _) => format!("etcd 3.{minor}"),
             (None, Some(minor)) => {
                 format!("an etcd binary, preferably 3.{minor} to match the backup")
@@ -476,6 +480,15 @@ fn snapshot_taken_at(manifest: &Manifest) -> Option<DateTime<Utc>> {
     match manifest.kind {
         ImageKind::Full => Some(manifest.started_at),
         ImageKind::Imported => manifest.taken_at,
+    }
+}
+
+/// Turns the warning about an untested version into a note, because the drill is that test.
+fn lower_untested_version(warning: Notice) -> Notice {
+    if warning.is(NoticeKind::RestoreUntestedVersion) {
+        NoticeKind::EtcdUntestedVersion.with(warning.text)
+    } else {
+        warning
     }
 }
 

@@ -111,9 +111,16 @@ kinds! {
     META_CONF_STATE = "meta.conf-state", Warning,
         "No action is needed. etcd never reads this record, and `etcdr restore` rewrites it.",
         [(Subcommand::Restore, &[])];
-    /// The storage version is not a known etcd version.
+    /// The storage version is not that of any etcd 3.
     META_STORAGE_VERSION = "meta.storage-version", Warning,
-        "Specify the etcd version of the new cluster with --target-version.";
+        "Upgrade etcdr, or restore with the etcdutl of the release that wrote the data.";
+    /// The data is from an untested etcd version, and all of its contents are known.
+    VERSION_UNTESTED = "etcd.version.untested", Notice,
+        "Run a drill with that etcd version, and upgrade etcdr when you can.";
+    /// The data of an untested etcd version has a bucket, a key or a field that is not known.
+    CONTENTS_UNKNOWN = "etcd.contents.unknown", Warning,
+        "Upgrade etcdr. Until then, export the snapshot and restore it with the etcdutl of that \
+         etcd release.";
 
     /// The value of a Kubernetes key is not in any encoding that Kubernetes writes.
     KUBERNETES_VALUE = "kubernetes.value", Warning,

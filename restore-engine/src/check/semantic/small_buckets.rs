@@ -18,6 +18,7 @@ use crate::format::buckets::{self, meta};
 use crate::format::facts::ImageFacts;
 use crate::format::fields::{ProtobufFields, ProtobufValue};
 use crate::format::membership::MemberRow;
+use crate::format::schema;
 use crate::scan::key_hash::NEVER_COMPACTED;
 use crate::{Result, findings};
 
@@ -433,14 +434,22 @@ impl MetaBucketChecker<'_> {
         }
 
         let version = facts.storage_version.as_deref().map(str::parse::<EtcdVersion>);
-        let is_known =
-            |version: EtcdVersion| version.major == 3 && (5..=7).contains(&version.minor);
+        let is_known = |version: EtcdVersion| version.major == 3 && version.minor >= 5;
         if version.is_some_and(|parsed| !parsed.is_ok_and(is_known)) {
             let message = format!(
                 "unknown storage version {:?}",
                 facts.storage_version.as_deref().unwrap_or_default()
             );
             findings.push(kinds::META_STORAGE_VERSION.at(place(meta::STORAGE_VERSION), message));
+        }
+
+        if let Some(data) = schema::examine(db)? {
+            findings.push(match data.describe_unknown() {
+                Some(message) => kinds::CONTENTS_UNKNOWN.at("the database", message),
+                None => {
+                    kinds::VERSION_UNTESTED.at("the database", data.version.describe_untested())
+                }
+            });
         }
 
         if let Some(bucket) = all_buckets.iter().find(|bucket| bucket.name == buckets::META)

@@ -431,7 +431,7 @@ const COMPACTION_DEFECTS: [Defect; 6] = [
     }),
 ];
 
-const OTHER_DEFECTS: [Defect; 19] = [
+const OTHER_DEFECTS: [Defect; 21] = [
     defect("hashkv.differs", Level::Semantic, || {
         with_manifest(&base_store(), |json| json["hash_kv"]["hash"] = 1.into())
     }),
@@ -475,6 +475,15 @@ const OTHER_DEFECTS: [Defect; 19] = [
     defect("meta.conf-state", Level::Semantic, || set_entry(buckets::META, b"confState", b"{}")),
     defect("meta.storage-version", Level::Semantic, || {
         set_entry(buckets::META, b"storageVersion", b"9.9.9")
+    }),
+    defect("etcd.version.untested", Level::Semantic, || {
+        set_entry(buckets::META, b"storageVersion", b"3.8.0")
+    }),
+    defect("etcd.contents.unknown", Level::Semantic, || {
+        change_bucket(buckets::META, |rows| {
+            rows.push((b"storageVersion".to_vec(), b"3.8.0".to_vec()));
+            rows.push((b"zone".to_vec(), Vec::new()));
+        })
     }),
 ];
 

@@ -193,3 +193,23 @@ fn files_are_written_without_proc() {
     let files = files_under(Path::new(&backup.path("made")));
     assert!(files.iter().all(|path| !path.contains("partial")) && files.len() >= 4, "{files:?}");
 }
+
+/// In a container, only the volume outlives the restore.
+#[test]
+fn volume_keeps_its_receipt_and_can_be_restored_again() {
+    let backup = BackupFixture::without_repository();
+    let script = format!(
+        "mkdir volume root; mount -t tmpfs none root && mkdir root/etcd &&
+        mount -o remount,ro root && mount --bind volume root/etcd || exit 99
+        for run in 1 2; do
+            \"$1\" restore --file {} --data-dir root/etcd --replace --owner 0:0 || exit
+        done
+        \"$1\" restore --file {0} --data-dir other --owner 1001:1001 || test ! -e other",
+        snapshot_file()
+    );
+    let Some(output) = run_in_namespace(&backup, &script) else { return };
+    let output = output.assert_ok();
+    assert!(output.stdout_text().contains("root/etcd/.etcdr-receipt.txt"), "{}", output.stderr);
+    assert!(backup.dir().join("volume/.etcdr-receipt.txt").is_file());
+    assert!(!backup.dir().join("other").exists(), "an owner that cannot be set is an error");
+}

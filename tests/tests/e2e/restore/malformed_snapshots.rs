@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The contents of a database: a map from each bucket name to that bucket's keys and values.
-type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
+pub(super) type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Writes a copy of the source's snapshot with `change` applied and a valid checksum, and returns
 /// its path.
@@ -31,7 +31,15 @@ fn write_modified_snapshot(
     source: &SourceSnapshot,
     change: impl Fn(&mut Buckets),
 ) -> String {
-    let db = Db::open(source.bytes()).unwrap();
+    write_modified_copy(backup, source.bytes(), change)
+}
+
+pub(super) fn write_modified_copy(
+    backup: &BackupFixture,
+    snapshot: Vec<u8>,
+    change: impl Fn(&mut Buckets),
+) -> String {
+    let db = Db::open(snapshot).unwrap();
     let mut buckets = Buckets::new();
     for bucket in db.buckets().unwrap() {
         let rows = buckets.entry(bucket.name.clone()).or_default();
@@ -60,7 +68,7 @@ fn write_modified_snapshot(
     file
 }
 
-fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
+pub(super) fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
     buckets.entry(bucket.to_vec()).or_default().insert(key.to_vec(), value.to_vec());
 }
 
@@ -198,12 +206,14 @@ fn newer_storage_version_is_converted_for_every_target_version(version: &EtcdVer
 test_each_version!(newer_storage_version_is_converted_for_every_target_version);
 
 #[test]
-fn unknown_etcd_version_is_rejected_with_advice_to_downgrade() {
+fn conversion_of_an_unknown_version_is_rejected_with_advice_to_downgrade() {
     let source = SourceSnapshot::for_version(versions::newest());
     let backup = BackupFixture::without_repository();
 
     for (bucket, key) in [(&b"meta"[..], &b"storageVersion"[..]), (b"cluster", b"clusterVersion")] {
-        for future_version in ["3.8.0", "4.0.0"] {
+        for (future_version, target) in
+            [("3.8.0", &["--target-version", "3.7"][..]), ("4.0.0", &[])]
+        {
             let file = write_modified_snapshot(&backup, &source, |buckets| {
                 put_record(buckets, bucket, key, future_version.as_bytes());
             });
@@ -212,7 +222,7 @@ fn unknown_etcd_version_is_rejected_with_advice_to_downgrade() {
                     &backup,
                     &["--file", &file],
                     &one_member_layout(&backup),
-                    mode_args,
+                    &[mode_args, target].concat(),
                 );
                 let output = output.assert_code(1).assert_stderr(future_version);
                 assert!(output.stderr.contains("downgrade"), "{}", output.stderr);

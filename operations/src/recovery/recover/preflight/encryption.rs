@@ -11,8 +11,8 @@ use crate::Error;
 use crate::backup::host_files::needs::{self, Need};
 use crate::platform::layout::host_file_error;
 use crate::platform::snapshot_files::SavedFileSearch;
-use crate::setup::settings::Settings;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::setup::settings::Settings;
 use crate::snapshots::get::{EncryptionConfig, KeySource};
 
 /// The maximum number of undecryptable objects that are kept in memory.
@@ -38,7 +38,8 @@ pub(crate) async fn unsaved_keys_note(
     keys: KeySource,
     revision: Revision,
 ) -> Result<Option<Notice>, Error> {
-    let mut needs = spawn_blocking(move || needs::of_database(&keys.open_mvcc_records()?)).await??;
+    let mut needs =
+        spawn_blocking(move || needs::of_database(&keys.open_mvcc_records()?)).await??;
     needs.retain(Need::is_irreplaceable);
     if !needs.is_empty() && !settings.config.repository.has_files() {
         let (repository, identities) = (&settings.open().await?, &settings.identities()?);

@@ -4,8 +4,10 @@ use std::cmp::Reverse;
 use std::path::Path;
 
 use etcdr_repository::{Identities, SnapshotName};
+use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
-use etcdr_schemas::report::{Finding, History, Level, VerifyReport};
+use etcdr_restore_engine::semantic::kinds;
+use etcdr_schemas::report::{Finding, FindingKind, History, Level, VerifyReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
 
 use super::clients::ClientImpact;
@@ -339,13 +341,7 @@ async fn verify_source(
     let new_file = move || new_file(spare_dir);
 
     let replayed = replay_wal(context, facts, source).await?;
-    let reference = match &source.location {
-        SourceLocation::Backup(name) => Reference::Name(name.clone()),
-        SourceLocation::Database { file, .. } => {
-            let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
-            Reference::Path(replayed_file.unwrap_or(file).to_owned())
-        }
-    };
+    let reference = to_reference(source, replayed.as_ref());
 
     let data_dir = data_dir.filter(|dir| has_ample_room(context, facts, Some(dir)));
     let create_file = context.new_file;
@@ -406,6 +402,17 @@ async fn verify_source(
     })
 }
 
+/// Returns the reference to a source, or to the database that its `replayed` WAL has produced.
+fn to_reference(source: &RestoreSource, replayed: Option<&OpenedSource>) -> Reference {
+    match &source.location {
+        SourceLocation::Backup(name) => Reference::Name(name.clone()),
+        SourceLocation::Database { file, .. } => {
+            let replayed_file = replayed.and_then(OpenedSource::written_database_path);
+            Reference::Path(replayed_file.unwrap_or(file).to_owned())
+        }
+    }
+}
+
 async fn verify_records(
     context: &Context<'_>,
     source: &RestoreSource,
@@ -417,6 +424,17 @@ async fn verify_records(
     if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
         let finding = format!("{code}: {place}: {message}");
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
+    }
+
+    let message_of = |kind: FindingKind| {
+        report.findings.iter().find(|it| it.code == kind.code).map(|it| it.message.clone())
+    };
+    if let Some(description) = message_of(kinds::CONTENTS_UNKNOWN) {
+        let backup = matches!(source.location, SourceLocation::Backup(_)).then(|| source.name());
+        return Err(EngineError::UnknownContents { description, backup }.into());
+    }
+    if let Some(text) = message_of(kinds::VERSION_UNTESTED) {
+        context.report_notice(&NoticeKind::RestoreUntestedVersion.with(text));
     }
     Ok(report)
 }
