@@ -31,6 +31,7 @@ services:
       context: ../..
       dockerfile: examples/docker/Dockerfile
       target: playground
+    image: etcdr:playground
     user: "0"
     entrypoint: ["/bin/sh", "-c"]
     command:
@@ -53,17 +54,17 @@ services:
     <<: *agent
     ports: ["127.0.0.1:23831:2383"]
     volumes: ["repository:/repository", "./agent1.yaml:/etc/etcdr/etcdr.yaml:ro"]
-    tmpfs: ["/run/etcdr:uid=65532"]
+    tmpfs: ["/run/etcdr:mode=1777"]
   agent2:
     <<: *agent
     ports: ["127.0.0.1:23832:2383"]
     volumes: ["repository:/repository", "./agent2.yaml:/etc/etcdr/etcdr.yaml:ro"]
-    tmpfs: ["/run/etcdr:uid=65532"]
+    tmpfs: ["/run/etcdr:mode=1777"]
   agent3:
     <<: *agent
     ports: ["127.0.0.1:23833:2383"]
     volumes: ["repository:/repository", "./agent3.yaml:/etc/etcdr/etcdr.yaml:ro"]
-    tmpfs: ["/run/etcdr:uid=65532"]
+    tmpfs: ["/run/etcdr:mode=1777"]
 
 volumes:
   repository: {}

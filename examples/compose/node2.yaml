@@ -10,7 +10,7 @@ agent:
     listen: ""
 node:
   on_data_loss: join
-  state_dir: /data/node
+  state_dir: /state/node2
   flags:
     name: node2
     data-dir: /data/etcd

@@ -10,7 +10,7 @@ agent:
     listen: ""
 node:
   on_data_loss: join
-  state_dir: /data/node
+  state_dir: /state/node3
   flags:
     name: node3
     data-dir: /data/etcd

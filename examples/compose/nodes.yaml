@@ -2,14 +2,16 @@
 # a volume. In this directory, run:
 #   docker compose -f nodes.yaml up --build
 # `docker compose -f nodes.yaml exec node1 etcdr node status` lists the members. If you delete a
-# member's data (its volume), it rejoins as a new member.
+# member's data volume and run `up` again, it rejoins as a new member. Keep the state volume, which
+# proves that it was a member.
 x-node: &node
   build:
     context: ../..
     dockerfile: examples/docker/Dockerfile
     target: playground
+  image: etcdr:playground
   restart: unless-stopped
-  tmpfs: ["/run/etcdr:uid=65532"]
+  tmpfs: ["/run/etcdr:mode=1777"]
   command: ["node", "--config", "/etc/etcdr/etcdr.yaml"]
   # The sum of agent.grace and node.grace, plus a margin.
   stop_grace_period: 70s
@@ -23,26 +25,28 @@ services:
       context: ../..
       dockerfile: examples/docker/Dockerfile
       target: playground
+    image: etcdr:playground
     user: "0"
     entrypoint: ["/bin/sh", "-c"]
     command:
       - |
         test -f /repository/etcdr.json || etcdr init --repository file:///repository --no-encryption
-        chown -R 65532:65532 /repository /data1 /data2 /data3
-    volumes: ["repository:/repository", "data1:/data1", "data2:/data2", "data3:/data3"]
+        chown -R 65532:65532 /repository /data1 /data2 /data3 /state
+    volumes: ["repository:/repository", "data1:/data1", "data2:/data2", "data3:/data3", "state:/state"]
 
   node1:
     <<: *node
-    volumes: ["repository:/repository", "data1:/data", "./node1.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "data1:/data", "state:/state", "./node1.yaml:/etc/etcdr/etcdr.yaml:ro"]
   node2:
     <<: *node
-    volumes: ["repository:/repository", "data2:/data", "./node2.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "data2:/data", "state:/state", "./node2.yaml:/etc/etcdr/etcdr.yaml:ro"]
   node3:
     <<: *node
-    volumes: ["repository:/repository", "data3:/data", "./node3.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "data3:/data", "state:/state", "./node3.yaml:/etc/etcdr/etcdr.yaml:ro"]
 
 volumes:
   repository: {}
   data1: {}
   data2: {}
   data3: {}
+  state: {}

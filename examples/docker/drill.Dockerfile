@@ -9,5 +9,6 @@ FROM ${ETCD} AS etcd
 FROM ${ETCDR}
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/
 # The sandbox needs disk space for the restored members: mount a volume at /var/cache/etcdr.
+ENV TMPDIR=/var/cache/etcdr
 USER 65532:65532
 CMD ["drill", "now"]

@@ -1,5 +1,6 @@
 """Gives a host podman, and images that are made of its own files. Nothing is ever pulled."""
 
+import os
 import subprocess
 
 from harness import PROJECT, SHARED, run
@@ -58,4 +59,19 @@ def install(host):
         tar -ch /usr/bin/etcd $(ldd /usr/bin/etcd | grep -o '/[^ ]*') |
             podman import - localhost/etcd
         echo '# template' > /etc/default/etcd; systemctl reset-failed""",
+    )
+
+
+def load_etcdr_image(host):
+    """Builds the release's image around the binary under test, and tags it `etcdr`."""
+    binary = run(host, "command -v etcdr").stdout.strip()
+    run(host, f"mkdir /shared/dist; cp {binary} /shared/dist")
+    subprocess.run(["cp", *PROJECT.glob("LICENSE-*"), SHARED / "dist"], check=True)
+    script = [PROJECT / "scripts/dist-image", SHARED / "dist", "0", os.uname().machine]
+    environment = {**os.environ, "ETCDR_DIST_LEVEL": "1", "SOURCE_DATE_EPOCH": "0"}
+    subprocess.run([*script, SHARED / "image.tar"], env=environment, check=True)
+    run(
+        host,
+        """podman tag $(podman load -qi /shared/image.tar | sed 's/.*: //') \
+            docker.io/library/etcdr docker.io/library/etcdr:local""",
     )
