@@ -25,6 +25,7 @@ APP = """services:
 PLAYGROUND = """programs=$(type -P etcd etcdctl etcdr sh chown); mkdir -p /data
     tar -chf /root/files.tar /bin/sh /data $programs $(ldd $programs | grep -o '/lib[^ :]*' | sort -u)
     podman import --change WORKDIR=/data /root/files.tar docker.io/library/etcd:playground
+    tar --delete -f /root/files.tar data
     podman import --change USER=65532:65532 --change 'ENTRYPOINT=["etcdr"]' /root/files.tar \
         docker.io/library/etcdr:playground"""
 

@@ -2,7 +2,17 @@
 
 import json
 
-from harness import IDENTITY, address, await_archive, await_health, check, cluster, diagnose, follow, run
+from harness import (
+    IDENTITY,
+    address,
+    await_archive,
+    await_health,
+    check,
+    cluster,
+    diagnose,
+    follow,
+    run,
+)
 
 ETCD_HOSTS = ("e1", "e2")
 INSTALL = """cd /shared; etcdr agent install --repository /shared/backups \

@@ -8,7 +8,7 @@ from harness import IDENTITY, PROJECT, SHARED, check, cluster, retry, run
 
 SECRETS = "/system/secrets/etcd"
 START_ETCD = f"""mkdir -p {SECRETS}; cd {SECRETS}
-    key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1'
+    key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365'
     openssl req -x509 $key -subj /CN=ca -keyout ca.key -out ca.crt
     openssl req -x509 $key -subj /CN=talos -keyout admin.key -out admin.crt -CA ca.crt \
         -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1
