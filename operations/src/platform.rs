@@ -10,6 +10,7 @@ use etcdr_schemas::SnapshotId;
 use self::kubeadm::host::Host;
 
 // What the rest of the crate uses.
+pub(crate) mod accounts;
 pub(crate) mod agent_config;
 pub(crate) mod cluster_keys;
 pub(crate) mod collection;
@@ -20,6 +21,7 @@ pub(crate) mod external_etcd;
 pub(crate) mod file_repairs;
 pub(crate) mod health;
 pub(crate) mod host_file;
+pub(crate) mod installation;
 pub(crate) mod layout;
 pub(crate) mod member;
 pub(crate) mod peer_urls;
@@ -27,6 +29,7 @@ pub(crate) mod pki;
 pub(crate) mod process;
 pub(crate) mod profile;
 pub(crate) mod readdress;
+pub(crate) mod rehearsal;
 pub(crate) mod relocation;
 pub(crate) mod saved;
 pub(crate) mod saved_search;

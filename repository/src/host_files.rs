@@ -3,7 +3,11 @@
 //! A checksum of the plaintext or a compressed size could help an attacker guess a short token. The
 //! tarball is therefore not compressed, and the manifest records only the checksum of the
 //! ciphertext.
+//!
+//! Directories are in a second tar archive that follows the first. Earlier versions reject an entry
+//! for a directory, but stop reading at the end of the first archive.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Component, PathBuf};
@@ -39,6 +43,33 @@ pub struct HostFile {
     pub content: FileContent,
 }
 
+/// The mode and the owner of a directory that contains host files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostDirectory {
+    /// The absolute path, without `..` components.
+    pub path: PathBuf,
+    /// The permission bits, without setuid, setgid and sticky.
+    pub mode: u32,
+    /// The user ID of the owner.
+    pub uid: u32,
+    /// The ID of the owning group.
+    pub gid: u32,
+}
+
+/// Everything that a snapshot has of a host. Those of earlier versions have only files.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostArchive {
+    /// The files, sorted by path.
+    pub files: Vec<HostFile>,
+    /// The directories whose mode or owner is not the default one, sorted by path.
+    pub directories: Vec<HostDirectory>,
+    /// The names that the owners had on that host, by ID.
+    pub users: BTreeMap<u32, String>,
+    /// The names that the owning groups had on that host, by ID.
+    pub groups: BTreeMap<u32, String>,
+}
+
 /// The contents of a [`HostFile`].
 #[derive(Clone, PartialEq, Eq)]
 pub enum FileContent {
@@ -71,12 +102,27 @@ impl Repository {
         files: Vec<HostFile>,
         recipients: &Recipients,
     ) -> Result<FilesArchive> {
+        let archive = HostArchive { files, ..HostArchive::default() };
+        self.store_host_archive(cluster, id, archive, recipients).await
+    }
+
+    /// Like [`Repository::store_host_files`], with the directories and the names of the owners.
+    ///
+    /// # Errors
+    /// Returns [`Error::Encrypt`] or [`Error::Store`].
+    pub async fn store_host_archive(
+        &self,
+        cluster: &ClusterName,
+        id: &SnapshotId,
+        archive: HostArchive,
+        recipients: &Recipients,
+    ) -> Result<FilesArchive> {
         let key = layout::host_files(cluster, id);
         let recipients = recipients.clone();
         let encrypting = bridge::spawn_blocking(&Handle::current(), move || {
             let io_error = |error| Error::from_io("the host files tarball", error);
             let mut writer = recipients.encryptor()?.wrap_output(Vec::new()).map_err(io_error)?;
-            writer.write_all(&build_tarball(&files).map_err(io_error)?).map_err(io_error)?;
+            writer.write_all(&build_tarball(&archive).map_err(io_error)?).map_err(io_error)?;
             writer.finish().map_err(io_error)
         });
         let ciphertext = Bytes::from(encrypting.join().await?);
@@ -123,10 +169,22 @@ impl Repository {
         manifest: &Manifest,
         identities: &Identities,
     ) -> Result<Vec<HostFile>> {
+        Ok(self.host_archive(manifest, identities).await?.files)
+    }
+
+    /// Like [`Repository::host_files`], with the directories and the names of the owners.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Repository::host_files`].
+    pub async fn host_archive(
+        &self,
+        manifest: &Manifest,
+        identities: &Identities,
+    ) -> Result<HostArchive> {
         let (Some(ciphertext), Some(archive)) =
             (self.sealed_host_files(manifest).await?, &manifest.files)
         else {
-            return Ok(Vec::new());
+            return Ok(HostArchive::default());
         };
 
         let key = archive.key.clone();
@@ -149,14 +207,22 @@ impl Repository {
     }
 }
 
-fn build_tarball(files: &[HostFile]) -> io::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(Vec::new());
-    for file in files {
-        let path = file.path.strip_prefix("/").map_err(io::Error::other)?;
+fn build_tarball(host: &HostArchive) -> io::Result<Vec<u8>> {
+    let new_header = |mode, uid: u32, gid: u32| {
         let mut header = Header::new_gnu();
-        header.set_mode(file.mode);
-        header.set_uid(file.uid.into());
-        header.set_gid(file.gid.into());
+        header.set_mode(mode);
+        header.set_uid(uid.into());
+        header.set_gid(gid.into());
+        // An owner whose name does not fit is restored by its ID.
+        let _ = host.users.get(&uid).map(|name| header.set_username(name));
+        let _ = host.groups.get(&gid).map(|name| header.set_groupname(name));
+        header
+    };
+
+    let mut archive = tar::Builder::new(Vec::new());
+    for file in &host.files {
+        let path = file.path.strip_prefix("/").map_err(io::Error::other)?;
+        let mut header = new_header(file.mode, file.uid, file.gid);
         match &file.content {
             FileContent::Bytes(bytes) => {
                 header.set_size(bytes.len() as u64);
@@ -169,15 +235,29 @@ fn build_tarball(files: &[HostFile]) -> io::Result<Vec<u8>> {
             }
         }
     }
+    if host.directories.is_empty() {
+        return archive.into_inner();
+    }
+
+    let mut archive = tar::Builder::new(archive.into_inner()?);
+    for directory in &host.directories {
+        let path = directory.path.strip_prefix("/").map_err(io::Error::other)?;
+        let mut header = new_header(directory.mode, directory.uid, directory.gid);
+        header.set_size(0);
+        header.set_entry_type(EntryType::Directory);
+        archive.append_data(&mut header, path, io::empty())?;
+    }
     archive.into_inner()
 }
 
 /// Parses a tarball, and returns its entries sorted by path. Rejects any entry that could escape
 /// the extraction directory, through `..` or through a symbolic link in the tarball.
-fn parse_tarball(tarball: &[u8]) -> io::Result<Vec<HostFile>> {
+fn parse_tarball(tarball: &[u8]) -> io::Result<HostArchive> {
     let reject = |what| Err(io::Error::other(format!("the tarball contains {what}")));
-    let mut files = Vec::new();
-    for entry in tar::Archive::new(tarball).entries()? {
+    let HostArchive { mut files, mut directories, mut users, mut groups } = HostArchive::default();
+    let mut archive = tar::Archive::new(tarball);
+    archive.set_ignore_zeros(true);
+    for entry in archive.entries()? {
         let mut entry = entry?;
         let header = entry.header().clone();
         let path = entry.path()?.into_owned();
@@ -186,8 +266,20 @@ fn parse_tarball(tarball: &[u8]) -> io::Result<Vec<HostFile>> {
             return reject("a path that escapes the target directory");
         }
 
+        let (path, mode) = (PathBuf::from("/").join(path), header.mode()? & 0o777);
+        let uid = header.uid()?.try_into().map_err(io::Error::other)?;
+        let gid = header.gid()?.try_into().map_err(io::Error::other)?;
+        let named =
+            |id: u32, name: Option<&str>| Some((id, name.filter(|it| !it.is_empty())?.into()));
+        users.extend(named(uid, header.username().unwrap_or_default()));
+        groups.extend(named(gid, header.groupname().unwrap_or_default()));
+
         let content = match (header.entry_type(), entry.link_name()?.map(PathBuf::from)) {
             (EntryType::Symlink, Some(target)) => FileContent::Link(target),
+            (EntryType::Directory, _) => {
+                directories.push(HostDirectory { path, mode, uid, gid });
+                continue;
+            }
             (EntryType::Regular, _) => {
                 let mut bytes = Vec::new();
                 entry.read_to_end(&mut bytes)?;
@@ -195,21 +287,21 @@ fn parse_tarball(tarball: &[u8]) -> io::Result<Vec<HostFile>> {
             }
             _ => return reject("an entry that is neither a regular file nor a symbolic link"),
         };
-        files.push(HostFile {
-            path: PathBuf::from("/").join(path),
-            mode: header.mode()? & 0o777,
-            uid: header.uid()?.try_into().map_err(io::Error::other)?,
-            gid: header.gid()?.try_into().map_err(io::Error::other)?,
-            content,
-        });
+        files.push(HostFile { path, mode, uid, gid, content });
     }
 
+    directories.sort_by(|a, b| a.path.cmp(&b.path));
     files.sort_by(|a, b| a.path.cmp(&b.path));
     if files.iter().zip(files.iter().skip(1)).any(|(file, next)| next.path.starts_with(&file.path))
     {
         return reject("an entry nested under a file or symbolic link");
     }
-    Ok(files)
+    // A directory that contains a file cannot be under a symbolic link.
+    directories.retain(|directory| {
+        let next = files.partition_point(|file| file.path <= directory.path);
+        files.get(next).is_some_and(|file| file.path.starts_with(&directory.path))
+    });
+    Ok(HostArchive { files, directories, users, groups })
 }
 
 #[cfg(test)]
@@ -250,8 +342,23 @@ mod tests {
             let error = parse_tarball(&craft_tarball(entries)).unwrap_err().to_string();
             assert!(error.contains(reason), "{entries:?}: {error}");
         }
-        let files = parse_tarball(&craft_tarball(&[("a", Regular), ("b/c", Symlink)])).unwrap();
-        assert_eq!(files[0].mode, 0o755);
-        assert_eq!(parse_tarball(&build_tarball(&files).unwrap()).unwrap(), files);
+        let saved = parse_tarball(&craft_tarball(&[("a", Regular), ("b/c", Symlink)])).unwrap();
+        assert_eq!(saved.files[0].mode, 0o755);
+        assert_eq!(parse_tarball(&build_tarball(&saved).unwrap()).unwrap(), saved);
+    }
+
+    #[test]
+    fn only_directories_of_files_are_kept_and_earlier_readers_see_none() {
+        use EntryType::{Directory, Regular, Symlink};
+        let entries = [("a/b", Regular), ("c", Symlink), ("c/d", Directory), ("a", Directory)];
+        let mut saved = parse_tarball(&craft_tarball(&entries)).unwrap();
+        let directory = HostDirectory { path: "/a".into(), mode: 0o755, uid: 0, gid: 0 };
+        assert_eq!(saved.directories, [directory]);
+
+        saved.users.insert(0, "user".to_owned());
+        saved.groups.insert(0, "group".to_owned());
+        let tarball = build_tarball(&saved).unwrap();
+        assert_eq!(parse_tarball(&tarball).unwrap(), saved);
+        assert_eq!(tar::Archive::new(&tarball[..]).entries().unwrap().count(), saved.files.len());
     }
 }

@@ -154,7 +154,7 @@ pub use download_cache::DownloadCache;
 pub use error::{BoxError, Error, Result, StoreFault};
 pub use files::read_secret_file;
 pub use holds::HoldState;
-pub use host_files::{FileContent, HostFile};
+pub use host_files::{FileContent, HostArchive, HostDirectory, HostFile};
 pub use image::PlainChunks;
 pub use image::SealedImage;
 pub use image::random::RandomImage;

@@ -118,6 +118,82 @@ def another_machine_without_endpoint():
     return another_machine()
 
 
+def there_and_back_without_endpoint():
+    """A move with a dead worker, a rollback to before the move, and a move back."""
+    cp1.run("kubeadm init phase addon kube-proxy --config " + str(OPERATOR / "kubeadm.yaml"))
+    for worker in (cp3, cp4):
+        join_worker(worker, cp1)
+    until("three pods of kube-proxy", lambda: len(kube_proxy_pods(cp1)) == 3)
+    old_pods = kube_proxy_pods(cp1)
+    cp1.run(SAVE, SUCCESS)
+    point = max(snapshot["id"] for snapshot in cp1.etcdr("snapshot list")["snapshots"])
+
+    def check_announced(host, former):
+        maps = host.kubectl("get", "configmaps", "-A", "-o", "yaml")
+        check(former.address not in maps, f"a ConfigMap has the address of {former}")
+
+    def take_over(host, former):
+        await_archive(former)
+        power_off(former)
+        wipe(host)
+        for step in move(host, "no_saved_files")["instructions"]:
+            if step.get("host") == cp4.name:
+                cp4.run(" && ".join(step["commands"]))
+        await_lease(host, cp4)
+        check_announced(host, former)
+        until("the agent", lambda: agent_is_ready(host), timeout=300)
+
+    power_off(cp3)
+    take_over(cp2, cp1)
+    until("a new kube-proxy", lambda: kube_proxy_pods(cp2)[cp4.name] != old_pods[cp4.name])
+
+    steps = diagnose(cp2, "healthy", f"--to {point} --restore")["instructions"]
+    execute(cp2, steps[-1]["commands"][0])
+    check_announced(cp2, cp1)
+    until("a snapshot", lambda: cp2.run(SAVE, SUCCESS), timeout=300)
+
+    take_over(cp1, cp2)
+    return [cp1]
+
+
+def kube_proxy_pods(host):
+    path = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app=kube-proxy"
+    pods = json.loads(host.api("GET", path))["items"]
+    return {pod["spec"]["nodeName"]: pod["metadata"]["name"] for pod in pods}
+
+
+def rehearsal_beside_production():
+    """The restored data has the chart's agent and an application, but none of their pods run."""
+    join_worker(cp4, cp1)
+    read_pid = start_application(cp4)
+    pid = until("the application", read_pid)
+    cp1.run("kubectl create configmap saved; " + SAVE, SUCCESS)
+
+    wipe(cp2)
+    [offer] = diagnose(cp2, "no_saved_files")["instructions"][-1]["commands"]
+    [step] = cp2.etcdr(offer.removeprefix("etcdr "))["instructions"]
+    report = execute(cp2, step["commands"][0])
+    [look] = [command for step in report["instructions"] for command in step["commands"]]
+    check(not report["next"], f"a rehearsal leaves tasks: {report['next']}")
+
+    kubectl = look.split(" get ")[0]
+    cp2.run(f"{kubectl} delete configmap saved")
+    check("saved" in cp1.config_maps(), "the rehearsal's kubeconfig leads to production")
+    power_off(cp2)
+    power_on(cp2)
+    check("etcdr" in until("the restored objects", lambda: cp2.run(look)), "the chart is missing")
+    time.sleep(30)
+    pods = {name.split("_")[1] for name in cp2.run("ls /var/log/pods").split()}
+    check(pods == {"etcd-cp1", "kube-apiserver-cp1"}, f"the rehearsal runs {pods}")
+
+    snapshots = cp1.etcdr("snapshot list")["snapshots"]
+    check(len({it.get("cluster_id") for it in snapshots}) == 1, "the copy has stored a snapshot")
+    await_lease(cp1, cp4)
+    check(read_pid() == pid, "production's application was restarted")
+    cp2.run("etcdr recover --undo --yes && ! pgrep -x 'etcd|kube-apiserver'")
+    power_off(cp2)
+
+
 def renumbered_without_endpoint():
     """The move is refused three times, then made, and undone when the old address is back."""
     cluster_id, manifests = cp1.status()["header"]["cluster_id"], cp1.manifests()
@@ -204,6 +280,8 @@ def saved_certificates_expired():
 SCENARIOS = (
     (1, another_machine),
     (1, another_machine_without_endpoint),
+    (1, there_and_back_without_endpoint),
+    (1, rehearsal_beside_production),
     (1, renumbered_without_endpoint),
     (1, saved_certificates_expired),
     (3, one_moves_and_one_joins),

@@ -174,8 +174,12 @@ def k3s_another_machine():
     check("mv " not in run("e1", "etcdr recover", None).stdout, "SQLite is set aside for nothing")
 
     [step] = diagnose("e1", ["settings_differ"], f"cd /shared; {command}")["instructions"]
-    run("e1", "\n".join(step["commands"][:-1]))
-    recover_new_machine("e1", "no_saved_files", step["commands"][-1])
+    [set_aside] = step["commands"]
+    run("e1", f"cd /shared; {set_aside}", [NOT_COVERED])
+    run("e1", f"etcdr recover --undo --yes; test -e {SERVER}/db/state.db")
+    retry("e1", "systemctl is-active k3s")
+    run("e1", f"cd /shared; {set_aside}", [NOT_COVERED])
+    recover_new_machine("e1", "no_saved_files", command)
     check_servers("e1")
 
     renumber(["e1"], 3)
@@ -204,6 +208,25 @@ def k3s_two_servers_lost():
     recover_new_machine("e3", "member_lost", command)
     power_cycle(*ALL)
     check_servers(*ALL)
+
+
+def k3s_first_server_rebuilt():
+    """Its original command starts a cluster with other CAs, and this time lacks a flag."""
+    command = start_cluster(*ALL)
+    run("e1", SAVE)
+    cluster("wipe", "e1")
+    provision("e1")
+    start_server("e1", "--cluster-init", f"K3S_TOKEN={TOKEN}")
+    new_ca = run("e1", f"cat {SERVER}/tls/etcd/server-ca.crt").stdout
+    diagnose("e2", ["peer_down"])
+
+    found = diagnose("e1", ["settings_differ"], f"cd /shared; {command}")["found"]
+    check(re.search("other CAs, created at .* secrets-encryption", " ".join(found)), found)
+    recover_new_machine("e1", "settings_differ", command)
+    check_servers(*ALL)
+    run("e1", "grep -e --secrets-encryption /etc/systemd/system/k3s.service")
+    kept = run("e1", f"cat {SERVER}/tls.etcdr-before-*/etcd/server-ca.crt").stdout
+    check(kept == new_ca, "the other installation's CA is lost")
 
 
 def k3s_token_rotation():
@@ -279,6 +302,7 @@ SCENARIOS = (
     k3s_points_in_time,
     k3s_another_machine,
     k3s_two_servers_lost,
+    k3s_first_server_rebuilt,
     k3s_token_rotation,
     k3s_first_advice,
     k3s_older_installation,

@@ -1,5 +1,6 @@
 """The scenarios in which members come back on other machines, or at other addresses."""
 
+import json
 import re
 import subprocess
 
@@ -91,6 +92,33 @@ def one_other_machine():
     boot_another_machine("e3")
     with continuous_writes():
         follow(diagnose("e3", ["no_saved_files"]), "e3")
+    check_cluster(*ALL)
+
+
+def rehearsal():
+    """A spare machine restores a copy beside production, twice, and leaves no trace."""
+    write("/before/", 5)
+    save(*ALL)
+    list_repository = "etcdr snapshot list -o json"
+    stored = run("e1", list_repository).stdout
+    run("e1", "etcdr recover --rehearsal --restore --yes", [NOT_COVERED])
+
+    cluster("wipe", "e4")
+    for _ in range(2):
+        steps = diagnose("e4", ["no_saved_files", "member_lost"])["instructions"]
+        [offer] = steps[-1]["commands"]
+        [step] = diagnose("e4", ["quorum_lost"], offer)["instructions"]
+        report = json.loads(run("e4", f"{step['commands'][0]} -o json").stdout)
+        [look] = [line for step in report["instructions"] for line in step["commands"]]
+        check("/before/" in run("e4", f"command {look}").stdout, "the copy lacks the keys")
+
+        power_cycle("e4")
+        retry("e4", f"command {look} | grep /before/")
+        run("e4", f"etcdr recover --join http://{address('e1')}:2379 --restore --yes", (3, 21))
+        follow_on_spare = diagnose("e4", ["rehearsal"])["instructions"][0]["commands"][0]
+        run("e4", f"{follow_on_spare}; ! pgrep -x etcd && test ! -e {DATA_DIR}/member")
+    cluster("power-off", "e4")
+    check(run("e1", list_repository).stdout == stored, "the rehearsal has stored a snapshot")
     check_cluster(*ALL)
 
 

@@ -355,6 +355,18 @@ pub(super) struct Args {
     #[arg(conflicts_with_all = ["undo", "files", "reclaim_space", "stop"])]
     move_from: Option<String>,
 
+    /// Restore a copy on this spare machine, while production keeps running
+    ///
+    /// The copy runs only etcd and, on kubeadm, the API server. No controller, other static pod or
+    /// restored pod starts, also after a reboot. It gets no agent, and writes nothing to the
+    /// repository. `--move-from` selects the host whose files it uses, and `--undo` removes it.
+    ///
+    /// A rehearsal is refused on a machine that has a member, a kubelet.conf or the address of a
+    /// member. It is available on kubeadm and under systemd.
+    #[arg(long, help_heading = MOVE_HEADING)]
+    #[arg(conflicts_with_all = ["undo", "files", "reclaim_space", "stop", "join", "peer_address"])]
+    rehearsal: bool,
+
     /// The member's new address, if this machine has several
     #[arg(long, value_name = "IP", help_heading = MOVE_HEADING)]
     address: Option<IpAddr>,
@@ -464,6 +476,7 @@ impl Args {
         options.discard_v2_keys = self.discard_v2_keys;
         options.move_from.clone_from(&self.move_from);
         options.address = self.address;
+        options.rehearsal = self.rehearsal;
         options.peer_addresses = self.peer_address.iter().cloned().collect();
         options
     }

@@ -10,6 +10,7 @@ use etcdr_schemas::manifest::FilesArchive;
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, SnapshotId, message};
 use tokio::task::spawn_blocking;
 
+use crate::platform::accounts::to_archive;
 use crate::platform::agent_config;
 pub(crate) use crate::platform::collection::collect;
 use crate::platform::collection::host_name;
@@ -55,17 +56,20 @@ pub(crate) async fn store(
     };
 
     let paths = paths.to_vec();
-    let task = spawn_blocking(move || (collect(&paths), agent.or_else(host_name)));
-    let (collected, host) = match task.await {
-        Ok((collected, _)) if collected.files.is_empty() => return (None, collected.warnings),
+    let task = spawn_blocking(move || {
+        let collected = collect(&paths);
+        let mut files: Vec<_> = collected.files.values().cloned().collect();
+        agent_config::remove_secrets(&mut files);
+        (collected, to_archive(files), agent.or_else(host_name))
+    });
+    let (collected, saved, host) = match task.await {
+        Ok((collected, ..)) if collected.files.is_empty() => return (None, collected.warnings),
         Ok(output) => output,
         Err(error) => return (None, failure_warning(&error)),
     };
 
     let fingerprint = Some(collected.fingerprint());
-    let mut files: Vec<_> = collected.files.into_values().collect();
-    agent_config::remove_secrets(&mut files);
-    match repository.store_host_files(cluster, id, files, recipients).await {
+    match repository.store_host_archive(cluster, id, saved, recipients).await {
         Ok(archive) => (Some(FilesArchive { host, fingerprint, ..archive }), collected.warnings),
         Err(error) => (None, failure_warning(&error)),
     }

@@ -1,6 +1,7 @@
 //! The operations that every platform implements.
 
 use std::fmt::Debug;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -163,6 +164,10 @@ pub(crate) struct Recovered<'a> {
     /// `true` if the data may be older than what Kubernetes has cached.
     pub(crate) is_kubernetes_restore: bool,
     pub(crate) peers: Vec<&'a Member>,
+    /// The address that this recovery moves the member from.
+    pub(crate) moved_from: Option<IpAddr>,
+    /// The certificates that this run has had issued.
+    pub(crate) reissued: &'a [PathBuf],
     pub(crate) steps: &'a StepRecorder<'a>,
     pub(crate) on_event: EventCallback<'a>,
 }

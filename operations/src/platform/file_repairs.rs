@@ -58,9 +58,9 @@ pub(crate) fn default_settings(
         // The stop can delete a file, as SQLite does with its WAL.
         format!("{{ [ ! -e {0} ] || mv -T --backup=numbered {0} {aside}; }}", quote(&file))
     });
-    let advice = if health.has_sqlite_data {
-        "This server has started a cluster of its own on SQLite, but the backups are of etcd. If \
-         it is to get their data, set its state, token and credentials aside:"
+    let advice = if health.other_installation.is_some() {
+        "This server is not the one in the backups. If it is to get their data, set its files \
+         aside:"
     } else {
         "etcd's settings here do not describe a cluster member, but the saved ones do. etcdr \
          overwrites no file, so move these aside. The recovery then restores the saved ones:"

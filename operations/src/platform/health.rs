@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::certificate_expires;
 
+use super::installation::OtherInstallation;
 use super::pki::is_shared_across_hosts;
 use super::server_token::is_k3s_or_rke2_token;
 use super::status::StartObstacle;
@@ -33,8 +34,8 @@ pub(crate) struct HostHealth {
     pub(crate) mismatched_ca_files: Vec<PathBuf>,
     /// The files of a unit that is not configured as a member, whose saved versions would be.
     pub(crate) default_settings: Vec<PathBuf>,
-    /// `true` if those files include a SQLite database that a server has created.
-    pub(crate) has_sqlite_data: bool,
+    /// The installation of a Kubernetes server that those files belong to.
+    pub(crate) other_installation: Option<OtherInstallation>,
     /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
     pub(crate) missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
@@ -47,6 +48,8 @@ pub(crate) struct HostHealth {
     pub(crate) stopped_manager: Option<StartObstacle>,
     /// An address that etcd is configured to listen on, and that this host does not have.
     pub(crate) lost_address: Option<IpAddr>,
+    /// An address that etcd only advertises to clients, and that this host does not have.
+    pub(crate) foreign_client_address: Option<IpAddr>,
     /// The configured mount point of etcd's data, if it is not mounted.
     pub(crate) unmounted_disk: Option<PathBuf>,
     /// A directory of etcd's that is on a read-only or failed file system.
@@ -71,12 +74,17 @@ impl HostHealth {
 
     /// Describes the problems with this host's files, with one sentence per problem.
     pub(crate) fn describe_files(&self) -> Vec<String> {
+        let in_the_way = if self.other_installation.is_some() {
+            "Files that are in the way of the saved ones"
+        } else {
+            "Settings without peer URLs, unlike the saved ones"
+        };
         let lists = [
             ("Expired certificates", &self.expired_certificates),
             ("Missing files that are not in any snapshot", &self.missing_files),
             ("Missing files that can be restored from a snapshot", &self.restorable_files),
             ("CA files or tokens that differ from the saved ones", &self.mismatched_ca_files),
-            ("Settings without peer URLs, unlike the saved ones", &self.default_settings),
+            (in_the_way, &self.default_settings),
             ("Missing hostPath volumes of static pods", &self.missing_mounts),
             (
                 "Copies of static pod manifests that the kubelet also runs",
@@ -84,7 +92,15 @@ impl HostHealth {
             ),
         ];
         let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
-        lists.map(|(label, files)| format!("{label}: {}", format_paths(files))).collect()
+        let lists = lists.map(|(label, files)| format!("{label}: {}", format_paths(files)));
+        let address = self.foreign_client_address.map(|address| {
+            format!(
+                "etcd's settings advertise {address} to clients, which is not an address of this \
+                 host. Unless it leads here, change advertise-client-urls, and the clients"
+            )
+        });
+        let other = self.other_installation.iter().map(|other| other.description.clone());
+        other.chain(lists).chain(address).collect()
     }
 
     /// Returns the task that remains if static pods lack their volumes.

@@ -1,12 +1,12 @@
 //! Writes saved files to this host.
 
-use std::fs::DirBuilder;
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 
-use etcdr_repository::{FileContent, HostFile};
-use etcdr_restore_engine::durable::create_dirs;
+use etcdr_repository::{FileContent, HostDirectory, HostFile};
+use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
 
 /// Writes `files` into a new directory that only its owner can access.
@@ -35,9 +35,27 @@ pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
 
     let mut output = OutFile::create(destination).map_err(io::Error::other)?;
     io::Write::write_all(&mut output, bytes)?;
-    match chown(output.current_path(), Some(file.uid), Some(file.gid)) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-        other => other?,
-    }
+    set_owner(&output.current_path(), file.uid, file.gid)?;
     output.set_mode(file.mode).and_then(|()| output.commit()).map_err(io::Error::other)
+}
+
+/// Creates a saved directory with its mode and, when run as root, its owner, unless it exists.
+pub(crate) fn create_directory(directory: &HostDirectory) -> io::Result<()> {
+    match directory.path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        other => return other.map(drop),
+    }
+    // An interrupted run must not leave a directory that etcd's user cannot enter.
+    let temporary = directory.path.with_file_name(".etcdr-directory");
+    create_dirs(&temporary, 0o755)?;
+    set_owner(&temporary, directory.uid, directory.gid)?;
+    fs::set_permissions(&temporary, Permissions::from_mode(directory.mode))?;
+    durable::rename(&temporary, &directory.path)
+}
+
+fn set_owner(path: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    match chown(path, Some(uid), Some(gid)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        other => other,
+    }
 }

@@ -3,6 +3,7 @@
 
 mod first_start;
 mod health;
+mod installation;
 mod relocation;
 mod search;
 mod server;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
-use etcdr_node::{ConnectOptions, ProcessFilter};
+use etcdr_node::{Client, ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::scan::Rows;
@@ -49,6 +50,7 @@ const CAVEAT: &str = "Recovery on k3s is experimental: it is tested with a stand
 const RENEWAL_ADVICE: &str = "The data is intact. The server renews its certificates at a restart:";
 const AGENT_ADVICE: &str =
     "On every agent node, discard the caches of the old cluster: systemctl restart k3s-agent";
+const API_ADDRESSES_KEY: &str = "k3s/apiaddresses";
 /// The time that a diagnosis waits for a server whose etcd already serves.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -84,12 +86,17 @@ pub(super) fn find_member(
     Ok(server.map(member))
 }
 
-fn member(server: Server) -> LocalMember {
-    let Server { unit, settings, commands, .. } = &server;
-    let (etcd, name) = (&unit.settings, commands.distribution);
+fn connect_options(server: &Server) -> ConnectOptions {
     let mut connect = ConnectOptions::new(&server.local_url);
     [connect.cacert, connect.cert, connect.key] = ["server-ca.crt", "client.crt", "client.key"]
         .map(|file| Some(server.path("tls/etcd").join(file)));
+    connect
+}
+
+fn member(server: Server) -> LocalMember {
+    let Server { unit, settings, commands, .. } = &server;
+    let (etcd, name) = (&unit.settings, commands.distribution);
+    let connect = connect_options(&server);
 
     let control = UnitControl::new(unit.clone());
     let tokens = TokenStore {
@@ -340,6 +347,20 @@ impl Platform for K3s {
         let why = "On each agent node that was installed with K3S_URL, within five minutes:";
         let edit = replacement_command(moved.change, "/etc/systemd/system/k3s-agent.service.env");
         let step = instruction_without_host(why, [edit, "systemctl restart k3s-agent".to_owned()]);
-        MoveChecklist { redirections: vec![task], instructions: vec![step], ..Default::default() }
+
+        // Servers without an API server read this key. k3s clears it in a reset, and writes it again.
+        let delete = async {
+            let client = Client::connect(&connect_options(&self.server)).await?;
+            client.writer().delete_range(API_ADDRESSES_KEY, "").await
+        };
+        let failure = delete.await.err();
+        let tasks = failure.map(|error| format!("Delete the key {API_ADDRESSES_KEY}: {error}"));
+        let tasks = Vec::from_iter(tasks);
+        MoveChecklist {
+            redirections: vec![task],
+            instructions: vec![step],
+            tasks,
+            done: Vec::new(),
+        }
     }
 }

@@ -17,7 +17,8 @@ use crate::error::recover::RecoverError;
 use crate::support::wait::EventCallback;
 
 /// The files outside a platform's own that often have the host's address.
-pub(crate) const FILES_WITH_ADDRESS: [&str; 2] = ["/etc/hosts", "/etc/default/kubelet"];
+pub(crate) const FILES_WITH_ADDRESS: [&str; 3] =
+    ["/etc/hosts", "/etc/default/kubelet", "/etc/sysconfig/kubelet"];
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A member that is to run at the address `to`. If that equals `from`, only expired certificates

@@ -1,12 +1,15 @@
 //! Finds the saved host files that apply to this host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use etcdr_repository::{Error as RepositoryError, HostFile, Identities, Repository};
+use etcdr_repository::{
+    Error as RepositoryError, HostArchive, HostDirectory, HostFile, Identities, Repository,
+};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::SavedFiles;
+use super::accounts::{Accounts, translate_owners};
 use super::agent_config;
 use super::detect::saved_member;
 use super::kubeadm::host::{API_SERVER, ETCD, Host};
@@ -16,6 +19,7 @@ use super::observed::record::{Record, is_record};
 use super::pki::{is_authority, is_shared_across_hosts};
 use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
+use super::systemd::search::saved_unit;
 use crate::support::this_host;
 
 /// A host that a new machine can take over.
@@ -35,6 +39,8 @@ pub(crate) struct SavedHostSearch<'a> {
     pub(crate) wanted: Option<&'a str>,
     /// The hosts that the search has passed.
     pub(crate) found: Vec<SavedHost>,
+    /// The directories of the files in each snapshot that the search has read.
+    pub(crate) directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
 }
 
 impl SavedHostSearch<'_> {
@@ -115,10 +121,12 @@ impl SavedFiles {
                 continue;
             }
 
-            match repository.host_files(&manifest, identities).await {
-                Ok(files) if was_saved_during_recovery(&files) => {}
-                Ok(files) => {
+            match repository.host_archive(&manifest, identities).await {
+                Ok(saved) if was_saved_during_recovery(&saved.files) => {}
+                Ok(saved) => {
                     let saver = archive.host.as_deref();
+                    let HostArchive { files, directories, .. } = with_local_owners(saved, saver);
+                    search.directories.insert(id, directories);
                     search.add(id, &files, saver);
                     seen_hosts.insert(saved_by);
                     let mut saved = Self::for_this_host(id, files, &is_this_host);
@@ -216,6 +224,27 @@ impl SavedFiles {
     pub(crate) fn data_dir(&self, host_name: &str, unit: Option<&str>) -> Option<PathBuf> {
         Some(saved_member(&self.files, host_name, unit)?.data_dir)
     }
+}
+
+/// Returns the saved files with this host's IDs for their owners, if a unit runs their etcd. The
+/// user of a container has the same number on every host.
+fn with_local_owners(mut saved: HostArchive, saver: Option<&str>) -> HostArchive {
+    let unit = saved_unit(&saved.files, saver.unwrap_or_default(), None);
+    let Some(unit) = unit.filter(|_| !saved.files.iter().any(is_record)) else { return saved };
+
+    // Earlier versions saved no names, but etcd's own files can only be meant for its user.
+    if let Some(user) = &unit.user {
+        let own_files = unit.files();
+        for file in saved.files.iter().filter(|file| own_files.contains(&file.path)) {
+            for (id, names) in [(file.uid, &mut saved.users), (file.gid, &mut saved.groups)] {
+                if id != 0 {
+                    names.entry(id).or_insert_with(|| user.clone());
+                }
+            }
+        }
+    }
+    translate_owners(&mut saved, &Accounts::users(), &Accounts::groups());
+    saved
 }
 
 /// Compares two host names without their domains.

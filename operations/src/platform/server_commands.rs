@@ -1,9 +1,11 @@
 //! The commands with which an operator resets or rejoins a server of k3s or RKE2.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use etcdr_schemas::message::quote;
 
+use crate::support::instructions::format_abbreviated_list;
 use crate::support::instructions::quote_paths;
 
 /// The settings of one server that its commands depend on.
@@ -98,6 +100,49 @@ impl ServerCommands {
             format!("printf '%s\\n' {server} {token_file} > {drop_in}"),
             format!("mv -T {data} {data}.$(date +%s)"),
             self.start(),
+            // The file would override a rotated token.
+            format!("rm {drop_in}"),
         ]
+    }
+}
+
+/// Returns the advice to install the version that these stored Nodes report, if they report one of
+/// k3s or RKE2.
+pub(crate) fn describe_version<'a>(nodes: impl Iterator<Item = &'a [u8]>) -> Option<String> {
+    let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b".+-".contains(byte);
+    let words = nodes.flat_map(|node| node.split(move |byte| !is_part(byte)));
+    let versions = words.filter_map(|word| {
+        let word = std::str::from_utf8(word).ok()?;
+        let (release, build) = word.get(word.find("v1.")?..)?.split_once('+')?;
+        let distribution = ["k3s", "rke2r"].into_iter().find(|it| build.starts_with(it))?;
+        // In protobuf, the tag of the next field can look like a letter or a digit.
+        let number =
+            build.get(distribution.len()..)?.chars().next().filter(char::is_ascii_digit)?;
+        Some(format!("{release}+{distribution}{number}"))
+    });
+    let versions: Vec<_> = versions.collect::<BTreeSet<_>>().into_iter().collect();
+    let versions = format_abbreviated_list(&versions);
+    (!versions.is_empty())
+        .then(|| format!("The Nodes in the backup ran {versions}. Install that version here"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_read_from_stored_nodes() {
+        for (node, expected) in [
+            (
+                &b"\x32\x17containerd://1.7.1-k3s1:\x0cv1.31.4+k3s1B\x0cv1.31.4+k3s1J"[..],
+                Some("v1.31.4+k3s1"),
+            ),
+            (br#"{"kubeletVersion":"v1.30.1+rke2r2"}"#, Some("v1.30.1+rke2r2")),
+            (b":\x07v1.31.4B", None),
+        ] {
+            let expected = expected
+                .map(|it| format!("The Nodes in the backup ran {it}. Install that version here"));
+            assert_eq!(describe_version([node, node].into_iter()), expected);
+        }
     }
 }

@@ -26,9 +26,11 @@ use super::layout::DATABASE;
 use super::layout::HostLayout;
 use super::member::{LocalMember, connect_with_own_certificate};
 use super::profile::{Phrases, Profile, Runner};
+use super::readdress::first_address;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
+use crate::support::this_host::lacks_address;
 use crate::support::wait::EventCallback;
 
 #[derive(Debug)]
@@ -43,6 +45,9 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
     let urls = settings.client_urls();
     let client_url = urls.first().cloned().unwrap_or_default();
     let endpoint = urls.iter().find(|url| **url == configured.endpoint).unwrap_or(&client_url);
+
+    let loopback = loopback_url(endpoint, &settings.listen_urls());
+    let endpoint = loopback.as_ref().unwrap_or(endpoint);
 
     let connect = connect_with_own_certificate(settings, configured, endpoint);
 
@@ -83,6 +88,15 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
         profile,
         platform: Arc::new(Systemd { unit, control }),
     }
+}
+
+/// Returns the loopback URL of an etcd that listens on all addresses, if its `advertised` URL has
+/// an address that this host lacks. A certificate may not be valid for that URL, so TLS rules it out.
+fn loopback_url(advertised: &str, listen_urls: &[String]) -> Option<String> {
+    first_address(advertised).filter(|address| lacks_address(*address))?;
+    let (_, port) = advertised.rsplit_once(':')?;
+    let is_open = listen_urls.contains(&format!("http://0.0.0.0:{port}"));
+    is_open.then(|| format!("http://127.0.0.1:{port}"))
 }
 
 #[async_trait]

@@ -13,6 +13,7 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{RecoverCause, RecoverReport, Unevaluated};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
+use crate::error::recover::wrap_error_after_changes;
 use crate::platform::agent_config;
 
 pub use crate::Error;
@@ -69,7 +70,7 @@ pub use verdict::{Situation, Verdict};
 use assessment::{Assessment, assess};
 use decision::{Case, Decision, OLD_CLUSTER_RUNS, Refusal, decide};
 use execute::RecoveryRun;
-use plan::{RecoveryPlan, plan_recovery};
+use plan::{RecoveryPlan, RecoveryTask, plan_recovery};
 use preflight::{Checks, run_preflight_checks};
 use request::RecoveryRequest;
 
@@ -123,6 +124,27 @@ async fn run_request(
     let settings = context.settings.with_shared_downloads();
     let context = &context.with_settings(&settings);
 
+    let (mut first, assessment, has_set_aside) = Box::pin(run_once(request, context)).await?;
+    if !has_set_aside {
+        return Ok((first, assessment));
+    }
+    // `--restore` has confirmed only the setting aside, so the rest must be undisputed.
+    let rest = request.clone().forced(false);
+    let (mut second, ..) =
+        Box::pin(run_once(&rest, context)).await.map_err(wrap_error_after_changes)?;
+    if !second.outcome.is_executed {
+        first.outcome.code = ExitCode::NotCovered;
+        return Ok((first, assessment));
+    }
+    second.outcome.report.steps.splice(..0, first.outcome.report.steps);
+    Ok((second, assessment))
+}
+
+/// Runs the pipeline once. Also returns `true` if it has only set another installation aside.
+async fn run_once(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+) -> Result<(Conclusion, Assessment, bool), Error> {
     let (facts, recovery) = &Box::pin(probe::gather_facts(request, context)).await?;
     let assessment = assess(facts);
     let request = &RecoveryRequest {
@@ -157,7 +179,8 @@ async fn run_request(
             report_preview(case, context, (&plan, checks), &decision).await?
         }
     };
-    Ok((conclusion, assessment))
+    let has_set_aside = conclusion.outcome.is_executed && plan.task == RecoveryTask::SetAside;
+    Ok((conclusion, assessment, has_set_aside))
 }
 
 /// Prints the findings and the conditions of an execution, before its first step.

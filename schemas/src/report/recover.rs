@@ -32,6 +32,8 @@ pub struct RecoverReport {
     ///
     /// - The host runs an API server whose etcd is on other hosts: `etcd_elsewhere`.
     ///
+    /// - The host has the copy that `--rehearsal` has restored: `rehearsal`.
+    ///
     /// A cluster that serves after a reset is `empty_cluster`, and one that serves after a rollback
     /// or fork is `behind`, even if its revision has overtaken the backups.
     #[serde(default)]

@@ -351,7 +351,7 @@ impl ClusterKeyRotation<'_> {
         id: &SnapshotId,
     ) -> Result<Option<FilesArchive>, RepositoryError> {
         let RotateRequest { repository, identities, recipients, .. } = *self.request;
-        let files = match repository.host_files(old, identities).await {
+        let saved = match repository.host_archive(old, identities).await {
             // Corrupt host files must not leave the snapshot data encrypted to a key that may be
             // compromised.
             Err(error @ RepositoryError::Damaged { .. }) => {
@@ -359,16 +359,16 @@ impl ClusterKeyRotation<'_> {
                     %error,
                     "the snapshot's host files are corrupt; re-encrypting the snapshot without them"
                 );
-                Vec::new()
+                return Ok(None);
             }
-            files => files?,
+            saved => saved?,
         };
-        if files.is_empty() {
+        if saved.files.is_empty() {
             return Ok(None);
         }
 
         let FilesArchive { key, size, sha256, .. } =
-            repository.store_host_files(self.cluster, id, files, recipients).await?;
+            repository.store_host_archive(self.cluster, id, saved, recipients).await?;
         Ok(old.files.clone().map(|old| FilesArchive { key, size, sha256, ..old }))
     }
 

@@ -1,20 +1,15 @@
 //! Examines the files of a server, and explains its own reasons not to start.
 
-use std::fs;
-use std::path::PathBuf;
-
 use chrono::{DateTime, Utc};
 
-use super::server::{GENERATED_CONFIG, NAME_FILE, NODE_PASSWORD, SQLITE_FILE, Server};
+use super::installation;
+use super::server::{NAME_FILE, Server};
 use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::server_token::TokenStore;
 use crate::platform::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
 use crate::support::instructions::quote_paths;
 
-/// What a server creates at its first start without etcd.
-const SQLITE_STATE: [&str; 6] =
-    ["token", "tls", "cred", "db/state.db-wal", "db/state.db-shm", SQLITE_FILE];
 /// The file in which a member records that it was removed.
 pub(super) const TOMBSTONE: &str = "db/etcd/tombstone";
 
@@ -34,27 +29,10 @@ pub(super) fn examine_files(
     if server.has_wal() && is_expired(&certificate, now) {
         health.expired_certificates.push(certificate);
     }
-    health.has_sqlite_data = server.uses_sqlite();
-    health.default_settings = default_installation(server, saved);
-}
 
-/// Returns the files of a default installation that are in the way of the cluster's own.
-fn default_installation(server: &Server, saved: Option<&SavedFiles>) -> Vec<PathBuf> {
-    let mut paths = Vec::new();
-    let has_run_etcd = server.has_wal() || server.path(GENERATED_CONFIG).exists();
-    let is_clustered =
-        server.settings.is_enabled("cluster-init") || server.settings.get("server").is_some();
-    if !has_run_etcd && (!is_clustered || server.uses_sqlite()) {
-        paths.extend(server.unit.definition_files.iter().cloned().chain([NODE_PASSWORD.into()]));
-        paths.retain(|path| {
-            let versions = saved.and_then(|saved| saved.content(path)).zip(fs::read(path).ok());
-            versions.is_some_and(|(saved, current)| saved != current)
-        });
-    }
-    if server.uses_sqlite() {
-        paths.extend(SQLITE_STATE.iter().map(|name| server.path(name)).filter(|it| it.exists()));
-    }
-    paths
+    let other = installation::find(server, saved);
+    health.default_settings = other.iter().flat_map(|other| other.paths.clone()).collect();
+    health.other_installation = other;
 }
 
 /// Returns the reason why the server cannot run a restored or a new member.
@@ -62,7 +40,7 @@ pub(super) fn find_problem(server: &Server, health: &HostHealth) -> Option<Strin
     let problem = if let Some(point) = &health.unmounted_disk {
         &format!("{} is not mounted", point.display())
     } else if !health.default_settings.is_empty() {
-        "it is a default installation. `etcdr recover` prints how to set that aside"
+        "it is another installation. `etcdr recover` prints how to set that aside"
     } else if server.settings.is_enabled("cluster-reset") {
         "it sets cluster-reset, which would split the cluster"
     } else if !server.unit.settings.has_peer_urls() {
@@ -80,7 +58,8 @@ pub(super) fn explain(status: &mut ServiceStatus, server: &Server, tokens: &Toke
             *advice = "Install the version that this server ran, and do not start it. To check:";
         }
     }
-    if status.pid.is_none() && server.path(TOMBSTONE).exists() {
+    // A server keeps running after its member has been removed.
+    if server.path(TOMBSTONE).exists() {
         let reason = "the member was removed from its cluster, and has left a tombstone";
         status.process = ProcessState::Failed(reason.to_owned());
     }

@@ -3,7 +3,7 @@
 use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
-use super::server::{GENERATED_CONFIG, Server};
+use super::server::{GENERATED_CONFIG, NODE_ID, Server};
 use crate::platform::readdress::contains_address;
 use crate::platform::relocation::{FileChanges, Move, MoveObstacle, overlay, text_of};
 use crate::support::instructions::quote_paths;
@@ -46,8 +46,13 @@ pub(super) fn plan_move(server: &Server, planned: &Move<'_>) -> Result<FileChang
     let mut added = String::new();
     if planned.is_new_machine && is_unset("node-name") {
         let node = planned.name.rsplit_once('-').map_or(planned.name, |(node, _)| node);
-        added += &format!("node-name: {}\nwith-node-id: false\n", Value::from(node));
-        changes.node_name = Some(node.to_owned());
+        // The member's name may or may not have the Node's suffix.
+        let id =
+            planned.read(NODE_ID.as_ref())?.filter(|_| server.settings.is_enabled("with-node-id"));
+        let suffix = id.map(|file| format!("-{}", text_of(&file).trim())).unwrap_or_default();
+        let node = format!("{}{suffix}", node.strip_suffix(&suffix).unwrap_or(node));
+        added += &format!("node-name: {}\nwith-node-id: false\n", Value::from(node.as_str()));
+        changes.node_name = Some(node);
     }
     if from != to && is_unset("node-ip") && default_address() != Some(to) {
         added += &format!("node-ip: \"{to}\"\n");

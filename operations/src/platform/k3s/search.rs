@@ -2,6 +2,7 @@
 
 use etcdr_repository::HostFile;
 
+use super::installation::has_other_authorities;
 use super::server::Server;
 use crate::platform::SavedFiles;
 use crate::platform::systemd::units::{UnitFiles, UnitProblem, UnitSearch};
@@ -75,6 +76,7 @@ pub(super) fn find_restored(
         && let Ok(Some(current)) = find_server(search, &on_disk)
         && let Ok(Some(earlier)) = find_server(search, &UnitFiles::saved(host_name, &saved.files))
         && current.has_wal()
+        && !has_other_authorities(&current, saved)
     {
         saved.files.retain(|file| !earlier.is_defined_by(file) || staged.contains(file));
     }

@@ -20,6 +20,8 @@ pub(super) const NAME_FILE: &str = "db/etcd/name";
 pub(super) const GENERATED_CONFIG: &str = "db/etcd/config";
 pub(super) const SQLITE_FILE: &str = "db/state.db";
 pub(super) const NODE_PASSWORD: &str = "/etc/rancher/node/password";
+/// The suffix that `with-node-id` adds to the Node's name.
+pub(super) const NODE_ID: &str = "/etc/rancher/node/id";
 /// The generated settings that remain true. A reset leaves `force-new-cluster` among the others.
 const LASTING_SETTINGS: [&str; 3] = ["listen-metrics-urls", "quota-backend-bytes", "wal-dir"];
 
@@ -104,7 +106,7 @@ impl Server {
         self.settings.is_enabled("disable-etcd").then_some("it sets disable-etcd")
     }
 
-    /// Returns the paths that a replacement machine needs. The chart lists the same ones.
+    /// Returns the paths that a replacement machine needs. The chart lists those that always exist.
     pub(super) fn host_files(&self) -> Vec<PathBuf> {
         let directory = Path::new("/etc/rancher").join(self.commands.distribution);
         let mut others = vec![self.commands.config_file.clone(), self.commands.drop_in_dir()];
@@ -115,7 +117,7 @@ impl Server {
 
         let own = ["token", "tls", "cred", NAME_FILE, GENERATED_CONFIG].map(|name| self.path(name));
         let mut paths = Vec::from(own);
-        paths.extend([directory, NODE_PASSWORD.into()]);
+        paths.extend([directory, NODE_PASSWORD.into(), NODE_ID.into()]);
         paths.extend(self.unit.definition_files.first().cloned());
         paths.extend(others);
         paths

@@ -11,7 +11,7 @@ use crate::support::go_yaml;
 use crate::support::process_settings::is_true;
 
 /// The variables that a recovery depends on, without their prefix, each with its setting.
-const VARIABLES: [(&str, &str); 10] = [
+const VARIABLES: [(&str, &str); 11] = [
     ("TOKEN", "token"),
     ("TOKEN_FILE", "token-file"),
     ("URL", "server"),
@@ -21,6 +21,7 @@ const VARIABLES: [(&str, &str); 10] = [
     ("NODE_NAME", "node-name"),
     ("DATASTORE_ENDPOINT", "datastore-endpoint"),
     ("KUBECONFIG_OUTPUT", "write-kubeconfig"),
+    ("SUPERVISOR_PORT", "supervisor-port"),
     ("CONFIG_FILE", "config"),
 ];
 const SHORT_FLAGS: [(&str, &str); 6] = [

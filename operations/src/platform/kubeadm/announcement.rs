@@ -1,18 +1,24 @@
 //! Gives the cluster the new address of a control-plane host, through that host's own API server.
 
+use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_node::CertificateScope;
 use etcdr_repository::BoxError;
 use etcdr_schemas::report::RecoverInstruction;
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::api_server::ApiServerClient;
 use crate::platform::kubeadm::host::Host;
-use crate::platform::readdress::{contains_address, replace_addresses, replacement_command};
+use crate::platform::readdress::{
+    AddressChange, contains_address, first_address, replace_addresses, replacement_command,
+};
 use crate::platform::relocation::{MoveChecklist, Moved};
-use crate::support::wait::PollTimer;
+use crate::support::wait::{Event, PollTimer};
 
 /// The ConfigMaps that name the API server, as their namespace, their name and their key.
 const CONFIG_MAPS: [[&str; 3]; 3] = [
@@ -30,8 +36,9 @@ const SEARCHED_RESOURCES: [(&str, &str); 6] = [
     ("/apis/apps/v1", "statefulsets"),
 ];
 const MAX_LISTED_OBJECTS: usize = 500;
-/// The number of workers up to which each gets an instruction of its own.
-const MAX_NAMED_WORKERS: usize = 10;
+const KUBE_PROXY_LABEL: &str = "k8s-app=kube-proxy";
+/// The number of Nodes up to which each gets an instruction of its own.
+const MAX_NAMED_NODES: usize = 10;
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Announcement<'a> {
@@ -48,8 +55,8 @@ pub(super) async fn announce(
     let (old, new) = moved.change;
     let by_hand = |error: BoxError| {
         format!(
-            "Replace {old} with {new} in the ConfigMaps cluster-info and kube-proxy and in each \
-         worker's kubelet.conf, because etcdr could not finish that: {error}"
+            "Replace {old} with {new} in the ConfigMaps cluster-info and kube-proxy and in the \
+             kubelet.conf of each other Node, because etcdr could not finish that: {error}"
         )
     };
     let mut checklist = MoveChecklist::default();
@@ -62,8 +69,12 @@ pub(super) async fn announce(
     };
 
     let mut announcement = Announcement { api_server, moved, checklist };
-    if let Err(error) = announcement.update_endpoint().await {
+    if let Err(error) = announcement.update_endpoint(&host.name).await {
         announcement.checklist.redirections.push(by_hand(error));
+    }
+    // The kubelet may reach this API server only once the endpoint leads here.
+    for task in &announcement.checklist.redirections {
+        (moved.on_event)(Event::Info(task));
     }
     announcement.wait_for_lease(&host.name).await;
     announcement.list_old_address().await;
@@ -75,80 +86,124 @@ pub(super) async fn announce(
     announcement.checklist
 }
 
+/// Replaces an endpoint that restored ConfigMaps have from before an earlier move. `moved_from` is
+/// the address of a move that is still to be announced. Returns what was done, in a sentence.
+pub(super) async fn replace_former_endpoint(
+    host: &Host,
+    api_server: &ApiServerClient,
+    moved_from: Option<IpAddr>,
+) -> Result<Option<String>, BoxError> {
+    let Some(pod) = &host.api_server else { return Ok(None) };
+    let Some(certificate) = pod.host_path_from_flag("tls-cert-file") else { return Ok(None) };
+    let names = CertificateScope::from_pem(&fs::read(certificate)?).map(|scope| scope.names);
+    let own = pod.flag("advertise-address").and_then(first_address);
+
+    let [cluster_info, ..] = CONFIG_MAPS;
+    let kubeconfig = read_config_map(api_server, cluster_info).await?;
+    let former = names.and_then(|names| find_former_endpoint(&kubeconfig, &names));
+    let Some((old, new)) = former.zip(own).filter(|(old, _)| Some(*old) != moved_from) else {
+        return Ok(None);
+    };
+    // cluster-info comes last, so that an interrupted run finds the old address again.
+    let mut done = Vec::new();
+    for config_map in CONFIG_MAPS.into_iter().rev() {
+        update_config_map(api_server, config_map, (old, new), &mut done).await?;
+    }
+    Ok(Some(format!("Replaced the former address {old} with {new}: {}", done.join(", "))))
+}
+
+/// Returns the address of a kubeconfig's server, if no client could use it for an API server whose
+/// certificate has these `names`. Every API server's certificate has the current endpoint.
+fn find_former_endpoint(kubeconfig: &str, names: &[String]) -> Option<IpAddr> {
+    let server = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server:"))?;
+    first_address(server).filter(|address| !names.contains(&address.to_string()))
+}
+
+/// Returns the value of a ConfigMap's key, which is empty if either does not exist.
+async fn read_config_map(
+    api_server: &ApiServerClient,
+    [namespace, name, key]: [&str; 3],
+) -> Result<String, BoxError> {
+    let path =
+        format!("/api/v1/namespaces/{namespace}/configmaps?fieldSelector=metadata.name={name}");
+    let list: Value = serde_json::from_slice(&api_server.get(&path).await?)?;
+    Ok(list["items"][0]["data"][key].as_str().unwrap_or_default().to_owned())
+}
+
+/// Replaces an address in a ConfigMap, and adds what it did to `done`. Returns `true` if the
+/// ConfigMap has the new address, which an interrupted run may have put there.
+async fn update_config_map(
+    api_server: &ApiServerClient,
+    config_map @ [namespace, name, key]: [&str; 3],
+    change: AddressChange,
+    done: &mut Vec<String>,
+) -> Result<bool, BoxError> {
+    let text = read_config_map(api_server, config_map).await?;
+    let updated = replace_addresses(&text, &[change]);
+    if updated != text {
+        let path = format!("/api/v1/namespaces/{namespace}/configmaps/{name}");
+        api_server.patch(&path, &json!({"data": {key: updated}})).await?;
+        done.push(format!("updated the ConfigMap {name}"));
+    }
+
+    let has_new_address = contains_address(&updated, change.1);
+    if has_new_address && name == "kube-proxy" {
+        // A rolling update would wait for the pod of any Node that is not ready.
+        let path = format!("/api/v1/namespaces/{namespace}/pods?labelSelector={KUBE_PROXY_LABEL}");
+        api_server.send(Method::DELETE, &path, None).await?;
+        done.push("deleted the pods of kube-proxy".to_owned());
+    }
+    Ok(has_new_address)
+}
+
 impl Announcement<'_> {
     async fn get(&self, path: &str) -> Result<Value, BoxError> {
         Ok(serde_json::from_slice(&self.api_server.get(path).await?)?)
     }
 
-    /// Returns the object `name` of a collection, or null if there is none.
-    async fn find(&self, collection: &str, name: &str) -> Result<Value, BoxError> {
-        let list = self.get(&format!("{collection}?fieldSelector=metadata.name={name}")).await?;
-        Ok(list["items"][0].clone())
-    }
-
     /// Updates the ConfigMaps that have the old address, and says what else must follow.
-    async fn update_endpoint(&mut self) -> Result<(), BoxError> {
-        let (old, new) = self.moved.change;
+    async fn update_endpoint(&mut self, own_node: &str) -> Result<(), BoxError> {
+        let change @ (old, new) = self.moved.change;
         let mut is_endpoint = false;
-        for [namespace, name, key] in CONFIG_MAPS {
-            let collection = format!("/api/v1/namespaces/{namespace}/configmaps");
-            let object = self.find(&collection, name).await?;
-            let text = object["data"][key].as_str().unwrap_or_default();
-            let updated = replace_addresses(text, &[(old, new)]);
-            if updated != text {
-                let patch = json!({"data": {key: updated}});
-                self.api_server.patch(&format!("{collection}/{name}"), &patch).await?;
-                self.checklist.done.push(format!("updated the ConfigMap {name}"));
-            }
-            // An interrupted run may have made the change.
-            match name {
-                "cluster-info" => is_endpoint = contains_address(&updated, new),
-                "kube-proxy" if contains_address(&updated, new) => {
-                    self.restart_kube_proxy().await?;
-                }
-                _ => {}
-            }
+        for config_map @ [_, name, _] in CONFIG_MAPS {
+            let done = &mut self.checklist.done;
+            let is_used = update_config_map(&self.api_server, config_map, change, done).await?;
+            is_endpoint |= is_used && name == "cluster-info";
         }
 
         if is_endpoint {
-            return self.instruct_workers().await;
+            return self.instruct_other_nodes(own_node).await;
         }
         self.checklist.redirections.push(format!(
             "Point the DNS name or the load balancer of the control-plane endpoint to {new} \
              instead of {old}, within five minutes, or Kubernetes evicts the workers' pods"
         ));
+        self.checklist.tasks.push(format!(
+            "If the endpoint's name is in /etc/hosts, change it on every Node. Pods have a copy of \
+             that file, so then run: kubectl -n kube-system delete pods -l {KUBE_PROXY_LABEL}"
+        ));
         Ok(())
     }
 
-    async fn restart_kube_proxy(&self) -> Result<(), BoxError> {
-        let collection = "/apis/apps/v1/namespaces/kube-system/daemonsets";
-        if self.find(collection, "kube-proxy").await?.is_null() {
-            return Ok(());
-        }
-        let annotations = json!({"kubectl.kubernetes.io/restartedAt": self.moved.since});
-        let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-        self.api_server.patch(&format!("{collection}/kube-proxy"), &patch).await
-    }
-
-    async fn instruct_workers(&mut self) -> Result<(), BoxError> {
+    /// Before kubeadm 1.33, the kubelets of control-plane hosts use the endpoint as workers do. The
+    /// command changes nothing in a file that has another address.
+    async fn instruct_other_nodes(&mut self, own_node: &str) -> Result<(), BoxError> {
         let change = self.moved.change;
-        let selector = "labelSelector=!node-role.kubernetes.io/control-plane";
-        let nodes =
-            self.get(&format!("/api/v1/nodes?{selector}&limit={MAX_LISTED_OBJECTS}")).await?;
-        let names: Vec<_> =
-            items(&nodes).filter_map(|it| it["metadata"]["name"].as_str()).collect();
+        let nodes = self.get(&format!("/api/v1/nodes?limit={MAX_LISTED_OBJECTS}")).await?;
+        let names = items(&nodes).filter_map(|it| it["metadata"]["name"].as_str());
+        let names: Vec<_> = names.filter(|name| *name != own_node).collect();
         let instruction = |host: Option<&str>| RecoverInstruction {
             host: host.map(str::to_owned),
             why: format!(
                 "Give {} the new address within five minutes, or Kubernetes evicts its pods:",
-                host.unwrap_or("each worker")
+                host.unwrap_or("each worker and each other control-plane host")
             ),
             commands: vec![
                 replacement_command(change, "/etc/kubernetes/kubelet.conf"),
                 "systemctl restart kubelet".to_owned(),
             ],
         };
-        if names.len() <= MAX_NAMED_WORKERS {
+        if names.len() <= MAX_NAMED_NODES {
             self.checklist.instructions.extend(names.into_iter().map(Some).map(instruction));
         } else {
             self.checklist.instructions.push(instruction(None));
@@ -214,4 +269,27 @@ impl Announcement<'_> {
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list["items"].as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_is_former_only_if_the_certificate_lacks_its_address() {
+        let names = ["api.example", "10.0.0.2", "10.0.0.100", "fd00::2"].map(str::to_owned);
+        for (server, expected) in [
+            ("https://10.0.0.1:6443", Some("10.0.0.1")),
+            ("https://[fd00::1]:6443", Some("fd00::1")),
+            ("https://10.0.0.2:6443", None),
+            ("https://[fd00::2]:6443", None),
+            ("https://10.0.0.100:443", None),
+            ("https://other.example:6443", None),
+            ("", None),
+        ] {
+            let kubeconfig = format!("clusters:\n- cluster:\n    server: {server}\n");
+            let found = find_former_endpoint(&kubeconfig, &names).map(|it| it.to_string());
+            assert_eq!(found.as_deref(), expected, "{server}");
+        }
+    }
 }

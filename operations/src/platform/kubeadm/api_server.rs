@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::BoxError;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Certificate, Client, Identity, StatusCode, Url};
+use reqwest::{Certificate, Client, Identity, Method, StatusCode, Url};
 use serde_json::Value;
 
 use crate::platform::kubeadm::host::Host;
@@ -33,12 +33,27 @@ impl ApiServerClient {
     /// `admin.conf` is preferred. The certificate that the API server uses for kubelets is the last
     /// resort, because newer Kubernetes versions give it few permissions.
     pub(crate) fn new(host: &Host, kubernetes_dir: &Path) -> Result<Self, BoxError> {
-        let (url, ca_file) = host.api_url().ok_or("its manifest has no --client-ca-file")?;
-        let ca_certificates = Certificate::from_pem_bundle(&read_credential_file(&ca_file)?)?;
-
         let kubeconfigs = ["admin.conf", "super-admin.conf"].map(|name| kubernetes_dir.join(name));
         let from_kubeconfigs = kubeconfigs.iter().filter_map(|path| kubeconfig_identity(path));
         let identities = from_kubeconfigs.chain(kubelet_client_identity(host));
+        let client = Self::with_identities(host, identities)?;
+        if client.http_clients.is_empty() {
+            return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
+        }
+        Ok(client)
+    }
+
+    /// Creates a client that has only the certificate which the API server uses for kubelets.
+    pub(super) fn as_kubelet_client(host: &Host) -> Result<Self, BoxError> {
+        Self::with_identities(host, kubelet_client_identity(host))
+    }
+
+    fn with_identities(
+        host: &Host,
+        identities: impl IntoIterator<Item = Vec<u8>>,
+    ) -> Result<Self, BoxError> {
+        let (url, ca_file) = host.api_url().ok_or("its manifest has no --client-ca-file")?;
+        let ca_certificates = Certificate::from_pem_bundle(&read_credential_file(&ca_file)?)?;
 
         let mut clients = Vec::new();
         for pem in identities {
@@ -46,10 +61,6 @@ impl ApiServerClient {
             let builder = Client::builder().no_proxy().timeout(REQUEST_TIMEOUT);
             let builder = builder.identity(identity).tls_certs_only(ca_certificates.clone());
             clients.push(builder.build()?);
-        }
-
-        if clients.is_empty() {
-            return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
         }
         Ok(Self { url, http_clients: clients })
     }
@@ -69,28 +80,33 @@ impl ApiServerClient {
 
     /// Sends a GET request and returns the response body.
     pub(crate) async fn get(&self, path: &str) -> Result<Vec<u8>, BoxError> {
-        self.send(path, None).await
+        self.send(Method::GET, path, None).await
     }
 
     /// Applies a JSON merge patch to an object.
     pub(crate) async fn patch(&self, path: &str, patch: &Value) -> Result<(), BoxError> {
-        self.send(path, Some(patch)).await.map(drop)
+        self.send(Method::PATCH, path, Some(patch)).await.map(drop)
     }
 
     /// Sends a request. If the API server rejects a client certificate, retries with the next one.
-    async fn send(&self, path: &str, patch: Option<&Value>) -> Result<Vec<u8>, BoxError> {
+    pub(super) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        object: Option<&Value>,
+    ) -> Result<Vec<u8>, BoxError> {
         let mut last_error = BoxError::from("no client certificate");
-        let method = if patch.is_some() { "PATCH" } else { "GET" };
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
 
         for client in &self.http_clients {
-            let url = format!("{}{path}", self.url);
-            let request = match patch {
-                Some(patch) => client
-                    .patch(url)
-                    .header(CONTENT_TYPE, "application/merge-patch+json")
-                    .body(patch.to_string()),
-                None => client.get(url),
-            };
+            let mut request = client.request(method.clone(), format!("{}{path}", self.url));
+            if let Some(object) = object {
+                request = request.header(CONTENT_TYPE, content_type).body(object.to_string());
+            }
             let mut response = request.send().await.map_err(|error| root_cause(&error))?;
             let status = response.status();
             last_error = format!("{method} {path} returned {status}").into();

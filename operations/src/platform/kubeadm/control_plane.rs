@@ -4,7 +4,10 @@ use std::path::Path;
 
 use etcdr_schemas::manifest::Member;
 use futures_util::future::join_all;
+use reqwest::Method;
+use serde_json::{Value, json};
 
+use super::announcement::replace_former_endpoint;
 use super::api_server::ApiServerClient;
 use super::checklist;
 use super::components::{self, ComponentRestarts};
@@ -56,10 +59,36 @@ pub(super) async fn start(
                  role, run: kubeadm init phase mark-control-plane"
         )),
     }
+    if recovered.reissued.iter().any(|path| path.ends_with("apiserver-kubelet-client.crt")) {
+        tasks.extend(check_access_to_kubelets(host).await);
+    }
     if recovered.is_kubernetes_restore {
+        match replace_former_endpoint(host, &api_server, recovered.moved_from).await {
+            Ok(replaced) => replaced.into_iter().for_each(|sentence| steps.record(sentence)),
+            Err(error) => tasks.push(format!(
+                "Check that the ConfigMaps cluster-info and kube-proxy have the current endpoint, \
+                 because etcdr could not: {error}"
+            )),
+        }
         tasks.extend(checklist::run(host, &api_server).await);
     }
     Ok(tasks)
+}
+
+/// Returns the task that lets the API server reach the kubelets, if it is denied that. Since May
+/// 2026, kubeadm issues its certificate without the group that an older cluster authorizes.
+async fn check_access_to_kubelets(host: &Host) -> Option<String> {
+    let access = json!({"verb": "get", "resource": "nodes", "subresource": "proxy"});
+    let review = json!({"spec": {"resourceAttributes": access}});
+    let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+    let client = ApiServerClient::as_kubelet_client(host).ok()?;
+    let answer = client.send(Method::POST, path, Some(&review)).await.ok()?;
+    let answer: Value = serde_json::from_slice(&answer).ok()?;
+
+    let task = "The API server's new certificate has no access to the kubelets, so `kubectl logs` \
+        fails. Run: kubectl create clusterrolebinding apiserver-kubelet-client --clusterrole \
+        system:kubelet-api-admin --user kube-apiserver-kubelet-client";
+    (answer["status"]["allowed"] == false).then(|| task.to_owned())
 }
 
 /// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.

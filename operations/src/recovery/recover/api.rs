@@ -71,6 +71,7 @@ pub struct Request {
 /// Further options, most of them for a host whose etcd runs as a systemd unit.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub struct Options {
     /// The unit that runs etcd, or `None` to detect it.
     pub unit: Option<String>,
@@ -90,6 +91,8 @@ pub struct Options {
     pub address: Option<IpAddr>,
     /// The new addresses of other members, by name.
     pub peer_addresses: BTreeMap<String, IpAddr>,
+    /// `true` to restore a copy that runs only etcd and the API server (`--rehearsal`).
+    pub rehearsal: bool,
 }
 
 fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
@@ -111,6 +114,7 @@ fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
         move_from: options.move_from,
         address: options.address,
         peer_addresses: options.peer_addresses,
+        rehearsal: options.rehearsal,
         left_behind: options.left_behind.0,
         manual_stop: None,
     }

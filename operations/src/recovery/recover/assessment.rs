@@ -3,6 +3,7 @@
 pub(super) mod faults;
 pub(super) mod start;
 
+use etcdr_node::TlsFault;
 use etcdr_schemas::lineage::{BreakKind, relate};
 
 use self::faults::{Fault, find_fault};
@@ -63,6 +64,8 @@ pub(crate) enum Problem {
     // The host itself needs attention.
     /// It runs an API server, whose etcd is on other hosts.
     EtcdElsewhere,
+    /// It has the copy that a rehearsal has restored.
+    Rehearsal,
     NoSavedFiles,
     FilesLost,
     FilesMissing,
@@ -109,6 +112,7 @@ impl Problem {
             | Self::Behind
             | Self::OtherCluster
             | Self::EtcdElsewhere
+            | Self::Rehearsal
             | Self::NoSavedFiles
             | Self::FilesLost
             | Self::FilesMissing
@@ -164,7 +168,9 @@ pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {
 /// Returns a finding that is more specific than the state of the `cluster`, or else that state.
 fn specify(facts: &RecoveryFacts, cluster: Problem) -> Problem {
     let is_etcd_healthy = matches!(cluster, Problem::Healthy | Problem::ObjectsDeleted);
-    if !facts.host_health.default_settings.is_empty() {
+    if cluster == Problem::Rehearsal {
+        cluster
+    } else if !facts.host_health.default_settings.is_empty() {
         Problem::SettingsDiffer
     } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
         Problem::AddressChanged
@@ -219,6 +225,7 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
     let problems = [
+        (facts.is_rehearsal() && !facts.is_rehearsing(), Problem::Rehearsal),
         (facts.external_etcd.is_some(), Problem::EtcdElsewhere),
         (facts.member.is_none() && has_only_shared_files, Problem::NoSavedFiles),
         (health.lacks_shared_file(), Problem::FilesMissing),
@@ -279,7 +286,10 @@ pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
         MemberState::Serving(status) => {
             facts.lacks_backed_up_data(&peer.state) || facts.is_excluded_by(status)
         }
-        MemberState::Unqueryable(_) => false,
+        // Every server that has the cluster's token also has its CAs.
+        MemberState::Unqueryable(reason) => {
+            facts.tokens().is_some() && reason.contains(&TlsFault::UnknownIssuer.to_string())
+        }
         MemberState::NoQuorum(_)
         | MemberState::NotReady
         | MemberState::ConnectionRefused

@@ -49,7 +49,7 @@ pub(super) async fn find_backup_choices(
         let serving = facts.own_member_state.status_if_serving();
         serving.is_some_and(|own| Some(own.cluster_id) != facts.backups.cluster_id)
     };
-    if !has_backups || !may_lack_snapshot {
+    if !has_backups || !may_lack_snapshot || facts.is_rehearsal() {
         return Vec::new();
     }
 

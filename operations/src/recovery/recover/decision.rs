@@ -198,11 +198,17 @@ impl Case<'_> {
         let is_requested = detour.is_none();
         let steps = detour.unwrap_or(steps);
 
+        let offer = self.offer_rehearsal();
         if let Some(proposal) = &facts.proposal {
-            return Decision::Choose(self.propose_move(proposal, steps));
+            let steps = self.propose_move(proposal, steps);
+            return Decision::Choose(steps.into_iter().chain(offer).collect());
         }
+        let steps: Vec<_> = steps.into_iter().chain(offer).collect();
         match plan.objection {
             Some(TaskObjection::WrongRemedy) if problem == Problem::Healthy => {
+                if facts.are_backups_from_clone {
+                    return Decision::Choose(self.choose_between_copies());
+                }
                 Decision::NothingToDo(steps)
             }
             Some(TaskObjection::WrongRemedy) => Decision::Type { steps, is_requested: false },

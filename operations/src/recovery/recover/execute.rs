@@ -4,6 +4,7 @@ mod control_plane;
 pub(super) mod join;
 mod journaled;
 mod new_journal;
+mod rehearsal;
 mod rejoin;
 mod relocation;
 mod restore;
@@ -39,6 +40,9 @@ use super::step::{Place, Step};
 use crate::Error;
 use crate::archive::BuiltMoment;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
+use crate::platform::host_file::create_directory;
+use crate::platform::installation::SetAside;
+use crate::platform::layout::host_file_error;
 use crate::platform::member::LocalMember;
 use crate::platform::server_token::Token;
 use crate::snapshots::resolve::Source;
@@ -190,12 +194,25 @@ impl<'a> RecoveryRun<'a> {
         // Only a host with a known member gets the stages that need one.
         let host = facts.member.as_ref().ok_or(RecoverError::NoSource);
         match stage {
-            Stage::PrepareMove => self.prepare_move(host?).await,
+            Stage::PrepareMove => {
+                let prepared = self.prepare_move(host?).await?;
+                self.create_saved_directories().map(|()| prepared)
+            }
             Stage::SaveCurrentData => Ok(self.save_current_data().await),
             Stage::ReclaimSpace => {
                 let (connect, _credentials) = connect_options(context, facts)?;
                 reclaim_space(context, facts, connect, &self.steps).await?;
                 Ok(Done::default().running())
+            }
+            Stage::SetAside => {
+                let other = facts.removable_installation().ok_or(RecoverError::NoSource)?;
+                let earlier = facts.installation_to_put_back();
+                let done = Done::with(SetAside::run(other, earlier, (context.clock)()).await?);
+                Ok(done.and(self.check_again()))
+            }
+            Stage::PutBack => {
+                let record = facts.installation_to_put_back().ok_or(Error::NothingToUndo)?;
+                Ok(Done::with(record.put_back((context.clock)()).await?))
             }
             Stage::RestoreFiles => self.restore_host_files().await,
             Stage::StartOnRestoredFiles => self.start_on_restored_files(host?).await,
@@ -273,6 +290,7 @@ impl<'a> RecoveryRun<'a> {
                 saved.files.iter().filter(|it| health.restorable_files.contains(&it.path));
             host.platform.hold_for_files(&missing.collect::<Vec<_>>()).await?;
         }
+        self.create_saved_directories()?;
         let count = self.host_control.restore_missing_files(&saved.files)?;
         if count == 0 {
             return Ok(Done::default());
@@ -283,6 +301,18 @@ impl<'a> RecoveryRun<'a> {
         }
         let files = counted(count, "host file");
         Ok(Done::with(format!("Restored {files} from snapshot {}", saved.snapshot)))
+    }
+
+    /// Creates the missing directories of the saved files, with their modes and owners.
+    fn create_saved_directories(&self) -> Result<(), Error> {
+        let backups = &self.facts.backups;
+        let Some(saved) = &backups.host_files else { return Ok(()) };
+        for directory in backups.saved_directories.get(&saved.snapshot).into_iter().flatten() {
+            if saved.files.iter().any(|file| file.path.starts_with(&directory.path)) {
+                create_directory(directory).map_err(host_file_error(&directory.path))?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts etcd on a host that had lost its files but not its data.
@@ -296,10 +326,13 @@ impl<'a> RecoveryRun<'a> {
         } else {
             Done::default()
         };
+        Ok(started.and(self.check_again()))
+    }
 
+    fn check_again(&self) -> Done {
         let diagnosis = self.request.follow_up(Action::Recover);
         let check = Step::recover(Place::ThisHost, "Check the host again:", diagnosis);
-        Ok(started.and(Done::leaving([FollowUp::Required(check)])))
+        Done::leaving([FollowUp::Required(check)])
     }
 
     /// Holds etcd down, and records in the repository that this host has stopped.
@@ -379,6 +412,9 @@ fn can_undo(task: &RecoveryTask, last: &Journal) -> bool {
         task,
         RecoveryTask::Restore(_) | RecoveryTask::MoveMember | RecoveryTask::ResumeInterrupted(_)
     );
+    let is_rehearsal = last.moved.as_ref().is_some_and(|record| record.is_rehearsal);
     has_written_journal
-        && (last.keeps_data() || Kind::of(last) == Kind::Restore && last.before.is_some())
+        && (last.keeps_data()
+            || is_rehearsal
+            || Kind::of(last) == Kind::Restore && last.before.is_some())
 }

@@ -63,6 +63,10 @@ pub(crate) enum RecoveryTask {
     StartPods,
     /// Compact and defragment the cluster to clear a NOSPACE alarm.
     ReclaimSpace,
+    /// Stop another installation, and rename its files. The request is then made again.
+    SetAside,
+    /// Start the installation that was set aside.
+    PutBack,
 }
 
 /// A reason not to execute the planned task.
@@ -140,6 +144,8 @@ impl RecoveryTask {
             | Self::RestoreHostFiles
             | Self::StopPods
             | Self::StartPods
+            | Self::SetAside
+            | Self::PutBack
             | Self::ReclaimSpace => false,
         }
     }
@@ -149,7 +155,7 @@ impl RecoveryTask {
         let awaits_stop = facts.manual_control().is_some()
             && (*self == Self::StopPods || self.needs_stop() && facts.is_member_active());
         facts.is_automated() && !awaits_stop
-            || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace)
+            || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace | Self::PutBack)
     }
 
     /// Returns `true` if etcd must be stopped for the next stage of the task.
@@ -161,9 +167,12 @@ impl RecoveryTask {
             | Self::UndoMove
             | Self::StopPods => true,
             Self::ResumeInterrupted(journal) => journal.done == RecoveryPhase::Decided,
-            Self::AlreadyJoined | Self::RestoreHostFiles | Self::StartPods | Self::ReclaimSpace => {
-                false
-            }
+            Self::AlreadyJoined
+            | Self::RestoreHostFiles
+            | Self::StartPods
+            | Self::ReclaimSpace
+            | Self::SetAside
+            | Self::PutBack => false,
         }
     }
 
@@ -206,6 +215,8 @@ impl RecoveryTask {
             | Self::RestoreHostFiles
             | Self::StopPods
             | Self::StartPods
+            | Self::SetAside
+            | Self::PutBack
             | Self::ReclaimSpace => Omissions::default(),
         }
     }
@@ -311,7 +322,7 @@ pub(crate) fn plan_recovery(
     let mut task = choose_task(request, facts)?;
     let objection = find_objection(request, facts, assessment.after_move, &task);
 
-    // A dry run against a cluster that needs no restore is a rehearsal, which tests the backups.
+    // A dry run against a cluster that needs no restore tests the backups.
     if let RecoveryTask::Restore(sources) = &mut task
         && objection == Some(TaskObjection::WrongRemedy)
         && request.mode == Mode::DryRun
@@ -335,7 +346,8 @@ fn find_objection(
     problem: Problem,
     task: &RecoveryTask,
 ) -> Option<TaskObjection> {
-    if facts.proposal.is_some() && facts.move_obstacle.is_some() {
+    let keeps_rehearsal = problem == Problem::Rehearsal && *task != RecoveryTask::UndoMove;
+    if keeps_rehearsal || facts.proposal.is_some() && facts.move_obstacle.is_some() {
         return Some(TaskObjection::WrongRemedy);
     }
     let wrong_remedy_if =
@@ -370,6 +382,8 @@ fn find_objection(
         | RecoveryTask::RestoreHostFiles
         | RecoveryTask::StopPods
         | RecoveryTask::StartPods
+        | RecoveryTask::SetAside
+        | RecoveryTask::PutBack
         | RecoveryTask::ReclaimSpace => None,
     }
 }
@@ -380,6 +394,7 @@ fn replaces_newest_data(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
     // Skip a member that is behind the backups, because its outdated data would become the newest
     // backup.
     facts.own_member_state.status().is_some()
+        && !facts.is_rehearsal()
         && !facts.lacks_backed_up_data(&facts.own_member_state)
         && facts.local_revision().is_some()
         && facts.local_revision() >= facts.backup_revision()
@@ -390,6 +405,10 @@ fn replaces_newest_data(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
 fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
     if let Some(journal) = journal_to_continue(request, facts) {
         return Ok(RecoveryTask::ResumeInterrupted(Box::new(journal)));
+    }
+
+    if request.force && sets_installation_aside(&request.action, facts) {
+        return Ok(RecoveryTask::SetAside);
     }
 
     let requested = facts.requested_database.as_ref();
@@ -415,7 +434,8 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
                 .filter(|it| *directory == it.path || directory == it.directory());
             restore_requested(requested.or(own).ok_or(RecoverError::NoDatabase(directory.clone()))?)
         }
-        Action::Undo if has_only_moved(facts) => Ok(RecoveryTask::UndoMove),
+        Action::Undo if facts.installation_to_put_back().is_some() => Ok(RecoveryTask::PutBack),
+        Action::Undo if has_only_moved(facts) || facts.is_rehearsal() => Ok(RecoveryTask::UndoMove),
         Action::Undo if facts.is_stopped_with_original_data => Ok(RecoveryTask::StartPods),
         Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
@@ -434,11 +454,24 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
     }
 }
 
+/// Returns `true` if another installation is in the way of `action`, and is not its source.
+fn sets_installation_aside(action: &Action, facts: &RecoveryFacts) -> bool {
+    facts.removable_installation().is_some_and(|other| match action {
+        Action::Recover | Action::RestoreBackup(_) | Action::Join(..) => true,
+        Action::RestoreDirectory(source) => !other.paths.iter().any(|it| source.starts_with(it)),
+        Action::Undo | Action::RestoreFiles | Action::Stop | Action::ReclaimSpace => false,
+    })
+}
+
 /// Returns `true` if a moving member has intact, current data, and a quorum to change its peer URL.
 fn can_keep_data(facts: &RecoveryFacts) -> bool {
     let has_quorum = facts.current_peers().next().is_none() || facts.serving_peer().is_some();
+    // Before etcd 3.5.31, the update of a learner's peer URLs promotes it.
+    let mut listed = facts.serving_peer().into_iter().flat_map(|(_, status)| &status.members);
+    let is_learner = listed.any(|member| member.name == facts.member_name && member.learner);
     facts.moving().is_some_and(|record| !record.is_new_machine && record.swap.is_none())
         && has_quorum
+        && !is_learner
         && check_data(facts, &Fault::Stopped).allows_start()
 }
 
@@ -638,6 +671,8 @@ pub(crate) fn check_no_split_brain(
         | RecoveryTask::MoveMember
         | RecoveryTask::AlreadyJoined
         | RecoveryTask::StopPods
+        | RecoveryTask::SetAside
+        | RecoveryTask::PutBack
         | RecoveryTask::ReclaimSpace => return Ok(()),
     };
 

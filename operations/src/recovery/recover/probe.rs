@@ -21,6 +21,7 @@ pub(super) mod members;
 mod new_address;
 mod obstacles;
 pub(super) mod overtaken;
+pub(super) mod rehearsal;
 pub(super) mod relocation;
 pub(super) mod replay;
 pub(super) mod spare_dir;
@@ -126,7 +127,9 @@ async fn host_round(
 
 fn check_requested_move(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<(), Error> {
     match &facts.move_obstacle {
-        Some(obstacle) if request.move_from.is_some() => Err(obstacle.clone().into()),
+        Some(obstacle) if request.move_from.is_some() || request.rehearsal => {
+            Err(obstacle.clone().into())
+        }
         _ => Ok(()),
     }
 }

@@ -32,6 +32,7 @@ pub(crate) struct RecoveryRequest {
     pub(crate) move_from: Option<String>,
     pub(crate) address: Option<IpAddr>,
     pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
+    pub(crate) rehearsal: bool,
     pub(crate) left_behind: Vec<SkippedData>,
     /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is
     /// empty if it is unknown.
@@ -143,8 +144,10 @@ impl Action {
 
 impl RecoveryRequest {
     /// Returns a diagnosis or a preview of `action`, with only this run's repository and paths.
+    /// A rehearsal remains one.
     pub(crate) fn follow_up(&self, action: Action) -> Self {
         Self {
+            rehearsal: self.rehearsal && action != Action::Undo,
             action,
             manifests: self.manifests.clone(),
             data_dir: self.data_dir.clone(),
@@ -191,6 +194,7 @@ impl RecoveryRequest {
     /// Returns the command, without the repository, the paths and the decisions about clients.
     pub(crate) fn to_command(&self) -> SuggestedCommand {
         let mut command = self.action.command().args(self.force.then_some("--restore"));
+        command = command.args(self.rehearsal.then_some("--rehearsal"));
         if let Some(host) = &self.move_from {
             command = command.args(["--move-from"]).value(host);
         }

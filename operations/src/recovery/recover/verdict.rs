@@ -118,6 +118,8 @@ pub enum Verdict {
     SettingsDiffer,
     /// This host has no member, and its API server uses an etcd on other hosts.
     EtcdElsewhere,
+    /// This host has the copy that a rehearsal has restored.
+    Rehearsal,
 }
 
 impl Verdict {
@@ -131,6 +133,7 @@ impl Verdict {
             Self::AddressChanged => "address_changed",
             Self::SettingsDiffer => "settings_differ",
             Self::EtcdElsewhere => "etcd_elsewhere",
+            Self::Rehearsal => "rehearsal",
         }
     }
 
@@ -148,6 +151,7 @@ pub(super) const fn to_verdict(problem: Problem) -> Verdict {
         Problem::AddressChanged => Verdict::AddressChanged,
         Problem::SettingsDiffer => Verdict::SettingsDiffer,
         Problem::EtcdElsewhere => Verdict::EtcdElsewhere,
+        Problem::Rehearsal => Verdict::Rehearsal,
         Problem::Healthy => Verdict::Situation(Situation::Healthy),
         Problem::ObjectsDeleted => Verdict::Situation(Situation::ObjectsDeleted),
         Problem::PeerDown => Verdict::Situation(Situation::PeerDown),
@@ -182,5 +186,6 @@ pub(super) const fn to_situation(problem: Problem) -> Situation {
         Verdict::MemberStarting | Verdict::AddressChanged => Situation::MemberLost,
         Verdict::SettingsDiffer => Situation::FilesLost,
         Verdict::EtcdElsewhere => Situation::PeersUnqueryable,
+        Verdict::Rehearsal => Situation::OtherCluster,
     }
 }

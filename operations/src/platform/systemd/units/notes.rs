@@ -9,6 +9,7 @@ use etcdr_schemas::{Message, Notice, NoticeKind, message};
 
 use super::search::{UnitSearch, is_systemd_running, serves_endpoint};
 use super::unit::{Unit, real};
+use crate::platform::accounts::Accounts;
 
 /// Returns a note if the unit that serves `endpoint` would start an empty cluster after losing its
 /// data. The note contains the command that prevents this.
@@ -67,7 +68,7 @@ pub fn restore_note(data_dir: &Path, wal_dir: Option<&Path>, host_name: &str) ->
     let user = unit.user.as_deref()?;
     let owner = fs::metadata(data_dir.join("member")).ok()?.uid();
     let paths: Vec<_> = [data_dir].into_iter().chain(wal_dir).map(quote_path).collect();
-    (user_id(user)? != owner).then(|| {
+    (Accounts::users().id_of(user)? != owner).then(|| {
         NoticeKind::RestoreUnitMismatch.with(message![
             format!(
                 "{} runs as {user}, who does not own the restored files. Before you start it, run ",
@@ -81,13 +82,6 @@ pub fn restore_note(data_dir: &Path, wal_dir: Option<&Path>, host_name: &str) ->
 
 fn find_unit(search: &UnitSearch<'_>, host_name: &str) -> Option<Unit> {
     is_systemd_running().then(|| search.find_on_host(host_name).ok())??
-}
-
-/// Returns the ID of a local user, who is given by name or by number.
-fn user_id(user: &str) -> Option<u32> {
-    let users = fs::read_to_string("/etc/passwd").ok()?;
-    let entry = users.lines().find(|line| line.split(':').next() == Some(user));
-    entry.and_then(|line| line.split(':').nth(2)).unwrap_or(user).parse().ok()
 }
 
 fn quote_path(path: &Path) -> String {

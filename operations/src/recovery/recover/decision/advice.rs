@@ -31,6 +31,8 @@ const OTHER_CLUSTER_ADVICE: &str = "The backups are from a different cluster tha
     host. Check --repository and --cluster:";
 const STARTING_ADVICE: &str =
     "etcd started moments ago, and its data is intact. Check again in a minute:";
+const REHEARSAL_ADVICE: &str = "A rehearsal never becomes production. Before another one, or a \
+    takeover with --move-from, stop it and remove its files. Its data is moved aside:";
 const ADDRESS_ADVICE: &str = "This host has another address. To see how to move its member:";
 
 impl Case<'_> {
@@ -77,6 +79,7 @@ impl Case<'_> {
             Problem::PeersUnqueryable => vec![self.regain_access()],
             Problem::ArchiveAdvancing => vec![self.find_running_cluster()],
             Problem::EtcdElsewhere => self.go_to_etcd_hosts(),
+            Problem::Rehearsal => vec![self.order(REHEARSAL_ADVICE, Action::Undo)],
             Problem::NoSavedFiles => self.rebuild_host(),
             Problem::FilesLost => {
                 vec![self.order("Restore the missing host files first:", Action::RestoreFiles)]
@@ -98,6 +101,9 @@ impl Case<'_> {
             Problem::ApiServerDown => self.repair_api_server(),
             Problem::MemberStarting => vec![self.check_again(STARTING_ADVICE)],
             Problem::AddressChanged => vec![self.check_again(ADDRESS_ADVICE)],
+            Problem::SettingsDiffer if facts.removable_installation().is_some() => {
+                vec![self.replace_installation()]
+            }
             Problem::SettingsDiffer => {
                 let (why, mut commands) =
                     file_repairs::default_settings(health, facts.member.as_ref());
@@ -105,6 +111,18 @@ impl Case<'_> {
                 vec![Step::new(Place::ThisHost, why, commands)]
             }
         }
+    }
+
+    /// Returns the step that sets another installation aside, and then joins or restores.
+    fn replace_installation(self) -> Step {
+        let why = "etcdr cannot tell whether this installation is in use. If this machine is to \
+                   get the cluster in the backups, set it aside, which --undo reverses:";
+        let action = match self.facts.serving_peer() {
+            Some((peer, _)) => Action::Join(peer.client_url().to_owned(), JoinOptions::default()),
+            None => self.request.action.clone(),
+        };
+        let order = self.request.follow_up_with_move(action).forced(true).confirmed();
+        Step::recover(Place::ThisHost, why, order)
     }
 
     fn go_to_etcd_hosts(self) -> Vec<Step> {

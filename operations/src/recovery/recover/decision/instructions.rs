@@ -81,6 +81,8 @@ impl Case<'_> {
             | RecoveryTask::RestoreHostFiles
             | RecoveryTask::StopPods
             | RecoveryTask::StartPods
+            | RecoveryTask::SetAside
+            | RecoveryTask::PutBack
             | RecoveryTask::ReclaimSpace => "To proceed:",
         };
         vec![Step::recover(Place::ThisHost, why, self.confirmed_request(request.action.clone()))]

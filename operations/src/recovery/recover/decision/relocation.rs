@@ -6,13 +6,15 @@ use crate::platform::relocation::MoveObstacle;
 use crate::recovery::recover::host::relocation::{MoveRecord, Proposal};
 use crate::recovery::recover::plan::stages::describe_removal;
 use crate::recovery::recover::probe::members::MemberState;
+use crate::recovery::recover::probe::rehearsal::{can_rehearse, has_production_address};
 use crate::recovery::recover::request::{Action, RecoveryRequest};
 use crate::recovery::recover::step::{Place, Step};
+use crate::support::instructions::format_abbreviated_list;
 
 /// The finding and the choice that precede any step that stops a running cluster.
 pub(crate) const OLD_CLUSTER_RUNS: &str = "The change archive is still advancing, so the old \
     cluster is running where this machine cannot reach it. For a rehearsal, leave it running, and \
-    see docs/how-to/rehearse.md.";
+    use --rehearsal, as in docs/how-to/rehearse.md.";
 
 impl Case<'_> {
     /// Offers `steps`, which include a move that was not asked for, as one of two options.
@@ -80,6 +82,53 @@ impl Case<'_> {
         };
         let join = RecoveryRequest { give_up, ..request.follow_up_with_move(join).confirmed() };
         Step::recover(Place::ThisHost, why, join)
+    }
+
+    /// Returns the options of a host that serves, while a copy of its cluster stores the backups.
+    pub(super) fn choose_between_copies(self) -> Vec<Step> {
+        let members = self.facts.backups.members.iter();
+        let urls: Vec<_> =
+            members.filter_map(|member| member.client_urls.first().cloned()).collect();
+        let why = format!(
+            "The newest backups are from a restored copy of this cluster, at {}. If that copy has \
+             replaced this machine, this one serves stale data. Stop it now:",
+            format_abbreviated_list(&urls)
+        );
+        let stop = self.request.follow_up(Action::Stop).confirmed();
+        let rehearsal = "If the copy is a rehearsal, no recovery is needed. To remove its backups, \
+                         see docs/how-to/rehearse.md.";
+        vec![Step::recover(Place::Option, why, stop), Step::text(rehearsal)]
+    }
+
+    /// Returns the offer of a rehearsal, on a machine without a member while production is alive.
+    pub(super) fn offer_rehearsal(self) -> Option<Step> {
+        let Self { request, facts, .. } = self;
+        let is_alive =
+            facts.is_archive_advancing || facts.peers.iter().any(|peer| peer.state.is_running());
+        let is_blank = facts.moving().map_or_else(
+            || facts.member.as_ref().is_none_or(|member| !member.profile.is_configured),
+            |record| record.is_new_machine,
+        );
+        let is_possible = facts.backups.saved_hosts.iter().any(|it| can_rehearse(&it.member))
+            && facts.external_etcd.is_none()
+            && facts.journal.is_none()
+            && !has_production_address(facts);
+        if request.rehearsal || !is_alive || !is_blank || !is_possible {
+            return None;
+        }
+
+        let rehearsal = RecoveryRequest { rehearsal: true, ..self.diagnosis() };
+        let why =
+            "To rehearse a restore on this machine, without any effect on the running cluster";
+        // The replacement of a lost member remains the only command.
+        let replaces_lost_member = facts.moving().is_some()
+            && !facts.is_archive_advancing
+            && facts.running_old_machine().is_none();
+        Some(if replaces_lost_member {
+            Step::text(format!("{why}, pass --rehearsal instead."))
+        } else {
+            Step::recover(Place::Option, format!("{why}:"), rehearsal)
+        })
     }
 
     /// Returns the advice for a move while only the change archive shows that the old site runs.

@@ -16,6 +16,8 @@ impl RecoveryRun<'_> {
         let recovered = Recovered {
             is_kubernetes_restore,
             peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
+            moved_from: self.facts.moving().filter(|it| it.from != it.to).map(|it| it.from),
+            reissued: self.facts.relocation.as_ref().map_or(&[], |it| &it.changes.reissued),
             steps: &self.steps,
             on_event: self.context.on_event,
         };

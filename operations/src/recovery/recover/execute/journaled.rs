@@ -57,7 +57,7 @@ impl RecoveryRun<'_> {
             JournaledStage::Join => Box::pin(self.join(host, journal)).await,
             JournaledStage::StartMoved => Box::pin(self.start_moved(host, journal)).await,
             JournaledStage::ReturnToOldAddress => {
-                Box::pin(self.return_to_old_address(journal)).await
+                Box::pin(self.return_to_old_address(host, journal)).await
             }
             JournaledStage::Release => {
                 host.platform.release().await?;
@@ -73,6 +73,7 @@ impl RecoveryRun<'_> {
             JournaledStage::AnnounceMove => Ok(Box::pin(self.announce_move(host, journal)).await),
             JournaledStage::AwaitPeers => Ok(Box::pin(self.await_peers(host, journal)).await),
             JournaledStage::Finish => Box::pin(self.finish(host, journal)).await,
+            JournaledStage::FinishRehearsal => Box::pin(self.finish_rehearsal(host, journal)).await,
         }
     }
 

@@ -51,6 +51,8 @@ impl RecoveryRun<'_> {
             | RecoveryTask::RestoreHostFiles
             | RecoveryTask::StopPods
             | RecoveryTask::StartPods
+            | RecoveryTask::SetAside
+            | RecoveryTask::PutBack
             | RecoveryTask::ReclaimSpace => return Err(RecoverError::NoSource.into()),
         })
     }

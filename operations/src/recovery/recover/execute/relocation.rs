@@ -135,6 +135,7 @@ impl RecoveryRun<'_> {
     /// Starts etcd with the files from before the move, and marks the journal as finished.
     pub(super) async fn return_to_old_address(
         &mut self,
+        host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<Done, Error> {
         let Self { request, context, facts, .. } = *self;
@@ -146,6 +147,7 @@ impl RecoveryRun<'_> {
             Some(old) => {
                 Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
             }
+            None if record.is_rehearsal => self.set_rehearsal_aside(host)?,
             None => Done::default(),
         };
         self.host_control.complete_phase(journal, RecoveryPhase::Started)?;

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::platform::layout::{HostLayout, list_paths_with_prefix};
+use crate::platform::server_commands::describe_version;
 use crate::recovery::records::RecordSummary;
 use crate::snapshots::get::{self, KeySource, Values};
 use crate::snapshots::resolve::DATABASE;
@@ -330,6 +331,14 @@ pub(crate) async fn cluster_uid(keys: KeySource) -> Option<String> {
     let selector = Selector { keys: vec![KUBE_SYSTEM_KEY.into()], ..Selector::default() };
     let selection = get::read(keys, selector, Values::All).await.ok()?;
     object_uid(&selection.keys.get(KUBE_SYSTEM_KEY.as_bytes())?.value)
+}
+
+/// Returns the advice to install the version of the distribution that the Nodes in `keys` ran.
+pub(crate) async fn version_advice(keys: KeySource) -> Option<String> {
+    let selector =
+        Selector { keys: vec![b"/registry/minions/".into()], prefix: true, ..Selector::default() };
+    let nodes = get::read(keys, selector, Values::All).await.ok()?;
+    describe_version(nodes.keys.values().map(|node| &node.value[..]))
 }
 
 /// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.

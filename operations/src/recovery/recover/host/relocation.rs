@@ -29,6 +29,9 @@ pub struct MoveRecord {
     pub(crate) kept_cluster: Option<ClusterId>,
     /// `true` while the move is being undone.
     pub(crate) is_reversed: bool,
+    /// `true` if this machine runs only a copy, and the member stays where it is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_rehearsal: bool,
 }
 
 /// A move that has been planned. The other facts describe the host as it is after that move.

@@ -22,6 +22,8 @@ pub(crate) enum Stage {
     PrepareMove,
     SaveCurrentData,
     ReclaimSpace,
+    SetAside,
+    PutBack,
     RestoreFiles,
     /// Start a host that had lost its files but not its data.
     StartOnRestoredFiles,
@@ -62,6 +64,8 @@ pub(crate) enum JournaledStage {
     AwaitPeers,
     /// Save a snapshot, and finish the journal.
     Finish,
+    /// Start any API server of a rehearsal, and finish the journal.
+    FinishRehearsal,
 }
 
 /// Returns the stages of a plan, without those that do not apply to this host.
@@ -72,11 +76,19 @@ pub(crate) fn list_stages(facts: &RecoveryFacts, plan: &RecoveryPlan) -> Vec<Sta
     let awaits_start =
         facts.manual_control().is_some() && (plan.task.needs_stop() || !facts.is_member_active());
     let journaled = |kind, done| {
-        let stages = journaled_stages(kind, done, is_renumbered);
+        let mut stages = journaled_stages(kind, done, is_renumbered);
+        if facts.is_rehearsing() && kind == Kind::Restore {
+            stages.truncate(
+                stages.iter().take_while(|it| **it != JournaledStage::ConfirmPlatform).count(),
+            );
+            stages.push(JournaledStage::FinishRehearsal);
+        }
         Stage::Journaled(if awaits_start { until_start(stages) } else { stages })
     };
     let (starts_move, restores_files, last) = match &plan.task {
         RecoveryTask::ReclaimSpace => return vec![Stage::ReclaimSpace],
+        RecoveryTask::SetAside => return vec![Stage::SetAside],
+        RecoveryTask::PutBack => return vec![Stage::PutBack],
         RecoveryTask::Restore(_) => (true, true, journaled(Kind::Restore, Decided)),
         RecoveryTask::JoinCluster(..) => (true, true, journaled(Kind::Join, Decided)),
         RecoveryTask::MoveMember => (true, true, journaled(Kind::Move, Decided)),
@@ -93,7 +105,10 @@ pub(crate) fn list_stages(facts: &RecoveryFacts, plan: &RecoveryPlan) -> Vec<Sta
     let saves = plan.replaces_newest_data || ends_lineage(facts, &plan.task);
     let stages = [
         (starts_move && has_move, Stage::PrepareMove),
-        (saves && facts.member.is_some() && !awaits_start, Stage::SaveCurrentData),
+        (
+            saves && facts.member.is_some() && !awaits_start && !facts.is_rehearsal(),
+            Stage::SaveCurrentData,
+        ),
         // A move writes the missing files together with those that it changes.
         (restores_files && !has_move && facts.backups.host_files.is_some(), Stage::RestoreFiles),
         (facts.member.is_some(), last),
@@ -186,6 +201,13 @@ pub(crate) fn describe_stages(
         Stage::PrepareMove | Stage::RestoreFiles => describe_files(facts),
         Stage::SaveCurrentData => to_strings(&["Save a snapshot of the current data"]),
         Stage::ReclaimSpace => to_strings(&RECLAIM_STEPS),
+        Stage::SetAside => to_strings(&[
+            "Stop the other installation, and rename the files that are in the way",
+            "Diagnose again, and continue if that needs no further decision",
+        ]),
+        Stage::PutBack => {
+            to_strings(&["Put back the files that were set aside, and start their unit"])
+        }
         Stage::StartOnRestoredFiles => Vec::new(),
         Stage::Stop => {
             to_strings(&[phrases.hold, "Record in the repository that this host has stopped"])
@@ -238,6 +260,7 @@ fn describe_journaled(
         JournaledStage::AnnounceMove => "Announce the new address, as far as this host can",
         JournaledStage::AwaitPeers => return Vec::new(),
         JournaledStage::Finish => "Save a snapshot",
+        JournaledStage::FinishRehearsal => "Start any API server, but no controller and no pod",
     };
     vec![text.to_owned()]
 }

@@ -6,6 +6,7 @@ use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::health::MIN_FREE_BYTES;
 use crate::platform::member::LocalMember;
+use crate::platform::relocation::MoveObstacle;
 use crate::recovery::recover::assessment::faults::{Fault, find_blockers};
 use crate::recovery::recover::probe::facts::RecoveryFacts;
 use crate::recovery::recover::request::{JoinOptions, RecoveryRequest};
@@ -37,6 +38,9 @@ pub(crate) fn find_vetoes(
     if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
         return vec![Veto::new(no_source_error(facts))];
     }
+    if let Some(obstacle) = find_breach_of_rehearsal(request, facts, task) {
+        return vec![Veto::new(obstacle)];
+    }
     let Some(host) = &facts.member else { return Vec::new() };
     let health = &facts.host_health;
     let starts_anew = task.would_replace_data(facts) || *task == RecoveryTask::MoveMember;
@@ -65,6 +69,24 @@ pub(crate) fn find_vetoes(
         vetoes.extend(check_join(request, facts, host, (url, options)).err().map(Veto::new));
     }
     vetoes
+}
+
+/// Returns an obstacle if the task would mix a rehearsal with production.
+fn find_breach_of_rehearsal(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+) -> Option<MoveObstacle> {
+    if request.rehearsal && !facts.is_rehearsal() {
+        let advice = "Run the command without --restore, --dry-run and --yes to see why.";
+        return Some(MoveObstacle::new("this machine is not ready for a rehearsal", advice));
+    }
+    let is_part_of_it = *task == RecoveryTask::UndoMove
+        || facts.is_rehearsing()
+            && matches!(task, RecoveryTask::Restore(_) | RecoveryTask::ResumeInterrupted(_));
+    let advice = "Remove it first, with `etcdr recover --undo --yes`.";
+    (facts.is_rehearsal() && !is_part_of_it)
+        .then(|| MoveObstacle::new("this machine has a rehearsal", advice))
 }
 
 /// Returns the vetoes for missing files, an impossible move, unusable settings and a full disk.

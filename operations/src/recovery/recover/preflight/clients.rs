@@ -98,9 +98,16 @@ impl ClientImpact {
         let data_dir = facts.data_dir.clone();
         let wal_dir = facts.member.as_ref().and_then(|member| member.wal_dir.clone());
         let is_last_state = is_last_state(facts, source);
+        let is_rehearsal = facts.is_rehearsal();
 
         let scan = move || {
             let mut impact = scan_records(&keys, has_api_server, member_label)?;
+            if is_rehearsal {
+                // No client uses the copy.
+                let is_plain = impact.api_servers == ApiServers::None;
+                let api_servers = if is_plain { ApiServers::None } else { ApiServers::WithMembers };
+                return Ok(Self { has_remote_clients, api_servers, ..Self::default() });
+            }
             if !has_remote_clients {
                 return Ok(Self::with_api_servers(impact.api_servers));
             }

@@ -10,7 +10,7 @@ use super::source::CheckedSource;
 use crate::Error;
 use crate::platform::member::LocalMember;
 use crate::recovery::recover::host::host_control::Recovery;
-use crate::recovery::recover::host::local::database_in;
+use crate::recovery::recover::host::local::{database_in, databases};
 use crate::recovery::recover::plan::SourceLocation;
 use crate::recovery::recover::request::RecoveryRequest;
 use crate::snapshots::resolve::Source;
@@ -47,7 +47,11 @@ pub(super) fn check_space_for_restore(
     }
 
     if host.profile.copies_database {
-        space.add(&host.data_dir.with_file_name("etcd-tmp"), used_bytes.unwrap_or(*file_bytes))?;
+        // The copy includes the old data that is kept inside the data directory.
+        let old = databases(&host.data_dir).into_iter().filter(|it| it.starts_with(&host.data_dir));
+        let old_bytes: u64 = old.filter_map(|path| Some(path.metadata().ok()?.len())).sum();
+        let bytes = used_bytes.unwrap_or(*file_bytes).saturating_add(old_bytes);
+        space.add(&host.data_dir.with_file_name("etcd-tmp"), bytes)?;
     }
 
     space.check().map_err(|error| match error {

@@ -77,10 +77,11 @@ pub(crate) fn watch_duration(
     let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
         && facts.serving_peer().is_none()
         && (unreachable().next().is_some() || facts.moving().is_some());
-    // A rehearsal on another machine is forced, and its steps depend on the answer.
+    // An undeclared rehearsal on another machine is forced, and its steps depend on the answer.
     let is_new_machine = facts.moving().is_some_and(|record| record.is_new_machine);
     let may_restore = (!request.force || is_new_machine)
         && !facts.are_backups_from_clone
+        && !facts.is_rehearsal()
         && matches!(
             request.action,
             Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)

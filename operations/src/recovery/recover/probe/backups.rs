@@ -1,9 +1,11 @@
 //! Reads the recovery points and the saved host files from the repository.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::HostDirectory;
 use etcdr_repository::{
     Error as RepositoryError, Listing, Loss, RecentSnapshots, Repository, SnapshotName,
 };
@@ -26,6 +28,7 @@ use crate::platform::member::LocalMember;
 use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
 use crate::recovery::recover::context::Context;
+use crate::recovery::recover::host::local::version_advice;
 use crate::recovery::recover::host::local::{cluster_uid, members_of};
 use crate::recovery::recover::request::{Action, Mode, RecoveryRequest};
 use crate::recovery::restore::open_fetched;
@@ -92,6 +95,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) host_files: Option<SavedFiles>,
     /// The hosts that the search for those files has passed.
     pub(crate) saved_hosts: Vec<SavedHost>,
+    /// The directories of the saved files, by snapshot.
+    pub(crate) saved_directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
     /// This host's data directory in its saved settings: the newest, and the last before `loss`.
     pub(crate) saved_data_dirs: Vec<PathBuf>,
     /// Sentences for the report about drills and read errors.
@@ -269,7 +274,25 @@ impl AvailableBackups {
         if identities.is_empty() {
             return Ok(());
         }
-        self.read_host_files(request, context, &finder, &snapshots, host).await
+        self.read_host_files(request, context, &finder, &snapshots, host).await?;
+        Box::pin(self.note_version(&finder, &snapshot_id, host)).await;
+        Ok(())
+    }
+
+    /// Names the version to install, on a machine that is to replace a server with a token.
+    async fn note_version(
+        &mut self,
+        finder: &Finder<'_>,
+        id: &SnapshotId,
+        host: Option<&LocalMember>,
+    ) {
+        let is_listed = host.is_some_and(|host| self.members.iter().any(|it| it.name == host.name));
+        if !is_listed
+            && self.saved_hosts.iter().any(|saved| saved.member.profile.tokens.is_some())
+            && let Ok(keys) = KeySource::snapshot(finder, id).await
+        {
+            self.notes.extend(version_advice(keys).await);
+        }
     }
 
     /// Returns the last point of the change archive that can be restored, and records what may be
@@ -412,10 +435,11 @@ impl AvailableBackups {
         let search = &mut SavedHostSearch {
             host_name: Some(&context.host_name),
             wanted: request.move_from.as_deref(),
-            found: Vec::new(),
+            ..SavedHostSearch::default()
         };
         self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;
         self.saved_hosts.clone_from(&search.found);
+        self.saved_directories.clone_from(&search.directories);
 
         // The agent also saves the settings with which the member has started empty.
         let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());

@@ -13,8 +13,9 @@ use crate::recovery::recover::context::Context;
 
 /// Returns the options for connecting to this host's member.
 ///
-/// If the host has lost its certificates, the saved certificates are written to private temporary
-/// files. These files exist until the returned handles are dropped.
+/// If the host has lost its certificates, or has those of another installation, the saved ones are
+/// written to private temporary files.
+/// These files exist until the returned handles are dropped.
 pub(crate) fn connect_options(
     context: &Context<'_>,
     facts: &RecoveryFacts,
@@ -30,7 +31,8 @@ pub(crate) fn connect_options(
         .and(facts.backups.host_files.as_ref())
         .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
-    let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists));
+    let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists))
+        && facts.host_health.other_installation.is_none();
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
     let replacements =
         saved.or(of_member.as_ref()).filter(|_| !has_credentials).into_iter().flatten();

@@ -19,6 +19,7 @@ use super::members::{MemberState, MemberStatus, Peer};
 use super::split::{Holder, Split};
 use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::health::HostHealth;
+use crate::platform::installation::{OtherInstallation, SetAside};
 use crate::platform::member::LocalMember;
 use crate::platform::profile::{ControlPlane, ManualControl};
 use crate::platform::relocation::{Move, MoveObstacle};
@@ -108,6 +109,8 @@ pub(crate) struct RecoveryFacts {
     /// The journal of the last recovery on this host, finished or not.
     pub(crate) journal: Option<Journal>,
     pub(crate) journal_state: JournalState,
+    /// The record of the installation that a recovery has set aside.
+    pub(crate) set_aside: Option<SetAside>,
     /// The database that this same command replaced when it first ran, if it is being repeated.
     pub(crate) original_database: Option<PathBuf>,
     /// `true` if this host was stopped for a recovery and still has its original data.
@@ -169,6 +172,7 @@ impl RecoveryFacts {
             peer_split: None,
             is_archive_advancing: false,
             journal: None,
+            set_aside: None,
             journal_state: JournalState::Settled,
             original_database: None,
             is_stopped_with_original_data: false,
@@ -199,6 +203,17 @@ impl RecoveryFacts {
     /// Returns the move that this run makes or continues.
     pub(crate) fn moving(&self) -> Option<&MoveRecord> {
         self.relocation.as_ref().filter(|it| !it.is_renewal).map(|it| &it.record)
+    }
+
+    /// Returns `true` if this run makes or continues a rehearsal.
+    pub(crate) fn is_rehearsing(&self) -> bool {
+        self.moving().is_some_and(|record| record.is_rehearsal)
+    }
+
+    /// Returns `true` if this machine has a rehearsal's copy, or is about to get one.
+    pub(crate) fn is_rehearsal(&self) -> bool {
+        let last_move = self.journal.as_ref().and_then(|journal| journal.moved.as_ref());
+        self.is_rehearsing() || last_move.is_some_and(|record| record.is_rehearsal)
     }
 
     /// Returns the old machine of the member that is to move, if it still runs that member.
@@ -247,6 +262,21 @@ impl RecoveryFacts {
             Some(member) => member.profile.manual_commands.clone(),
             None => guess_server(&self.data_dir, self.backups.host_files.as_ref()),
         }
+    }
+
+    /// Returns the installation that is in the way, if a recovery can set it aside.
+    pub(crate) fn removable_installation(&self) -> Option<&OtherInstallation> {
+        self.host_health.other_installation.as_ref().filter(|_| self.is_automated())
+    }
+
+    /// Returns the installation that was set aside, unless a recovery has replaced data since, or
+    /// is unfinished.
+    pub(crate) fn installation_to_put_back(&self) -> Option<&SetAside> {
+        self.set_aside.as_ref().filter(|record| {
+            self.journal.as_ref().is_none_or(|journal| {
+                journal.began_at < record.at || !journal.is_unfinished() && journal.inode.is_none()
+            })
+        })
     }
 
     pub(crate) fn tokens(&self) -> Option<&TokenStore> {

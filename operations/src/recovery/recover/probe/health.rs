@@ -13,6 +13,8 @@ use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::layout::HostLayout;
 use crate::platform::member::LocalMember;
 use crate::platform::missing_mount;
+use crate::platform::readdress::first_address;
+use crate::support::this_host::lacks_address;
 
 /// Examines this host, and compares its files with the `saved` files from a snapshot.
 pub(super) fn read_host_health(
@@ -43,6 +45,9 @@ pub(super) fn read_host_health(
 /// Checks the addresses, the disks and the certificates of a member on any platform.
 fn check_member(health: &mut HostHealth, member: &LocalMember, now: DateTime<Utc>) {
     health.lost_address = member.lost_address();
+    health.foreign_client_address = first_address(&member.client_url)
+        .filter(|address| health.lost_address.is_none() && lacks_address(*address))
+        .filter(|_| !member.profile.process.is_running());
     health.unmounted_disk = missing_mount(member.directories());
     health.read_only_directory = member.directories().find(|it| refuses_writes(it)).map(Into::into);
 

@@ -9,6 +9,7 @@ use super::health::read_host_health;
 use crate::Error;
 use crate::platform::detect::{Detection, MemberHints, MemberSearch, detect};
 use crate::platform::external_etcd::ExternalEtcd;
+use crate::platform::installation::SetAside;
 use crate::platform::member::LocalMember;
 use crate::platform::observed::record::Record;
 use crate::platform::saved::HostView;
@@ -99,6 +100,7 @@ pub(super) fn read_host_facts(
         database: data,
         backups,
         journal,
+        set_aside: if request.ignores_units { None } else { SetAside::read()? },
         ..RecoveryFacts::new(name, data_dir)
     })
 }

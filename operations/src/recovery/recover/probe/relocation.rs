@@ -17,6 +17,7 @@ use super::facts::RecoveryFacts;
 use super::host::read_host_facts;
 use super::identity::{former_address, propose_takeover};
 use super::new_address::LocalAddresses;
+use super::rehearsal::choose_host;
 use super::survey::read_members;
 use crate::Error;
 use crate::platform::SavedFiles;
@@ -24,6 +25,7 @@ use crate::platform::agent_config;
 use crate::platform::member::LocalMember;
 use crate::platform::observed::record::Record;
 use crate::platform::readdress::{AddressChange, first_address};
+use crate::platform::rehearsal;
 use crate::platform::relocation::{FileChanges, MoveObstacle, overlay};
 use crate::platform::swap::FileSwap;
 use crate::recovery::recover::context::Context;
@@ -47,6 +49,12 @@ impl HostReader<'_> {
     pub(super) async fn read(mut self) -> Result<RecoveryFacts, Error> {
         let request = self.request;
         let mut facts = self.read_with(&[])?;
+        if facts.is_rehearsal() {
+            return self.read_rehearsed(&facts);
+        }
+        if request.rehearsal {
+            return Box::pin(self.plan_rehearsal(&facts)).await;
+        }
         if facts.member.is_some() && !facts.is_automated() || facts.external_etcd.is_some() {
             return Ok(facts);
         }
@@ -83,6 +91,39 @@ impl HostReader<'_> {
             Err(obstacle) => RecoveryFacts { move_obstacle: Some(obstacle), ..facts },
         };
         Ok(RecoveryFacts { proposal, ..facts })
+    }
+
+    /// Returns the facts of this machine as a copy of a saved host that cannot reach its cluster.
+    async fn plan_rehearsal(mut self, facts: &RecoveryFacts) -> Result<RecoveryFacts, Error> {
+        let request = self.request;
+        let is_set_up = has_own_settings(facts) || rehearsal::is_node(&request.manifests);
+        let host = choose_host(facts, request.move_from.as_deref(), is_set_up)?;
+        self.adopt_saved_host(&host);
+        let saved = self.backups.host_files.clone().map(|it| it.files).unwrap_or_default();
+        self.set_saved_files(rehearsal::isolate(saved)?);
+
+        let facts = self.read_with(&[])?;
+        if !facts.host_health.default_settings.is_empty() {
+            return Ok(facts);
+        }
+        let Some(relocation) = self.plan_move(&facts, &host).await? else { return Ok(facts) };
+        let facts = self.read_moved(relocation)?;
+
+        let endpoint = facts.member.as_ref().map_or("", |member| &member.connect.endpoint);
+        if let Some(address) = first_address(endpoint).filter(|address| lacks_address(*address)) {
+            let reason = format!("the saved settings have {address} as the address for clients");
+            return Err(MoveObstacle::new(reason, "See docs/how-to/rehearse.md.").into());
+        }
+        Ok(facts)
+    }
+
+    /// Returns the facts of a machine that has a rehearsal. It never gets the other saved files.
+    fn read_rehearsed(mut self, facts: &RecoveryFacts) -> Result<RecoveryFacts, Error> {
+        self.backups.host_files = None;
+        match unfinished_move(self.request, facts) {
+            Some(record) => self.read_resumed(record.clone()),
+            None => self.read_with(&[]),
+        }
     }
 
     fn read_with(&self, staged: &[HostFile]) -> Result<RecoveryFacts, Error> {
@@ -145,7 +186,8 @@ impl HostReader<'_> {
         if record.from != NO_ADDRESS {
             record.to = local.choose(record.from, self.request.address)?;
         }
-        check_names_lead_here(member, &local).await?;
+        record.is_rehearsal = self.request.rehearsal;
+        check_names_lead_here(member, &local, record.is_rehearsal).await?;
 
         // Settings that have been updated already leave only the member list to change.
         let has_new_settings = record.from == record.to;
@@ -156,13 +198,14 @@ impl HostReader<'_> {
                 record.from = peer_address(listed).unwrap_or(record.from);
             }
         }
-        record.is_new_machine = stored.is_none();
+        record.is_new_machine = stored.is_none() || record.is_rehearsal;
         let trusts_settings = has_new_settings && record.from != record.to;
         record.peers = self.peer_changes(facts, member, trusts_settings)?;
         record.peers.remove(host);
 
         let changes = self.plan_files(facts, member, &record)?;
         if record.from == record.to
+            && !record.is_rehearsal
             && record.peers.is_empty()
             && changes.edited.is_empty()
             && changes.reissued.is_empty()
@@ -374,22 +417,35 @@ fn unmoved_record(member: &LocalMember, host: &str) -> MoveRecord {
         swap: None,
         kept_cluster: None,
         is_reversed: false,
+        is_rehearsal: false,
     }
 }
 
-/// Checks that the names in the peer URLs resolve to this host, because a move keeps them.
+/// Checks that the names in the peer URLs resolve to this host, because a move keeps them. A
+/// rehearsal must not reach production through the name for clients either.
 async fn check_names_lead_here(
     member: &LocalMember,
     local: &LocalAddresses,
+    is_rehearsal: bool,
 ) -> Result<(), MoveObstacle> {
-    let named = member.peer_urls.split(',').filter(|url| first_address(url).is_none());
-    for (name, _) in named.filter_map(split_url) {
+    let advice = if is_rehearsal {
+        "Add that name to /etc/hosts on this machine only, with this machine's address."
+    } else {
+        "Power the old machine off, and point that name to this one."
+    };
+    let endpoint = is_rehearsal.then_some(member.connect.endpoint.as_str());
+    let urls = member.peer_urls.split(',').map(|url| ("peer", url));
+    let urls: Vec<_> = urls.chain(endpoint.map(|url| ("client", url))).collect();
+
+    for (kind, url) in urls {
+        let Some((name, _)) = split_url(url).filter(|_| first_address(url).is_none()) else {
+            continue;
+        };
         let mut addresses = tokio::net::lookup_host((name, 0)).await.into_iter().flatten();
         if !addresses.any(|address| local.contains(address.ip())) {
-            return Err(MoveObstacle::new(
-                format!("the member's peer URL has the name {name}, which does not lead here"),
-                "Power the old machine off, and point that name to this one.",
-            ));
+            let reason =
+                format!("the member's {kind} URL has the name {name}, which does not lead here");
+            return Err(MoveObstacle::new(reason, advice));
         }
     }
     Ok(())
@@ -400,7 +456,7 @@ pub(crate) fn find_running_old_machine(facts: &RecoveryFacts) -> Option<MoveObst
     let peer = facts.running_old_machine()?;
     Some(MoveObstacle::new(
         format!("{} at {} {}", peer.member.name, peer.client_url(), peer.state.describe()),
-        "For a rehearsal, leave it running, and see docs/how-to/rehearse.md. If this machine \
+        "For a rehearsal, leave it running, and pass --rehearsal. If this machine \
          replaces that one, power that one off first.",
     ))
 }

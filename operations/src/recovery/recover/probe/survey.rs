@@ -52,6 +52,9 @@ pub(super) async fn read_members(
         None => is_on_this_host(&context.host_name, connect, member),
     };
 
+    // A rehearsal is a cluster of its own, and contacts no member of production.
+    let is_peer = |member: &Member| !facts.is_rehearsal() && !is_own(member);
+
     let readdress = |member| match facts.moving() {
         Some(record) => record.readdress(member),
         None => member,
@@ -69,7 +72,7 @@ pub(super) async fn read_members(
     let mut others =
         members::merge_member_lists(listed.iter().cloned().chain(in_journal.map(readdress)));
     let known = PeerAddresses::of(&others).with_urls(facts.own_peer_urls());
-    others.retain(|member| !is_own(member));
+    others.retain(is_peer);
 
     let (own_state, mut peers) = tokio::join!(
         query_own_member(request, connect, facts),
@@ -86,7 +89,7 @@ pub(super) async fn read_members(
     let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
     listed = members::merge_member_lists(listed.into_iter().chain(live.map(readdress)));
     let is_new = |member: &&Member| {
-        !is_own(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
+        is_peer(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
     };
     let added = listed.iter().filter(is_new).cloned().collect();
     let known = known.with_urls(listed.iter().flat_map(|it| &it.peer_urls).map(String::as_str));

@@ -22,6 +22,8 @@ pub(super) fn headline(Case { facts, assessment, .. }: Case<'_>) -> String {
             "This machine has no etcd member. The backups have the files of {}",
             proposal.host
         ),
+        None if facts.is_rehearsing() => format!("This machine rehearses a restore of {name}"),
+        None if assessment.problem == Problem::Rehearsal => format!("This machine {problem}"),
         None if is_new_machine(facts) => format!("This machine, as the new {name}: {problem}"),
         None => format!("Host {}: {problem}", facts.own_label()),
     }
@@ -34,6 +36,9 @@ fn is_new_machine(facts: &RecoveryFacts) -> bool {
 
 fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
     match problem {
+        Problem::Healthy if facts.are_backups_from_clone => {
+            "the cluster is healthy, but a copy of it stores the backups"
+        }
         Problem::Healthy => "the cluster is healthy",
         Problem::ObjectsDeleted => "the cluster is healthy, but objects were deleted",
         Problem::PeerDown => "the cluster is serving, but another member has failed",
@@ -51,6 +56,7 @@ fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
         Problem::PeersUnqueryable => "etcd is running but cannot be queried",
         Problem::ArchiveAdvancing => "the cluster is serving, but not reachable from this host",
         Problem::EtcdElsewhere => "its API server uses an etcd on other hosts",
+        Problem::Rehearsal => "has the copy that a rehearsal has restored",
         Problem::NoSavedFiles => "it has no member, and the backups lack its files",
         Problem::FilesLost | Problem::FilesMissing => "host files are missing",
         Problem::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
@@ -62,6 +68,9 @@ fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
         Problem::ApiServerDown => "etcd is healthy, but the API server is not ready",
         Problem::MemberStarting => "this host's member is still starting",
         Problem::AddressChanged => "this host no longer has its member's IP address",
+        Problem::SettingsDiffer if facts.host_health.other_installation.is_some() => {
+            "it has another installation than the one in the backups"
+        }
         Problem::SettingsDiffer => "etcd has default settings instead of the saved ones",
     }
 }
@@ -72,6 +81,9 @@ pub(super) fn describe_risk(
     source: Option<&RestoreSource>,
     omissions: &Omissions,
 ) -> String {
+    if facts.is_rehearsal() {
+        return "No data is at risk: a rehearsal changes nothing in production.".to_owned();
+    }
     let discarded = source.map_or(0, |source| source.discarded_revision_count(facts));
     let has_own_writes = facts.splits().filter_map(Split::own_side).any(|it| it.has_client_writes);
     let dangers = [
@@ -193,6 +205,8 @@ const fn is_restore_discouraged(problem: Problem) -> bool {
                 | Problem::NoSavedFiles
                 | Problem::AddressChanged
                 | Problem::EtcdElsewhere
+                | Problem::Rehearsal
+                | Problem::SettingsDiffer
         )
 }
 
@@ -201,7 +215,8 @@ pub(super) fn section(
     introduction: Option<String>,
     steps: &[Step],
 ) -> BriefingSection {
-    let is_name_shared = is_new_machine(facts) || facts.namesake().is_some();
+    let is_name_shared =
+        is_new_machine(facts) || facts.is_rehearsal() || facts.namesake().is_some();
     let own = if is_name_shared { "this machine" } else { &facts.member_name };
     let label = |step: &Step| RecoverInstruction {
         host: match &step.place {

@@ -268,6 +268,7 @@ impl World {
             swap: None,
             kept_cluster: None,
             is_reversed: false,
+            is_rehearsal: false,
         };
         let changes = FileChanges::default();
         facts.relocation = Some(Relocation { record, changes, is_renewal: false });

@@ -1,8 +1,12 @@
-//! The saved host that a new machine takes over, and the strangers at old addresses.
+//! What a new machine takes over, rehearses or sets aside, and the strangers at old addresses.
 
 use super::*;
+use crate::platform::installation::OtherInstallation;
 use crate::platform::saved_search::SavedHost;
+use crate::recovery::recover::host::relocation::Relocation;
+use crate::recovery::recover::plan::stages::{JournaledStage, Stage, list_stages};
 use crate::recovery::recover::probe::identity::{is_stranger, propose_takeover};
+use crate::recovery::recover::probe::rehearsal::choose_host;
 
 fn saved_host(number: u64) -> SavedHost {
     let etcd = format!(
@@ -45,5 +49,124 @@ fn etcd_is_a_stranger_only_if_nothing_identifies_it() {
         let mut facts = healthy_facts();
         facts.peers[0].member.client_urls = vec![format!("{scheme}://cp2:2379")];
         assert_eq!(is_stranger(&facts, &facts.peers[0], &status), expected, "row {row}");
+    }
+}
+
+fn move_record(is_rehearsal: bool) -> MoveRecord {
+    MoveRecord {
+        host: "cp1".into(),
+        from: [10, 0, 0, 1].into(),
+        to: [10, 0, 1, 1].into(),
+        old_peer_urls: member(1).peer_urls,
+        is_new_machine: is_rehearsal,
+        peers: [].into(),
+        swap: None,
+        kept_cluster: None,
+        is_reversed: false,
+        is_rehearsal,
+    }
+}
+
+fn with_move(facts: RecoveryFacts, record: MoveRecord) -> RecoveryFacts {
+    let relocation = Relocation { record, changes: Default::default(), is_renewal: false };
+    RecoveryFacts { relocation: Some(relocation), ..facts }
+}
+
+#[test]
+fn rehearsal_saves_and_announces_nothing() {
+    use JournaledStage::{FinishRehearsal, Hold, ReplaceData, StartRestored};
+    let facts = RecoveryFacts { peers: Vec::new(), ..facts_with(&[NO_DATA]) };
+    let facts = with_move(facts, move_record(true));
+    let request = RecoveryRequest { rehearsal: true, ..request(Action::Recover) };
+
+    let printed = advice(&facts, &request);
+    assert!(printed.ends_with("--rehearsal --yes") && printed.lines().count() == 1, "{printed}");
+    let stages = list_stages(&facts, &plan_recovery(&request, &facts).unwrap());
+    let journaled = vec![Hold, ReplaceData, StartRestored, FinishRehearsal];
+    assert_eq!(stages, [Stage::PrepareMove, Stage::Journaled(journaled)]);
+}
+
+#[test]
+fn finished_rehearsal_can_only_be_removed() {
+    let origin = Origin::Moment("latest".into());
+    let journal =
+        Journal::for_data_dir("/d".as_ref(), None, origin, "t".into(), DateTime::UNIX_EPOCH);
+    let journal =
+        Journal { done: RecoveryPhase::Started, moved: Some(move_record(true)), ..journal };
+    let facts = RecoveryFacts { peers: Vec::new(), journal: Some(journal), ..healthy_facts() };
+    assert_eq!(diagnose(&facts), Problem::Rehearsal);
+
+    let join = Action::Join("https://cp2:2379".into(), JoinOptions::default());
+    let backup = Action::RestoreBackup("latest".parse().unwrap());
+    for action in [Action::Recover, backup, join, Action::RestoreFiles, Action::Stop, Action::Undo]
+    {
+        let order = request(action.clone()).forced(true).confirmed();
+        let plan = plan_recovery(&order, &facts).unwrap();
+        assert_eq!(plan.is_ordered, action == Action::Undo, "{action:?}");
+        assert_eq!(plan.task == RecoveryTask::UndoMove, action == Action::Undo, "{action:?}");
+    }
+}
+
+#[test]
+fn rehearsal_is_refused_on_a_host_of_production() {
+    let blank = || {
+        let mut facts = RecoveryFacts { member: None, database: None, ..healthy_facts() };
+        facts.backups.saved_hosts = [3, 2].map(saved_host).into();
+        facts
+    };
+    let with_data = RecoveryFacts { database: Some(database("/d", 5)), ..blank() };
+    let cases = [
+        (blank(), None, false, Ok("cp3")),
+        (blank(), Some("cp2"), false, Ok("cp2")),
+        (blank(), Some("cp9"), false, Err("no files of cp9")),
+        (blank(), None, true, Err("it is set up")),
+        (with_data, None, false, Err("it has etcd data")),
+    ];
+    for (facts, requested, is_set_up, expected) in cases {
+        match (choose_host(&facts, requested, is_set_up), expected) {
+            (Ok(host), Ok(expected)) => assert_eq!(host, expected),
+            (Err(obstacle), Err(part)) => assert!(obstacle.reason.contains(part), "{obstacle:?}"),
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!(advice(&blank(), &request(Action::Recover)).ends_with("etcdr recover --rehearsal"));
+}
+
+#[test]
+fn learner_is_not_moved_with_its_data() {
+    for is_learner in [false, true] {
+        let mut facts = with_move(facts_with(&[DOWN]), move_record(false));
+        for peer in &mut facts.peers {
+            let Serving(status) = &mut peer.state else { panic!() };
+            status.members[0].learner = is_learner;
+        }
+        let task = plan_recovery(&request(Action::Recover), &facts).unwrap().task;
+        assert_eq!(task == RecoveryTask::MoveMember, !is_learner);
+    }
+}
+
+#[test]
+fn other_installation_is_set_aside_only_on_request() {
+    let mut facts = facts_with(&[EMPTY]);
+    let paths = vec![PathBuf::from("/d")];
+    facts.host_health.default_settings.clone_from(&paths);
+    facts.host_health.other_installation = Some(OtherInstallation {
+        description: "it is new".into(),
+        unit: "a.service".into(),
+        paths,
+        later_paths: Vec::new(),
+    });
+
+    let join = "cp1: etcdr recover --join https://cp2:2379 --restore --yes";
+    assert_eq!(advice(&facts, &request(Action::Recover)), join);
+    PEERS_LOST(&mut facts);
+    assert_eq!(advice(&facts, &request(Action::Recover)), "cp1: etcdr recover --restore --yes");
+
+    let own_data = Action::RestoreDirectory("/d".into());
+    for (action, force, expected) in
+        [(Action::Recover, true, true), (Action::Recover, false, false), (own_data, true, false)]
+    {
+        let plan = plan_recovery(&request(action).forced(force).confirmed(), &facts).unwrap();
+        assert_eq!(plan.task == RecoveryTask::SetAside, expected);
     }
 }

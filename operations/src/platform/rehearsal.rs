@@ -1,0 +1,173 @@
+//! Changes the saved files of a host so that a copy of it can affect nothing in its cluster.
+
+use std::path::Path;
+
+use etcdr_repository::HostFile;
+
+use super::agent_config;
+use super::kubeadm::host::{API_SERVER, ETCD, Host};
+use super::kubeadm::saved_host;
+use super::readdress::first_address;
+use super::relocation::{MoveObstacle, text_of, with_text};
+use super::saved::regular_file_content;
+
+/// An address at which nothing listens. A kubelet without an API server runs only static pods.
+const NO_SERVER: &str = "https://127.0.0.1:1";
+
+/// Returns `true` if this machine is a Node, or if that cannot be ruled out.
+pub(crate) fn is_node(manifests: &Path) -> bool {
+    manifests.with_file_name("kubelet.conf").try_exists().unwrap_or(true)
+}
+
+/// Returns the files that run only etcd and the API server, and that connect only to each other.
+/// They still have the address of the saved host, which the move replaces.
+pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObstacle> {
+    files.retain(|file| !agent_config::is_restored_config(file));
+    let Some(host) = saved_host(&files) else { return Ok(files) };
+
+    let etcd = files.iter().find(|file| file.path.ends_with(ETCD));
+    let manifests =
+        etcd.and_then(|file| file.path.parent()).map(Path::to_owned).unwrap_or_default();
+    files.retain(|file| {
+        !file.path.starts_with(&manifests)
+            || [ETCD, API_SERVER].iter().any(|it| file.path.ends_with(it))
+    });
+
+    let own_server = host.api_url().map_or(NO_SERVER.to_owned(), |(url, _)| url);
+    for file in files.iter_mut().filter(|file| regular_file_content(file).is_some()) {
+        if file.path == manifests.join(API_SERVER) {
+            *file = with_text(file, with_own_etcd(&host, &text_of(file)));
+        } else if file.path.parent() == manifests.parent() && is_kubeconfig(file) {
+            let server = if file.path.ends_with("kubelet.conf") { NO_SERVER } else { &own_server };
+            *file = with_text(file, with_server(&text_of(file), server)?);
+        }
+    }
+    saved_host(&files).as_ref().map_or(Ok(()), check_api_server)?;
+    Ok(files)
+}
+
+fn is_kubeconfig(file: &HostFile) -> bool {
+    file.path.extension().is_some_and(|extension| extension == "conf")
+        && text_of(file).contains("clusters")
+}
+
+/// Returns the API server's manifest with the host's own member as its only etcd.
+fn with_own_etcd(host: &Host, manifest: &str) -> String {
+    let flag = |value: &str| format!("--etcd-servers={value}");
+    let servers = host.api_server.as_ref().and_then(|pod| pod.flag("etcd-servers"));
+    manifest.replace(&flag(servers.unwrap_or_default()), &flag(&host.connect_options().endpoint))
+}
+
+/// Returns a kubeconfig in which every cluster has this `server`.
+fn with_server(kubeconfig: &str, server: &str) -> Result<String, MoveObstacle> {
+    let mut text = String::new();
+    for line in kubeconfig.lines() {
+        match line.split_once("server:") {
+            Some((indent, _)) if indent.trim().is_empty() => {
+                text.extend([indent, "server: ", server])
+            }
+            _ if line.contains("server:") || line.contains("\"server\"") => {
+                return Err(cannot_isolate("a kubeconfig is not in the form that kubeadm writes"));
+            }
+            _ => text.push_str(line),
+        }
+        text.push('\n');
+    }
+    Ok(text)
+}
+
+/// Checks that the API server uses no other etcd, and that the move gives it this host's address.
+fn check_api_server(host: &Host) -> Result<(), MoveObstacle> {
+    let Some(pod) = &host.api_server else { return Ok(()) };
+    if pod.flag("etcd-servers") != Some(&host.connect_options().endpoint)
+        || pod.flag("etcd-servers-overrides").is_some()
+    {
+        return Err(cannot_isolate("the API server would use another etcd"));
+    }
+    match pod.flag("advertise-address").and_then(first_address) {
+        Some(address) if Some(address) != first_address(&host.peer_urls) => {
+            Err(cannot_isolate("the API server has another address than etcd"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn cannot_isolate(reason: &str) -> MoveObstacle {
+    MoveObstacle::new(
+        format!("a rehearsal could reach production, because {reason}"),
+        "Rehearse in an isolated network, as in docs/how-to/rehearse.md.",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_repository::FileContent;
+
+    use super::*;
+
+    fn file(name: &str, text: &str) -> HostFile {
+        let path = Path::new("/etc/kubernetes").join(name);
+        HostFile { path, mode: 0o600, uid: 0, gid: 0, content: FileContent::Bytes(text.into()) }
+    }
+
+    fn pod(program: &str, flags: &str) -> HostFile {
+        let flags: String = flags.split(' ').flat_map(|flag| ["    - ", flag, "\n"]).collect();
+        let text = format!(
+            "apiVersion: v1\nkind: Pod\nmetadata:\n  name: {program}\nspec:\n  containers:\n  \
+             - name: {program}\n    command:\n    - {program}\n{flags}    volumeMounts:\n    \
+             - {{name: all, mountPath: /data}}\n  volumes:\n  \
+             - {{name: all, hostPath: {{path: /data}}}}\n"
+        );
+        file(&format!("manifests/{program}.yaml"), &text)
+    }
+
+    fn saved(api_server_flags: &str, kubeconfig: &str) -> Vec<HostFile> {
+        let etcd = "--name=cp1 --data-dir=/data/etcd --listen-client-urls=https://127.0.0.1:2379 \
+            --initial-advertise-peer-urls=https://10.0.0.1:2380";
+        vec![
+            pod("etcd", etcd),
+            pod("kube-apiserver", &format!("--client-ca-file=/data/ca.crt {api_server_flags}")),
+            pod("kube-controller-manager", "--v=1"),
+            pod("kube-vip", "--v=1"),
+            file("admin.conf", kubeconfig),
+            file("kubelet.conf", kubeconfig),
+            file("pki/ca.crt", "server: a"),
+        ]
+    }
+
+    const KUBECONFIG: &str = "clusters:\n- cluster:\n    server: https://production:6443\n";
+    const FLAGS: &str =
+        "--advertise-address=10.0.0.1 --etcd-servers=https://production:2379,https://10.0.0.2:2379";
+
+    #[test]
+    fn copy_has_two_pods_and_no_way_to_production() {
+        let files = isolate(saved(FLAGS, KUBECONFIG)).unwrap();
+        let expected = [
+            ("etcd.yaml", "--name=cp1"),
+            ("kube-apiserver.yaml", "--etcd-servers=https://127.0.0.1:2379\n"),
+            ("admin.conf", "    server: https://10.0.0.1:6443\n"),
+            ("kubelet.conf", "    server: https://127.0.0.1:1\n"),
+            ("ca.crt", "server: a"),
+        ];
+        assert_eq!(files.len(), expected.len());
+        for (file, (name, part)) in files.iter().zip(expected) {
+            let text = text_of(file);
+            assert!(file.path.ends_with(name) && text.contains(part), "{name}: {text}");
+            assert!(!text.contains("production"), "{name}: {text}");
+        }
+    }
+
+    #[test]
+    fn files_that_could_reach_production_are_refused() {
+        let overrides = format!("{FLAGS} --etcd-servers-overrides=/events#https://10.0.0.2:2379");
+        for (flags, kubeconfig, reason) in [
+            (overrides.as_str(), KUBECONFIG, "another etcd"),
+            (&FLAGS.replace("address=10.0.0.1", "address=10.1.0.1"), KUBECONFIG, "another address"),
+            (FLAGS, "clusters: [{cluster: {server: 'https://production'}}]", "a kubeconfig"),
+            (FLAGS, r#"{"clusters": [{"cluster": {"server": "https://a"}}]}"#, "a kubeconfig"),
+        ] {
+            let obstacle = isolate(saved(flags, kubeconfig)).unwrap_err();
+            assert!(obstacle.reason.contains(reason), "{}", obstacle.reason);
+        }
+    }
+}
