@@ -1,4 +1,4 @@
-"""Stops each part of the README's set-up in turn, and watches the heartbeats and the status.
+"""Stops each part of the recommended set-up in turn, and watches the heartbeats and the status.
 
 The agents and the timers run by themselves. Only their periods are shortened.
 """

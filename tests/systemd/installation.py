@@ -38,8 +38,7 @@ UPDATE = "cd /shared; etcdr agent install --update --yes"
 PID = "systemctl show -P MainPID etcdr-agent"
 SSL = "/etc/ssl/etcd/ssl"
 README = (PROJECT / "README.md").read_text()
-[README_INSTALL] = re.findall(r"^etcdr agent install (?:.*\\\n)*.*", README, re.MULTILINE)
-INSTALL = README_INSTALL.replace(" --heartbeat-url AGENTS_URL", "")
+[INSTALL] = re.findall(r"^etcdr agent install (?:.*\\\n)*.*", README, re.MULTILINE)
 # Lists everything that an installation could change.
 HOST_STATE = """find /etc /usr/local /var/lib/etcdr /var/cache/etcdr -type f -exec md5sum {} + -o -print || true
     systemctl is-active etcdr-agent || true"""

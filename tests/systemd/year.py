@@ -21,7 +21,7 @@ from harness import (
     retry,
     run,
 )
-from installation import CONFIG, INSTALL, README_INSTALL, SAVE, STORE, start_store
+from installation import CONFIG, INSTALL, SAVE, STORE, start_store
 
 UPKEEP_HOST = "e4"
 TASKS = ("audit", "drill", "prune")
@@ -118,7 +118,7 @@ def check_protection(change):
 
 def set_up():
     """Returns the output of an `agent install`."""
-    printed = [type_command(host, README_INSTALL.replace("AGENTS_URL", f"{MONITOR}/agent")) for host in ALL]
+    printed = [type_command(host, f"{INSTALL} --heartbeat-url {MONITOR}/agent") for host in ALL]
     type_command(UPKEEP_HOST, f"{UPKEEP} --heartbeat-url {MONITOR}/upkeep --yes")
     check(count_heartbeats("upkeep") == 2, "the installer and its last task do not call the heartbeat")
     run("e1", "! etcdr status 2>&1 | grep 'upkeep install'")
