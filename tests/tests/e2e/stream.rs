@@ -297,6 +297,10 @@ fn restore_is_exact_or_fails_with_nearest_recovery_point() {
         backup.run(&[&["restore", name], &flags[..], extra_args].concat())
     };
     restore("@r900", &["-o", "json"]).assert_ok().assert_notice("pitr.not_archived");
+    // Another etcd cluster may have one.
+    let id = backup.run_json(&["snapshot", "list"])["cluster_id"].as_str().unwrap().to_owned();
+    let note = format!("no changes of the etcd cluster {id} are archived");
+    restore(&format!("now@{id}"), &[]).assert_ok().assert_stderr(&note);
 
     let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
     agents[0].start(&backup);

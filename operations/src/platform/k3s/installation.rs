@@ -1,4 +1,4 @@
-//! Recognizes a server that was installed anew: on SQLite, with other CAs, or with fewer settings.
+//! Recognizes a reinstalled server: on SQLite, with other CAs, or with fewer settings.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -230,10 +230,12 @@ impl<'a> Query<'a> {
             } else {
                 "nearest snapshot at or before that point"
             };
-            notices.push(NoticeKind::PitrNotArchived.with(format!(
-                "this repository has no change archive (`stream`), so `{name}` resolves to the \
-                 {meaning}"
-            )));
+            let lack = match self.cluster_id {
+                Some(id) => format!("no changes of the etcd cluster {id} are archived"),
+                None => "this repository has no change archive (`stream`)".to_owned(),
+            };
+            let text = format!("{lack}, so `{name}` resolves to the {meaning}");
+            notices.push(NoticeKind::PitrNotArchived.with(text));
         }
 
         let mut snapshot = find_snapshot(finder, name, notices).await?;

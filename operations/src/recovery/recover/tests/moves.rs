@@ -3,7 +3,7 @@
 use super::*;
 use crate::platform::installation::OtherInstallation;
 use crate::platform::saved_search::SavedHost;
-use crate::recovery::recover::host::relocation::Relocation;
+use crate::recovery::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recovery::recover::plan::stages::{JournaledStage, Stage, list_stages};
 use crate::recovery::recover::probe::identity::{is_stranger, propose_takeover};
 use crate::recovery::recover::probe::rehearsal::choose_host;
