@@ -207,9 +207,10 @@ impl Case<'_> {
         match plan.objection {
             Some(TaskObjection::WrongRemedy) if problem == Problem::Healthy => {
                 if facts.are_backups_from_clone {
-                    return Decision::Choose(self.choose_between_copies());
+                    Decision::Choose(steps)
+                } else {
+                    Decision::NothingToDo(steps)
                 }
-                Decision::NothingToDo(steps)
             }
             Some(TaskObjection::WrongRemedy) => Decision::Type { steps, is_requested: false },
             Some(TaskObjection::ForeignBackup | TaskObjection::SourceChoiceRequired(_)) => {

@@ -278,7 +278,7 @@ fn serving_cluster_is_never_restored() {
 
     check_diagnoses(&[
         (&[], Healthy, history),
-        (&[clone], Healthy, "-: etcdr recover --stop --yes"),
+        (&[clone], Healthy, "?: etcdr recover --stop --yes"),
         (&[DELETION], ObjectsDeleted, "cp1: etcdr undelete @r50 -n shop"),
         (&[|f| f.peers[1].state = Unreachable], PeerDown, rejoin_cp3),
         (&[PEERS_DOWN, |f| f.peers[0].state = NoQuorum(status(100))], PeerDown, rejoin_cp3),

@@ -58,6 +58,7 @@ impl Case<'_> {
         let health = &facts.host_health;
         match problem {
             Problem::QuorumLost | Problem::EmptyCluster => Vec::new(),
+            Problem::Healthy if facts.are_backups_from_clone => self.choose_between_copies(),
             Problem::Healthy | Problem::ObjectsDeleted => vec![self.undelete_step()],
             Problem::PeerDown => self.replace_failed_peers(),
             Problem::StalePeers => self.join_stale_peers(),

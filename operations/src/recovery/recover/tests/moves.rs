@@ -67,6 +67,10 @@ fn move_record(is_rehearsal: bool) -> MoveRecord {
     }
 }
 
+fn commands(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<String> {
+    instructions(request, facts).into_iter().flat_map(|step| step.commands).collect()
+}
+
 fn with_move(facts: RecoveryFacts, record: MoveRecord) -> RecoveryFacts {
     let relocation = Relocation { record, changes: Default::default(), is_renewal: false };
     RecoveryFacts { relocation: Some(relocation), ..facts }
@@ -79,8 +83,8 @@ fn rehearsal_saves_and_announces_nothing() {
     let facts = with_move(facts, move_record(true));
     let request = RecoveryRequest { rehearsal: true, ..request(Action::Recover) };
 
-    let printed = advice(&facts, &request);
-    assert!(printed.ends_with("--rehearsal --yes") && printed.lines().count() == 1, "{printed}");
+    let printed = commands(&request, &facts);
+    assert!(printed.len() == 1 && printed[0].ends_with("--rehearsal --yes"), "{printed:?}");
     let stages = list_stages(&facts, &plan_recovery(&request, &facts).unwrap());
     let journaled = vec![Hold, ReplaceData, StartRestored, FinishRehearsal];
     assert_eq!(stages, [Stage::PrepareMove, Stage::Journaled(journaled)]);
@@ -129,7 +133,8 @@ fn rehearsal_is_refused_on_a_host_of_production() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(advice(&blank(), &request(Action::Recover)).ends_with("etcdr recover --rehearsal"));
+    let offer = commands(&request(Action::Recover), &blank()).pop();
+    assert_eq!(offer.as_deref(), Some("etcdr recover --rehearsal"));
 }
 
 #[test]
