@@ -64,7 +64,7 @@ fn with_server(kubeconfig: &str, server: &str) -> Result<String, MoveObstacle> {
     for line in kubeconfig.lines() {
         match line.split_once("server:") {
             Some((indent, _)) if indent.trim().is_empty() => {
-                text.extend([indent, "server: ", server])
+                text.extend([indent, "server: ", server]);
             }
             _ if line.contains("server:") || line.contains("\"server\"") => {
                 return Err(cannot_isolate("a kubeconfig is not in the form that kubeadm writes"));
