@@ -11,6 +11,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash};
 use std::sync::{Mutex, PoisonError};
 
+use siphasher::sip128::{Hash128, SipHasher13};
+
 /// The 128-bit hash of an etcd key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyFingerprint {
@@ -30,7 +32,8 @@ pub(crate) const KEY_SHARD_COUNT: usize = 64;
 impl KeyFingerprint {
     /// Computes the fingerprint of an etcd key.
     pub(crate) fn from_key(key: &[u8]) -> Self {
-        let [slot, shard_bits] = siphash_128(key);
+        // The SipHash key is zero, because a key embedded in the binary would not be secret anyway.
+        let Hash128 { h1: slot, h2: shard_bits } = SipHasher13::new().hash(key);
         Self { table_key: FingerprintTableKey(slot.to_le_bytes()), shard_bits }
     }
 
@@ -59,72 +62,6 @@ impl Hash for KeyFingerprint {
 impl Hash for FingerprintTableKey {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         state.write_u64(u64::from_le_bytes(self.0));
-    }
-}
-
-/// Computes the 128-bit SipHash-1-3 of `bytes`.
-fn siphash_128(bytes: &[u8]) -> [u64; 2] {
-    let mut state = SipHashState::new();
-    state.0[1] ^= 0xee;
-    state.feed(bytes);
-
-    state.0[2] ^= 0xee;
-    let first = state.finish();
-    state.0[1] ^= 0xdd;
-    [first, state.finish()]
-}
-
-struct SipHashState([u64; 4]);
-
-impl SipHashState {
-    const fn new() -> Self {
-        // The SipHash key is zero, because a key embedded in the binary would not be secret anyway.
-        Self([
-            0x736f_6d65_7073_6575,
-            0x646f_7261_6e64_6f6d,
-            0x6c79_6765_6e65_7261,
-            0x7465_6462_7974_6573,
-        ])
-    }
-
-    fn round(&mut self) {
-        let [a, b, c, d] = &mut self.0;
-        *a = a.wrapping_add(*b);
-        *b = b.rotate_left(13) ^ *a;
-        *a = a.rotate_left(32);
-        *c = c.wrapping_add(*d);
-        *d = d.rotate_left(16) ^ *c;
-        *a = a.wrapping_add(*d);
-        *d = d.rotate_left(21) ^ *a;
-        *c = c.wrapping_add(*b);
-        *b = b.rotate_left(17) ^ *c;
-        *c = c.rotate_left(32);
-    }
-
-    fn feed_word(&mut self, word: u64) {
-        self.0[3] ^= word;
-        self.round();
-        self.0[0] ^= word;
-    }
-
-    fn feed(&mut self, bytes: &[u8]) {
-        let (words, tail) = bytes.as_chunks::<8>();
-        for word in words {
-            self.feed_word(u64::from_le_bytes(*word));
-        }
-
-        let mut last = [0; 8];
-        for (to, from) in last.iter_mut().zip(tail) {
-            *to = *from;
-        }
-        self.feed_word(u64::from_le_bytes(last) | (bytes.len() as u64) << 56);
-    }
-
-    fn finish(&mut self) -> u64 {
-        self.round();
-        self.round();
-        self.round();
-        self.0.iter().fold(0, |hash, word| hash ^ word)
     }
 }
 
@@ -293,24 +230,11 @@ impl NameInterner {
 
 #[cfg(test)]
 mod tests {
-    use std::hash::{DefaultHasher, Hasher};
-
     use proptest::prelude::*;
 
     use super::*;
 
     proptest! {
-        /// The standard library's hasher is the 64-bit variant, which differs in one constant.
-        #[test]
-        fn sip_state_matches_standard_siphash(bytes: Vec<u8>) {
-            let mut state = SipHashState::new();
-            state.feed(&bytes);
-            state.0[2] ^= 0xff;
-            let mut standard = DefaultHasher::new();
-            standard.write(&bytes);
-            prop_assert_eq!(state.finish(), standard.finish());
-        }
-
         #[test]
         fn distinct_keys_have_distinct_fingerprints(a: Vec<u8>, b: Vec<u8>) {
             let first = KeyFingerprint::from_key(&a);
