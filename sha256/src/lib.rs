@@ -14,6 +14,7 @@
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 mod deprecated;
+mod thread;
 
 use std::array::from_fn;
 use std::fmt;
@@ -22,6 +23,8 @@ use std::str::FromStr;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::block_api::compress256;
+
+pub use thread::HashingThread;
 
 /// The size of a SHA-256 input block.
 const BLOCK_BYTES: usize = 64;

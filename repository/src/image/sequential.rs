@@ -13,13 +13,14 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use etcdr_schemas::digest::HashingThread;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::{RunningSha256, Sha256Digest};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use tokio::runtime::Handle;
 
-use crate::bridge::{self, BlockingTask};
+use crate::bridge;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::hashing::Hasher;
@@ -238,8 +239,8 @@ struct HashingObjectReader {
     chunks: Option<BoxStream<'static, Result<Bytes>>>,
     runtime: Handle,
     current_chunk: Bytes,
-    /// The thread that hashes the current chunk while it is decrypted, or `None` before the first.
-    hashing: Option<BlockingTask<Hasher>>,
+    /// The thread that hashes the current chunk while it is decrypted, or `None` after the end.
+    hashing: Option<HashingThread<Hasher, Bytes>>,
     /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
@@ -248,11 +249,11 @@ impl HashingObjectReader {
     fn new(opened: &OpenedSnapshotData, digest: Arc<OnceLock<Sha256Digest>>) -> Self {
         let chunks = Some(opened.stream_stored_bytes());
         let runtime = opened.runtime.clone();
-        Self { chunks, runtime, current_chunk: Bytes::new(), hashing: None, digest }
+        // There is no queue, because the stream already reads ahead and each chunk takes 4 MiB.
+        let hashing = Some(HashingThread::start(Hasher::update, 0));
+        Self { chunks, runtime, current_chunk: Bytes::new(), hashing, digest }
     }
 
-    /// Waits for the next chunk. There is no queue, because the stream already reads ahead and each
-    /// chunk takes 4 MiB.
     fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         self.current_chunk = Bytes::new();
         let Some(chunks) = self.chunks.take() else { return Ok(None) };
@@ -262,32 +263,27 @@ impl HashingObjectReader {
         chunk.transpose()
     }
 
-    /// Waits until all chunks so far have been hashed.
-    fn take_hasher(&mut self) -> Result<Hasher> {
-        let Some(task) = self.hashing.take() else { return Ok(Hasher::default()) };
-        bridge::block_on(&self.runtime, task.join())
-    }
-
     /// Moves on to the next chunk and starts to hash it. Returns `false` at the end of the stream.
-    fn advance(&mut self) -> Result<bool> {
-        let mut hasher = self.take_hasher()?;
-        let Some(chunk) = self.next_chunk()? else {
-            self.digest.get_or_init(|| hasher.finish());
+    fn advance(&mut self) -> io::Result<bool> {
+        let Some(hashing) = self.hashing.take() else { return Ok(false) };
+        // This returns once the thread has released the previous chunk.
+        hashing.feed(Bytes::new())?;
+        let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
+            let digest = hashing.finish()?.finish();
+            self.digest.get_or_init(|| digest);
             return Ok(false);
         };
 
-        self.current_chunk = chunk.clone();
-        self.hashing = Some(bridge::spawn_blocking(&self.runtime, move || {
-            hasher.update(&chunk);
-            Ok(hasher)
-        }));
+        hashing.feed(chunk.clone())?;
+        self.current_chunk = chunk;
+        self.hashing = Some(hashing);
         Ok(true)
     }
 }
 
 impl BufRead for HashingObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.current_chunk.is_empty() && self.advance().map_err(Error::into_io)? {}
+        while self.current_chunk.is_empty() && self.advance()? {}
         Ok(&self.current_chunk)
     }
 
