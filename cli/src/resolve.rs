@@ -5,7 +5,8 @@ use std::path::Path;
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{
-    self, BuildOptions, DATABASE, Locate, Reference, Resolution, Resolver, Scope, Selection, Source,
+    self, BuildOptions, BuildToRead, DATABASE, Locate, Reference, Resolution, Resolver, Scope,
+    Selection, Source,
 };
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
@@ -158,7 +159,7 @@ impl<'a> RecoveryPointLookup<'a> {
         let resolved = self
             .report_resolution(
                 reference,
-                self.resolver.look_up(reference, options).await.into_resolution(),
+                self.resolver.look_up(reference, BuildToRead(options)).await.into_resolution(),
             )
             .await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);

@@ -158,11 +158,26 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
 ) -> Result<ReplayOutput<W>> {
     let needed = NeededLiveRecords::new(moment, false);
     let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
-    Ok(write_database(&first, source, moment, needed, out, progress)?.0)
+    complete_replay(&first, source, moment, out, progress)
 }
 
-/// Completes a [`replay`] whose `first` pass was made for `moment.at`. Also returns a summary that
-/// makes a restore of `out` faster, unless that would take another pass or too much memory.
+/// Completes a [`replay`] whose `first` pass was made for `moment.at`.
+///
+/// # Errors
+/// See [`replay`].
+pub fn complete_replay<R: ReadAt, W: Write + Seek>(
+    first: &FirstPass<'_, R>,
+    source: &mut dyn RowSource,
+    moment: ReplayTarget,
+    out: W,
+    progress: &dyn Progress,
+) -> Result<ReplayOutput<W>> {
+    let needed = NeededLiveRecords::new(moment, false);
+    Ok(write_database(first, source, moment, needed, out, progress)?.0)
+}
+
+/// Like [`complete_replay`]. Also returns a summary that makes a restore of `out` for Kubernetes
+/// faster, unless that would take another pass or too much memory.
 ///
 /// # Errors
 /// See [`replay`].

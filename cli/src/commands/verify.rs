@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::resolve::{BuildOptions, Query, Reference, Source};
+use etcdr_operations::resolve::{BuildOptions, BuildToRead, Query, Reference, Source};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::{Error, exit_code, verify};
 use etcdr_repository::SnapshotName;
@@ -304,7 +304,7 @@ async fn run_verification(
         file: &scratch::create_encrypted_file,
         progress: &resolver.progress,
     };
-    let mut resolution = resolver.look_up(&reference, options).await.into_resolution();
+    let mut resolution = resolver.look_up(&reference, BuildToRead(options)).await.into_resolution();
 
     let mut lowest_level = Level::Content;
     if let Ok(Source::Snapshot(..)) = resolution.result {

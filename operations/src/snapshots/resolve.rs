@@ -34,7 +34,7 @@ mod selection;
 pub use crate::platform::layout::DATABASE;
 pub use access::encrypted;
 use depth::Depth;
-pub use depth::{BuildOptions, Locate};
+pub use depth::{BuildOptions, BuildToRead, Locate};
 pub use keys::{FoundKeys, Keys};
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub use lookup::{LeftBehind, Lookup};

@@ -13,7 +13,8 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
-    FirstPass, GuessReason, GuessedTtl, ReplayTarget, RowSource, replay_and_summarize, replay_hash,
+    FirstPass, GuessReason, GuessedTtl, ReplayTarget, RowSource, complete_replay,
+    replay_and_summarize, replay_hash,
 };
 use etcdr_restore_engine::restore::WrittenRecords;
 use etcdr_restore_engine::segment::Decoder;
@@ -105,6 +106,7 @@ impl Finder<'_> {
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<WrittenMoment, Error> {
         let input = self.open_replay_input(point, failed_segment).await?;
+        let needs_summary = self.summarizes_records;
 
         let work = move || {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
@@ -112,13 +114,12 @@ impl Finder<'_> {
             let first = FirstPass::read(&db, &mut changes.segments, changes.revision, &*progress)?;
             let (target, proven) = changes.choose_target(&first.facts()?, history)?;
             let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
-                let (replayed, records) = replay_and_summarize(
-                    &first,
-                    &mut changes.segments,
-                    target,
-                    out,
-                    progress.as_ref(),
-                )?;
+                let (segments, progress) = (&mut changes.segments, progress.as_ref());
+                let (replayed, records) = if needs_summary {
+                    replay_and_summarize(&first, segments, target, out, progress)?
+                } else {
+                    (complete_replay(&first, segments, target, out, progress)?, None)
+                };
                 Ok((replayed.hash, replayed.guessed_ttls, records))
             })?;
             require_reported_hash(hash, proven.as_ref())?;

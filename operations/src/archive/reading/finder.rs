@@ -55,12 +55,19 @@ pub struct Finder<'a> {
     pub now: DateTime<Utc>,
     /// This host's local state, used to reject recovery points whose changes have disappeared.
     pub(crate) local_state: Option<Memory>,
+    /// Whether a rebuilt database comes with the summary that speeds up a restore for Kubernetes.
+    pub(super) summarizes_records: bool,
 }
 
 impl<'a> Finder<'a> {
     /// Returns the same finder for another handle on the repository.
     pub(crate) fn with_repository<'r>(&'r self, repository: &'r Repository) -> Finder<'r> {
         Finder { repository, local_state: self.local_state.clone(), ..*self }
+    }
+
+    /// Returns the same finder for a database that is not restored for Kubernetes.
+    pub(crate) fn without_summary(&self) -> Self {
+        Self { local_state: self.local_state.clone(), summarizes_records: false, ..*self }
     }
 
     /// Creates a finder that does not use local state.
@@ -71,7 +78,7 @@ impl<'a> Finder<'a> {
         identities: &'a Identities,
         now: DateTime<Utc>,
     ) -> Self {
-        Self { repository, cluster, identities, now, local_state: None }
+        Self { repository, cluster, identities, now, local_state: None, summarizes_records: true }
     }
 
     /// Makes the finder compare the repository with this host's local state, to detect deleted

@@ -27,6 +27,11 @@ pub struct BuildOptions<'a> {
     pub progress: &'a Arc<dyn Progress>,
 }
 
+/// Makes a lookup build a database that is only read or exported, which takes less work than one
+/// that is restored.
+#[derive(Clone, Copy)]
+pub struct BuildToRead<'a>(pub BuildOptions<'a>);
+
 /// A way to obtain a point in time as a `P`.
 pub(crate) trait Depth<P> {
     /// Whether the caller reads the same objects again, so that the source keeps the downloads.
@@ -106,6 +111,21 @@ impl Depth<BuiltMoment> for BuildOptions<'_> {
                 point: built,
             })
         })
+    }
+
+    fn found(built: &BuiltMoment) -> &FoundMoment {
+        &built.found
+    }
+}
+
+impl Depth<BuiltMoment> for BuildToRead<'_> {
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
+        Box::pin(async move { self.0.search(&finder.without_summary(), name, scope).await })
     }
 
     fn found(built: &BuiltMoment) -> &FoundMoment {
