@@ -9,6 +9,7 @@ skip() {
     [ "${CI:-}" != true ] || fail "$1"
     echo "${0##*/}: NOT TESTED: $1" >&2
     [ -z "${ETCDR_TEST_SKIP_LOG:-}" ] || echo "${0##*/}: $1" >>"$ETCDR_TEST_SKIP_LOG"
+    [ -z "${WORK:-}" ] || touch "$WORK/skipped"
     exit 0
 }
 
@@ -33,7 +34,7 @@ run_isolated() {
     trap 'rm -rf "$WORK"' EXIT
     export WORK ETCDR_BIN PROJECT=$PWD PATH=${etcd:+$etcd:}$PATH:/usr/sbin
     "${isolate[@]}" "scripts/${0##*/}" isolated
-    echo "${0##*/}: passed"
+    [ -e "$WORK/skipped" ] || echo "${0##*/}: passed"
 }
 
 enter_directory() {
