@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::clusters::{self, Survey};
+use etcdr_operations::clusters::{self, Sizes, Survey};
 use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::ClusterName;
@@ -128,7 +128,8 @@ impl BackupMonitor {
         let mut hangups = stop.hangups();
         loop {
             let repositories = clusters::repositories(&settings);
-            let surveys = clusters::survey(&repositories, false, self.now()).await;
+            let surveys =
+                clusters::survey_with_sizes(&repositories, false, Sizes::Hourly, self.now()).await;
             for Survey { repository, .. } in &surveys {
                 if let Some(error) = &repository.error {
                     tracing::warn!(

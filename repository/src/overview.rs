@@ -13,10 +13,10 @@ use crate::bridge::flatten_join_result;
 use crate::cache::Stamp;
 use crate::catalog::{Listing, ManifestStamps};
 use crate::error::Result;
+use crate::inventory::ListingScope;
 use crate::layout::{self, AuditReportName, KeyKind};
 use crate::newest::WINDOW;
 use crate::repository::Repository;
-use crate::scan::KeyPosition;
 use crate::segments::ListedSegment;
 use crate::store::retry::with_retries;
 use crate::store::window::AbortGuard;
@@ -57,6 +57,9 @@ pub struct ClusterOverview {
     pub has_prune_record: bool,
     /// The timelines and their last segments.
     pub archive: ArchiveTails,
+    /// Whether only the snapshots and the reports were listed. The change archive and the record of
+    /// the last prune may then exist although they are not shown, and the total size lacks them.
+    pub is_partial: bool,
 }
 
 impl Repository {
@@ -73,17 +76,46 @@ impl Repository {
     /// # Errors
     /// Returns [`crate::Error::Store`] if the listing fails.
     pub async fn cluster_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
+        self.spawn_overview(cluster, ListingScope::Everything).await
+    }
+
+    /// Like [`Self::cluster_overview`], but the result may be [partial], so that its cost does not
+    /// depend on the age of the change archive.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Store`] if a listing fails.
+    ///
+    /// [partial]: ClusterOverview::is_partial
+    pub async fn snapshot_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
+        let listed = self.spawn_overview(cluster, ListingScope::SnapshotsAndReports).await?;
+        if listed.overview.bytes > 0 {
+            return Ok(ClusterOverview { is_partial: true, ..listed });
+        }
+        // Only a complete listing shows that a cluster has nothing left.
+        self.cluster_overview(cluster).await
+    }
+
+    async fn spawn_overview(
+        &self,
+        cluster: &ClusterName,
+        scope: ListingScope,
+    ) -> Result<ClusterOverview> {
         let repository = self.clone();
         let cluster = cluster.clone();
         // Parsing listings is most of the work for many clusters, and tasks use all cores.
         let task = tokio::spawn(async move {
-            with_retries(&repository.retry_policy, || repository.list_overview(&cluster)).await
+            let list = || repository.list_overview(&cluster, scope);
+            with_retries(&repository.retry_policy, list).await
         });
         let _guard = AbortGuard::new(task.abort_handle());
         flatten_join_result(task.await)
     }
 
-    async fn list_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
+    async fn list_overview(
+        &self,
+        cluster: &ClusterName,
+        scope: ListingScope,
+    ) -> Result<ClusterOverview> {
         let prune_record = layout::last_prune(cluster);
         let mut listed = ClusterOverview::default();
         let visit = |entry: ObjectMeta| {
@@ -93,9 +125,9 @@ impl Repository {
                 KeyKind::Reserved => listed.archive.add_object(cluster, entry),
                 kind => listed.overview.add_object(kind, entry),
             }
-            Ok(KeyPosition::Within)
+            Ok(())
         };
-        self.scan(&layout::cluster(cluster), None, visit).await?;
+        self.scan_cluster(cluster, scope, visit).await?;
 
         let overview = &mut listed.overview;
         overview.listing.ids = overview.listing.stored_at.keys().rev().copied().collect();

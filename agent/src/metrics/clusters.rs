@@ -42,7 +42,7 @@ pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
     with_labels(CLUSTER_LABELS, gauge("etcdr_watch_newest_bytes",
         "Stored size of the newest snapshot")),
     with_labels(CLUSTER_LABELS, gauge("etcdr_watch_stored_bytes",
-        "Stored size of all backups of the cluster")),
+        "Stored size of all backups of the cluster, measured hourly")),
 ];
 
 /// The remaining metrics. [`CLUSTERS_TABLE`] cannot grow, because its length is part of its type.

@@ -45,6 +45,36 @@ const STATUS_CACHE_TTL: TimeDelta = TimeDelta::minutes(5);
 const VANISHED_CLUSTER_RETENTION: TimeDelta = TimeDelta::days(3);
 /// The maximum size of a cached survey.
 const MAX_STATUS_CACHE_BYTES: u64 = 64 << 20;
+/// The time for which [`Sizes::Hourly`] reuses the total sizes.
+const MAX_SIZE_AGE: TimeDelta = TimeDelta::hours(1);
+
+/// How a survey obtains the total size of each cluster. Only this takes a listing of the whole
+/// change archive; the problems are the same in each case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Sizes {
+    /// The sizes are measured.
+    Current,
+    /// The sizes of this host's last survey are kept until they are an hour old.
+    Hourly,
+    /// The sizes are 0.
+    Omitted,
+}
+
+impl Sizes {
+    /// Returns `true` if sizes from `measured_at` do not suffice at `now`.
+    fn are_due(self, measured_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> bool {
+        match self {
+            Self::Current => true,
+            Self::Hourly => !is_within(measured_at, MAX_SIZE_AGE, now),
+            Self::Omitted => false,
+        }
+    }
+}
+
+fn is_within(time: Option<DateTime<Utc>>, max_age: TimeDelta, now: DateTime<Utc>) -> bool {
+    time.is_some_and(|time| time <= now && now - time < max_age)
+}
 
 /// The data read from one repository. It contains nothing that depends on the current time.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -62,6 +92,9 @@ pub struct Survey {
     /// The last prune, audit and drill of each cluster.
     #[serde(default)]
     upkeep: BTreeMap<ClusterName, Upkeep>,
+    /// When the total sizes were last measured.
+    #[serde(default)]
+    measured_at: Option<DateTime<Utc>>,
 }
 
 /// Returns the settings of each repository to survey. Replicas that this configuration's agents
@@ -85,15 +118,33 @@ pub fn repositories(settings: &Settings) -> Vec<Settings> {
 ///
 /// If `cached` is set, a recent survey of a large repository is reused.
 pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>) -> Vec<Survey> {
+    survey_with_sizes(repositories, cached, Sizes::Current, now).await
+}
+
+/// Like [`survey`], with a choice of how the total sizes are obtained.
+pub async fn survey_with_sizes(
+    repositories: &[Settings],
+    cached: bool,
+    sizes: Sizes,
+    now: DateTime<Utc>,
+) -> Vec<Survey> {
     let share = MAX_CONCURRENT_CLUSTERS / repositories.len().clamp(1, MAX_CONCURRENT_REPOSITORIES);
-    let read = |settings| read_repository_status(settings, cached, share, now);
+    let read = |settings| read_repository_status(settings, cached, sizes, share, now);
     let surveys: Vec<_> = repositories.iter().map(read).collect();
-    stream::iter(surveys).buffered(MAX_CONCURRENT_REPOSITORIES).collect().await
+    let mut surveys: Vec<_> =
+        stream::iter(surveys).buffered(MAX_CONCURRENT_REPOSITORIES).collect().await;
+
+    if sizes == Sizes::Omitted {
+        let clusters = surveys.iter_mut().flat_map(|survey| &mut survey.clusters);
+        clusters.for_each(|status| status.bytes = 0);
+    }
+    surveys
 }
 
 async fn read_repository_status(
     settings: &Settings,
     cached: bool,
+    sizes: Sizes,
     concurrency: usize,
     now: DateTime<Utc>,
 ) -> Survey {
@@ -107,20 +158,26 @@ async fn read_repository_status(
     survey.repository.files = repository.has_files();
 
     let keys: Vec<_> = repository.public_key.iter().chain(&drills.public_keys).cloned().collect();
-    let is_recent = survey
-        .repository
-        .listed_at
-        .is_some_and(|listed_at| listed_at <= now && now - listed_at < STATUS_CACHE_TTL);
+    // The listing of external snapshots always shows their sizes.
+    let measures_sizes = repository.has_files() || sizes.are_due(survey.measured_at, now);
+    let listed_at = if measures_sizes { survey.measured_at } else { survey.repository.listed_at };
+    let is_recent = is_within(listed_at, STATUS_CACHE_TTL, now);
     if cached && is_recent && survey.clusters.len() >= MIN_CLUSTERS_TO_CACHE && survey.keys == keys
     {
         return survey;
     }
 
-    match read::read_cluster_statuses(settings, concurrency, now).await {
+    match read::read_cluster_statuses(settings, measures_sizes, concurrency, now).await {
         Ok((listed, notes)) => {
             survey.upkeep =
                 listed.iter().map(|(status, upkeep)| (status.cluster.clone(), *upkeep)).collect();
-            survey.replace_clusters(listed.into_iter().map(|(status, _)| status).collect(), now);
+            let mut listed: Vec<_> = listed.into_iter().map(|(status, _)| status).collect();
+            if measures_sizes {
+                survey.measured_at = Some(now);
+            } else {
+                survey.copy_sizes_to(&mut listed);
+            }
+            survey.replace_clusters(listed, now);
             survey.keys = keys;
             survey.repository.listed_at = Some(now);
             survey.repository.set_notices(notes);
@@ -139,6 +196,16 @@ fn status_cache_path(settings: &Settings) -> Option<PathBuf> {
 }
 
 impl Survey {
+    /// Replaces the sizes of a partial listing with the earlier totals. A cluster that is new or
+    /// empty keeps the listed size.
+    fn copy_sizes_to(&self, listed: &mut [ClusterStatus]) {
+        let sized = self.clusters.iter().filter(|old| old.bytes > 0);
+        let totals: BTreeMap<_, _> = sized.map(|old| (&old.cluster, old.bytes)).collect();
+        for status in listed.iter_mut().filter(|status| status.bytes > 0) {
+            status.bytes = totals.get(&status.cluster).copied().unwrap_or(status.bytes);
+        }
+    }
+
     /// Stores the clusters of a new listing, and keeps those whose backups have disappeared.
     fn replace_clusters(&mut self, mut listed: Vec<ClusterStatus>, now: DateTime<Utc>) {
         let sizes: BTreeMap<_, _> =
@@ -305,6 +372,31 @@ mod tests {
             ("good", "", Some(1)),
         ];
         assert_eq!(rows.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn hourly_sizes_are_measured_when_they_are_old_or_from_the_future() {
+        let now = hour(10);
+        let ago = |minutes| Some(now - TimeDelta::minutes(minutes));
+        for (measured_at, is_due) in
+            [(None, true), (ago(59), false), (ago(60), true), (ago(-1), true)]
+        {
+            let policies = [Sizes::Current, Sizes::Hourly, Sizes::Omitted];
+            let actual = policies.map(|sizes| sizes.are_due(measured_at, now));
+            assert_eq!(actual, [true, is_due, false], "{measured_at:?}");
+        }
+    }
+
+    #[test]
+    fn partial_listing_keeps_the_total_of_a_cluster_that_still_has_objects() {
+        let sized = |name, bytes| ClusterStatus { bytes, ..cluster(name, None, 0) };
+        let clusters = vec![sized("kept", 90), sized("emptied", 90), sized("refilled", 0)];
+        let mut listed = [("kept", 5), ("emptied", 0), ("refilled", 6), ("new", 7)]
+            .map(|(name, bytes)| sized(name, bytes));
+
+        Survey { clusters, ..Survey::default() }.copy_sizes_to(&mut listed);
+
+        assert_eq!(listed.map(|status| status.bytes), [90, 0, 6, 7]);
     }
 
     #[test]

@@ -84,6 +84,8 @@ pub enum ListingScope {
     WithoutArchive,
     /// The snapshot data and the manifests, with whatever sorts between them and the reports.
     Snapshots,
+    /// The same, and the reports.
+    SnapshotsAndReports,
 }
 
 impl ListingScope {
@@ -95,6 +97,7 @@ impl ListingScope {
             Self::Snapshots => {
                 (layout::IMAGES_DIRECTORY..layout::REPORTS_DIRECTORY).contains(&name)
             }
+            Self::SnapshotsAndReports => name >= layout::IMAGES_DIRECTORY,
         }
     }
 }
@@ -223,6 +226,44 @@ impl Repository {
         self.stat_object(&layout::pieces(cluster, id)).await
     }
 
+    /// Calls `visit` with each of a cluster's objects in `scope`. The caller must retry a failure.
+    pub(crate) async fn scan_cluster(
+        &self,
+        cluster: &ClusterName,
+        scope: ListingScope,
+        mut visit: impl FnMut(ObjectMeta) -> Result<()>,
+    ) -> Result<()> {
+        let prefix = layout::cluster(cluster);
+        let is_included = |key: &Path| {
+            scope == ListingScope::Everything
+                || key.parts().nth(1).is_none_or(|it| scope.includes(it.as_ref()))
+        };
+        let mut visit = |entry: ObjectMeta| {
+            if !is_included(&entry.location) {
+                return Ok(KeyPosition::Beyond);
+            }
+            visit(entry).map(|()| KeyPosition::Within)
+        };
+
+        if scope != ListingScope::Everything && self.location.is_local() {
+            // A file system cannot start at an offset, but it can leave out directories.
+            let top = self.list_directory(Some(&prefix)).await?;
+            top.objects.into_iter().try_for_each(|entry| visit(entry).map(drop))?;
+            for directory in top.common_prefixes.iter().filter(|directory| is_included(directory)) {
+                self.scan(directory, None, &mut visit).await?;
+            }
+            return Ok(());
+        }
+
+        let start = matches!(scope, ListingScope::Snapshots | ListingScope::SnapshotsAndReports)
+            .then(|| layout::start_of(layout::images(cluster)));
+        let has_stopped_early = self.scan(&prefix, start, &mut visit).await?;
+        if has_stopped_early && scope == ListingScope::WithoutArchive {
+            self.scan(&prefix, Some(layout::end_of_archive(cluster)), &mut visit).await?;
+        }
+        Ok(())
+    }
+
     async fn stat_object(&self, key: &Path) -> Result<Option<StoredObject>> {
         Ok(self.head_object(key).await?.as_ref().map(to_stored_object))
     }
@@ -237,32 +278,12 @@ async fn list_cluster_objects(
     cluster: &ClusterName,
     scope: ListingScope,
 ) -> Result<ClusterObjects> {
-    let prefix = layout::cluster(cluster);
     let mut objects = ClusterObjects::default();
-    let is_included = |key: &Path| key.parts().nth(1).is_none_or(|it| scope.includes(it.as_ref()));
-    let mut visit = |entry: ObjectMeta| {
-        if !is_included(&entry.location) {
-            return Ok(KeyPosition::Beyond);
-        }
+    let visit = |entry: ObjectMeta| {
         add_object(&mut objects, cluster, &entry);
-        check_object_counts(&objects, cluster).map(|()| KeyPosition::Within)
+        check_object_counts(&objects, cluster)
     };
-
-    if scope != ListingScope::Everything && repository.location.is_local() {
-        // A file system cannot start at an offset, but it can leave out directories.
-        let top = repository.list_directory(Some(&prefix)).await?;
-        top.objects.into_iter().try_for_each(|entry| visit(entry).map(drop))?;
-        for directory in top.common_prefixes.iter().filter(|directory| is_included(directory)) {
-            repository.scan(directory, None, &mut visit).await?;
-        }
-    } else {
-        let start =
-            (scope == ListingScope::Snapshots).then(|| layout::start_of(layout::images(cluster)));
-        let has_stopped_early = repository.scan(&prefix, start, &mut visit).await?;
-        if has_stopped_early && scope == ListingScope::WithoutArchive {
-            repository.scan(&prefix, Some(layout::end_of_archive(cluster)), &mut visit).await?;
-        }
-    }
+    repository.scan_cluster(cluster, scope, visit).await?;
 
     objects.ids.sort_unstable_by(|a, b| b.cmp(a));
     Ok(objects)

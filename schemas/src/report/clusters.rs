@@ -80,7 +80,7 @@ pub struct ClusterStatus {
     pub unreadable: u64,
     /// The stored size of the newest snapshot, in bytes.
     pub newest_bytes: Option<u64>,
-    /// The total size of the cluster's stored objects, in bytes.
+    /// The total size of the cluster's stored objects, in bytes; 0 with `--no-size`.
     pub bytes: u64,
     /// When the cluster was last seen in the repository.
     pub seen_at: DateTime<Utc>,

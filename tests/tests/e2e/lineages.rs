@@ -79,8 +79,10 @@ fn last_snapshot_before_a_break_is_kept_and_named(version: &EtcdVersion) {
         }
         let audit = backup.run_json(&["audit", "--no-report"]);
         assert_eq!(audit["verdict"], "warnings", "{context}: {audit:#}");
-        let status = backup.run_json(&["status", "--all-clusters"]);
-        assert!(status["clusters"][0]["problems"].to_string().contains(&last), "{status:#}");
+        for flag in ["--refresh", "--no-size"] {
+            let status = backup.run_json(&["status", "--all-clusters", flag]);
+            assert!(status["clusters"][0]["problems"].to_string().contains(&last), "{status:#}");
+        }
 
         let (code, notices) = plan_restore(&backup, "latest", 0);
         assert!(code == 3 && notices.contains(&"revision.went_back".into()), "{notices:?}");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_tests::aged::AgedRepository;
+use etcdr_tests::aged::{AgedRepository, SEGMENTS_PER_DAY};
 use etcdr_tests::memory_bucket::Clones;
 use serde_json::Value;
 
@@ -11,6 +11,58 @@ const AUDIT: [&str; 4] = ["audit", "--all-clusters", "--level=manifest", "-o=jso
 
 fn archived_until(aged: &AgedRepository) -> Value {
     aged.backup.run(&STATUS).json()["clusters"][0]["archived_until"].clone()
+}
+
+/// Returns the first cluster's status, without the fields that depend on the time of the run.
+fn first_cluster(aged: &AgedRepository, flags: &[&str]) -> Value {
+    let mut status = aged.backup.run(&[&STATUS, flags].concat()).json()["clusters"][0].take();
+    for field in ["seen_at", "age_seconds", "loss_seconds"] {
+        status[field].take();
+    }
+    status
+}
+
+#[test]
+fn status_without_sizes_reports_the_rest_alike() {
+    type Change = fn(&AgedRepository);
+    let cases: [(&str, bool, Change); 6] = [
+        ("an intact archive", true, |_| ()),
+        ("no archive", false, |_| ()),
+        ("a gap", true, |aged| aged.bucket.contents().series[0].exists[1950] = false),
+        ("no timeline record", true, |aged| delete(aged, "/histories/", 0)),
+        ("only an old snapshot", true, |aged| delete(aged, "/manifests/", 1)),
+        ("no snapshot data", true, |aged| delete(aged, "/images/", 0)),
+    ];
+    let aged = AgedRepository::start();
+    for (name, has_archive, change) in cases {
+        aged.set_clusters(1, 163, has_archive);
+        change(&aged);
+        aged.bucket.contents().clones = Clones::new(1);
+
+        let mut expected = first_cluster(&aged, &[]);
+        assert!(expected["bytes"].as_u64() > Some(0), "{name}");
+        expected["bytes"] = 0.into();
+        assert_eq!(first_cluster(&aged, &["--no-size"]), expected, "{name}");
+    }
+}
+
+/// Deletes the objects whose keys contain `part`, except for the first `kept` ones.
+fn delete(aged: &AgedRepository, part: &str, kept: usize) {
+    let mut keys = aged.bucket.contents().keys_containing(part);
+    keys.sort();
+    keys[kept..].iter().for_each(|key| aged.bucket.contents().delete(key));
+}
+
+#[test]
+fn status_without_sizes_reads_as_much_of_an_old_archive_as_of_a_young_one() {
+    let aged = AgedRepository::start();
+    let requests = [1, 30].map(|days| {
+        aged.set_age(days * SEGMENTS_PER_DAY);
+        assert!(first_cluster(&aged, &["--no-size"])["archived_until"].is_string());
+        let log = aged.bucket.take_log();
+        log.iter().filter(|request| request.target.contains("/deltas/")).count()
+    });
+    assert!(requests[0] == requests[1] && requests[0] > 0, "{requests:?}");
 }
 
 #[test]
@@ -33,9 +85,7 @@ fn status_lists_a_cluster_once_and_still_finds_a_gap() {
 
     // The only snapshot precedes the segments that the listing retains.
     aged.set_clusters(1, 90, true);
-    let mut manifests = aged.bucket.contents().keys_containing("/manifests/");
-    manifests.sort();
-    manifests[1..].iter().for_each(|key| aged.bucket.contents().delete(key));
+    delete(&aged, "/manifests/", 1);
     assert_eq!(archived_until(&aged), end_of(1079));
 }
 

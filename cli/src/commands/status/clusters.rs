@@ -5,7 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run};
-use etcdr_operations::{clusters, exit_code};
+use etcdr_operations::clusters::{self, Sizes};
+use etcdr_operations::exit_code;
 use etcdr_schemas::report::{ClusterStatus, ClustersWithUpkeep, ProblemKind, Upkeep};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
@@ -63,6 +64,13 @@ pub(super) struct ClustersFlags {
     /// minutes
     #[arg(long, requires = "all_clusters")]
     refresh: bool,
+
+    /// Omit the total size of each cluster, which is faster with change archives
+    ///
+    /// The command then lists only the end of each change archive, and reports the same problems.
+    /// In JSON, `bytes` is 0.
+    #[arg(long, requires = "all_clusters")]
+    no_size: bool,
 }
 
 fn problem_kind_parser() -> impl TypedValueParser<Value = ProblemKind> {
@@ -95,7 +103,9 @@ impl ClustersFlags {
             }
         }
 
-        let mut surveys = clusters::survey(&repositories, !self.refresh, started_at).await;
+        let sizes = if self.no_size { Sizes::Omitted } else { Sizes::Current };
+        let mut surveys =
+            clusters::survey_with_sizes(&repositories, !self.refresh, sizes, started_at).await;
         if let Some(primary) = surveys.first_mut().filter(|_| !global.has_explicit_repository()) {
             clusters::add_secondaries(primary, &global.settings, started_at).await;
         }
@@ -189,7 +199,7 @@ fn cluster_row(cluster: &ClusterStatus, upkeep: Upkeep, now: DateTime<Utc>) -> [
         upkeep_run(upkeep.drill, now),
         upkeep_run(upkeep.audit, now),
         upkeep_run(upkeep.prune, now),
-        output::format_bytes(cluster.bytes),
+        if cluster.bytes > 0 { output::format_bytes(cluster.bytes) } else { "-".to_owned() },
         remarks.join(", "),
     ]
 }

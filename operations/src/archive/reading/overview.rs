@@ -1,4 +1,4 @@
-//! Reads the state of a change archive for a caller that has already listed the whole cluster.
+//! Reads the state of a change archive for a caller that has already listed the cluster.
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ClusterOverview, LoadedManifest, Loss, Repository};
@@ -23,20 +23,23 @@ pub(crate) async fn read_loss_and_last_change(
     newest: &Manifest,
     now: DateTime<Utc>,
 ) -> (Option<Loss>, Option<LastChange>) {
-    let ClusterOverview { overview, archive, .. } = listed;
-    let has_archive = !overview.segments.is_empty();
+    let ClusterOverview { overview, archive, is_partial, .. } = listed;
+    let may_have_archive = is_partial || !overview.segments.is_empty();
     let has_older_snapshots = overview.snapshots > overview.listing.ids.len() as u64;
 
     let mut search =
         BackupCacheLoader::new(repository, &newest.cluster, now).with_listing(&overview.listing);
     search.source.concurrency = MAX_CONCURRENT_READS;
-    search.cache.add_tails(archive);
+    if !is_partial {
+        search.cache.add_tails(archive);
+    }
     for loaded in manifests {
         search.cache.add(ObjectContent::Manifest(loaded.manifest.id, Box::new(Ok(loaded.clone()))));
     }
 
-    let loss = load_loss_before(&mut search, has_archive, newest).await;
-    if !has_archive || newest.cluster_id.is_none() {
+    let loss = load_loss_before(&mut search, may_have_archive, newest).await;
+    let has_no_timeline = search.cache.timeline_ids().is_ok_and(<[_]>::is_empty);
+    if !may_have_archive || has_no_timeline || newest.cluster_id.is_none() {
         return (loss, None);
     }
 

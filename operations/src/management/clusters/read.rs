@@ -42,9 +42,11 @@ const MIN_MANIFESTS_TO_READ: usize = 3;
 const MAX_COMPARED_SNAPSHOT_SIZES: usize = 7;
 
 /// Returns the status and upkeep of every cluster in a repository, and notes on what was skipped.
-/// Reads up to `concurrency` clusters at a time.
+/// Reads up to `concurrency` clusters at a time. Unless `measures_sizes` is set, the total size of
+/// a cluster only shows whether it has any objects.
 pub(super) async fn read_cluster_statuses(
     settings: &Settings,
+    measures_sizes: bool,
     concurrency: usize,
     now: DateTime<Utc>,
 ) -> Result<(Vec<(ClusterStatus, Upkeep)>, Vec<Notice>), Error> {
@@ -94,7 +96,7 @@ pub(super) async fn read_cluster_statuses(
     // listed at once also wait at once, which leaves the CPU idle.
     let listing_slots = &Semaphore::new(concurrency.div_ceil(2));
     let concurrency = if files.is_some() { MAX_CONCURRENT_EXTERNAL_CLUSTERS } else { concurrency };
-    let read = |cluster| read_cluster_status(reader, files, listing_slots, cluster);
+    let read = |cluster| read_cluster_status(reader, files, listing_slots, measures_sizes, cluster);
     let statuses = fan_out(clusters, concurrency, || repository.throttled_requests(), read);
     Ok((statuses.try_collect().await?, notes))
 }
@@ -114,18 +116,23 @@ async fn read_cluster_status(
     reader: DrillAndAuditReader<'_>,
     files: Option<ExternalSnapshotReader<'_>>,
     listing_slots: &Semaphore,
+    measures_sizes: bool,
     cluster: ClusterName,
 ) -> Result<(ClusterStatus, Upkeep), Error> {
     let mut status = ClusterStatus { cluster, seen_at: reader.now, ..ClusterStatus::default() };
     let mut upkeep = Upkeep::default();
     let read = async {
         let slot = listing_slots.acquire().await;
-        let listed = reader.repository.cluster_overview(&status.cluster).await?;
+        let listed = if measures_sizes {
+            reader.repository.cluster_overview(&status.cluster).await?
+        } else {
+            reader.repository.snapshot_overview(&status.cluster).await?
+        };
         drop(slot);
 
         let checks = reader.read_results(&status.cluster, &listed.overview, 1).await?;
         checks.apply_to_status(&mut status);
-        let prune = if listed.has_prune_record {
+        let prune = if listed.has_prune_record || listed.is_partial {
             read_last_prune(reader.repository, &status.cluster, reader.now).await?
         } else {
             None

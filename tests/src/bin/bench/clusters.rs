@@ -1,5 +1,7 @@
 //! Measures `--all-clusters` in a distant bucket (`ETCDR_BENCH_ONLY=clusters`).
 
+use std::path::Path;
+
 use anyhow::Context as _;
 use etcdr_tests::aged::AgedRepository;
 use serde_json::{Value, json};
@@ -11,6 +13,7 @@ use crate::measure::{Samples, check_goals};
 
 const CLUSTERS: usize = 1000;
 const STATUS: &str = "status --all-clusters";
+const STATUS_WITHOUT_SIZES: &str = "status --all-clusters --no-size";
 const AUDIT: &str = "audit --all-clusters --level=manifest";
 /// An audit of a shard that does not have the first cluster.
 const EMPTY_AUDIT: &str = "audit --all-clusters --level=manifest --shard=0/1000";
@@ -25,7 +28,12 @@ pub(crate) fn run(settings: &Settings) -> anyhow::Result<Value> {
     };
     let new = measure(STATUS, CLUSTERS, 3, false);
     let old = measure(STATUS, CLUSTERS, 163, true);
-    let of_baseline = compare_status_with_baseline(settings, &aged)?;
+    let of_baseline = match &settings.baseline {
+        Some(baseline) => compare(settings, &aged, STATUS, (baseline, "status, baseline"))?,
+        None => f64::NAN,
+    };
+    let without_sizes = measure(STATUS_WITHOUT_SIZES, CLUSTERS, 163, true);
+    let of_full = compare(settings, &aged, STATUS_WITHOUT_SIZES, (&settings.etcdr, STATUS))?;
     let none = measure(EMPTY_AUDIT, 1, 3, false);
     let [one, all] = [1, CLUSTERS].map(|clusters| measure(AUDIT, clusters, 3, false));
 
@@ -38,23 +46,27 @@ pub(crate) fn run(settings: &Settings) -> anyhow::Result<Value> {
         ("status with archives / baseline", of_baseline, "<= 1.05"),
         ("status with archives, requests", get(&old, "requests")?, "<= 12000"),
         ("status with archives, MiB", get(&old, "peak_mib")?, "<= 256"),
+        ("status without sizes / with sizes", of_full, "<= 0.5"),
         ("audit / one cluster at a time", get(&all, "seconds")? / in_turn, "<= 0.125"),
         ("audit, MiB", get(&all, "peak_mib")?, "<= 256"),
     ]);
-    Ok(json!({ "samples": [new, old, none, one, all], "ratios": ratios }))
+    Ok(json!({ "samples": [new, old, without_sizes, none, one, all], "ratios": ratios }))
 }
 
-/// Runs `status` with both builds in turn, and returns the ratio of their medians. The result is
-/// NaN if there is no baseline.
-fn compare_status_with_baseline(settings: &Settings, aged: &AgedRepository) -> anyhow::Result<f64> {
-    let Some(baseline) = &settings.baseline else { return Ok(f64::NAN) };
-    let [mut own, mut other] = ["status", "status, baseline"].map(Samples::new);
+/// Runs `line` and the full `status` of `program` in turn, and returns the ratio of their medians.
+fn compare(
+    settings: &Settings,
+    aged: &AgedRepository,
+    line: &'static str,
+    (program, name): (&Path, &'static str),
+) -> anyhow::Result<f64> {
+    let [mut own, mut other] = [line, name].map(Samples::new);
     let mut bytes = 0;
     for _ in 0..settings.rounds {
         let _ = aged.bucket.take_sent_bytes();
-        own.push(measure_on_new_host(aged, &settings.etcdr, STATUS)?);
+        own.push(measure_on_new_host(aged, &settings.etcdr, line)?);
         bytes = aged.bucket.take_sent_bytes();
-        other.push(measure_on_new_host(aged, baseline, STATUS)?);
+        other.push(measure_on_new_host(aged, program, STATUS)?);
     }
 
     own.print(bytes);

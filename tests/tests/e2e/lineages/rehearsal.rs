@@ -104,9 +104,10 @@ fn check_readers(backup: &BackupFixture, (production, agent): (&Cluster, &Agent)
         assert_eq!(read_owner(backup, &format!("now@{id}")), Ok(owner.to_owned()));
     }
 
-    let reports: [(&[&str], &str); 2] = [
+    let reports: [(&[&str], &str); 3] = [
         (&["audit", "--no-report"], "\"snapshot.cluster.interleaved\""),
         (&["status", "--all-clusters"], "\"two_clusters\""),
+        (&["status", "--all-clusters", "--no-size"], "\"two_clusters\""),
     ];
     for (command, code) in reports {
         let report = backup.run(&[command, &["--output=json"]].concat()).stdout_text();
