@@ -14,7 +14,6 @@
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 mod deprecated;
-mod thread;
 
 use std::array::from_fn;
 use std::fmt;
@@ -23,8 +22,6 @@ use std::str::FromStr;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::block_api::compress256;
-
-pub use thread::HashingThread;
 
 /// The size of a SHA-256 input block.
 const BLOCK_BYTES: usize = 64;

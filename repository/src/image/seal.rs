@@ -359,7 +359,7 @@ impl<S: CommitOnCloseWriter> HashingWriter<S> {
     /// Closes the inner sink, and returns the size and checksums of the written data.
     pub(crate) fn close(self) -> Result<StoredObjectChecksums> {
         let stored_size = self.size;
-        let stored_sha256 = self.hasher.finish().map_err(|it| Error::Worker(it.to_string()))?;
+        let stored_sha256 = self.hasher.finish()?;
         let chunk_checksums = self.chunk_hasher.finish().map_err(age_header_error)?;
         self.inner.close()?;
         Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums })
@@ -370,7 +370,7 @@ impl<S: Write> Write for HashingWriter<S> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(data)?;
         let data = data.get(..written).unwrap_or(data);
-        self.hasher.update(data)?;
+        self.hasher.update(data).map_err(Error::into_io)?;
         self.chunk_hasher.update(data).map_err(|error| age_header_error(error).into_io())?;
         self.size = self.size.saturating_add(written as u64);
         Ok(written)

@@ -13,7 +13,6 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use etcdr_schemas::digest::HashingThread;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::{RunningSha256, Sha256Digest};
 use futures_util::StreamExt as _;
@@ -23,7 +22,7 @@ use tokio::runtime::Handle;
 use crate::bridge;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
-use crate::hashing::Hasher;
+use crate::hashing::HashingThread;
 use crate::image::PlainChunks;
 use crate::image::age_file::copy_leading_bytes;
 use crate::image::opened::{CompressedDataReader, FrameDecompressor, OpenedSnapshotData};
@@ -240,7 +239,7 @@ struct HashingObjectReader {
     runtime: Handle,
     current_chunk: Bytes,
     /// The thread that hashes the current chunk while it is decrypted, or `None` after the end.
-    hashing: Option<HashingThread<Hasher, Bytes>>,
+    hashing: Option<HashingThread>,
     /// The SHA-256 of all stored bytes, which is set at the end of the stream.
     digest: Arc<OnceLock<Sha256Digest>>,
 }
@@ -250,7 +249,7 @@ impl HashingObjectReader {
         let chunks = Some(opened.stream_stored_bytes());
         let runtime = opened.runtime.clone();
         // There is no queue, because the stream already reads ahead and each chunk takes 4 MiB.
-        let hashing = Some(HashingThread::start(Hasher::update, 0));
+        let hashing = Some(HashingThread::start(0));
         Self { chunks, runtime, current_chunk: Bytes::new(), hashing, digest }
     }
 
@@ -264,11 +263,11 @@ impl HashingObjectReader {
     }
 
     /// Moves on to the next chunk and starts to hash it. Returns `false` at the end of the stream.
-    fn advance(&mut self) -> io::Result<bool> {
+    fn advance(&mut self) -> Result<bool> {
         let Some(hashing) = self.hashing.take() else { return Ok(false) };
         // This returns once the thread has released the previous chunk.
         hashing.feed(Bytes::new())?;
-        let Some(chunk) = self.next_chunk().map_err(Error::into_io)? else {
+        let Some(chunk) = self.next_chunk()? else {
             let digest = hashing.finish()?.finish();
             self.digest.get_or_init(|| digest);
             return Ok(false);
@@ -283,7 +282,7 @@ impl HashingObjectReader {
 
 impl BufRead for HashingObjectReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.current_chunk.is_empty() && self.advance()? {}
+        while self.current_chunk.is_empty() && self.advance().map_err(Error::into_io)? {}
         Ok(&self.current_chunk)
     }
 

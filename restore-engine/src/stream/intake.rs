@@ -1,8 +1,10 @@
 //! Receives the input of a restore or a check. The calling thread splits and writes the data while
 //! a second thread hashes it.
 
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
+
 use bytes::Bytes;
-use etcdr_schemas::digest::HashingThread;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{RunningSha256, Sha256Digest, Sha256State};
 
@@ -34,7 +36,7 @@ pub(crate) struct DatabaseFileReceiver {
 #[derive(Debug)]
 enum DigestSource {
     /// The SHA-256 is computed from the received chunks.
-    Computed(HashingThread<SnapshotFileHasher, Bytes>),
+    Computed(HashingThread),
     /// The SHA-256 is provided by the caller, who is responsible for verifying it.
     Provided(Sha256Digest),
 }
@@ -45,8 +47,7 @@ impl DatabaseFileReceiver {
         let max_bytes = expected.map_or(u64::MAX, |expected| expected.size);
         let digest_source = match expected {
             None | Some(ExpectedChecksum { checked: HashVerifier::Here, .. }) => {
-                let thread = HashingThread::start(SnapshotFileHasher::update, MAX_QUEUED_CHUNKS);
-                DigestSource::Computed(thread)
+                DigestSource::Computed(HashingThread::start())
             }
             Some(ExpectedChecksum { sha256, .. }) => DigestSource::Provided(sha256),
         };
@@ -59,7 +60,7 @@ impl DatabaseFileReceiver {
     /// Fails if the file is not a database or is too long, or if `sink` fails.
     pub(crate) fn push(&mut self, chunk: Bytes, sink: &mut dyn DatabaseSink) -> Result<()> {
         if let DigestSource::Computed(hasher) = &self.digest_source {
-            hasher.feed(chunk.clone()).map_err(|source| Error::Source { source })?;
+            hasher.feed(chunk.clone())?;
         }
         self.extractor.push(&chunk, sink)
     }
@@ -75,8 +76,7 @@ impl DatabaseFileReceiver {
                 ReceivedDatabaseFile { size, sha256, trailer: None, layout }
             }
             DigestSource::Computed(hasher) => {
-                let hasher = hasher.finish().map_err(|source| Error::Source { source })?;
-                ReceivedDatabaseFile::from_digests(size, layout, hasher.finish())
+                ReceivedDatabaseFile::from_digests(size, layout, hasher.finish()?)
             }
         })
     }
@@ -383,6 +383,40 @@ pub(crate) struct FileDigests {
     pub(super) without_trailer: Sha256Digest,
     /// The last 32 bytes of the file. In a snapshot file, these are etcd's checksum.
     pub(super) trailer: Sha256Digest,
+}
+
+/// A background thread that hashes the chunks sent to its queue.
+#[derive(Debug)]
+pub(super) struct HashingThread {
+    queue: Option<SyncSender<Bytes>>,
+    worker: Option<JoinHandle<SnapshotFileHasher>>,
+}
+
+impl HashingThread {
+    pub(super) fn start() -> Self {
+        let (queue, chunks) = sync_channel::<Bytes>(MAX_QUEUED_CHUNKS);
+        let worker = std::thread::spawn(move || {
+            let mut sha = SnapshotFileHasher::default();
+            chunks.iter().for_each(|chunk| sha.update(&chunk));
+            sha
+        });
+        Self { queue: Some(queue), worker: Some(worker) }
+    }
+
+    pub(super) fn feed(&self, chunk: Bytes) -> Result<()> {
+        let sent = self.queue.as_ref().is_some_and(|queue| queue.send(chunk).is_ok());
+        if sent { Ok(()) } else { Err(hasher_stopped_error()) }
+    }
+
+    pub(super) fn finish(mut self) -> Result<FileDigests> {
+        self.queue = None;
+        let worker = self.worker.take().ok_or_else(hasher_stopped_error)?;
+        worker.join().map(SnapshotFileHasher::finish).map_err(|_| hasher_stopped_error())
+    }
+}
+
+fn hasher_stopped_error() -> Error {
+    Error::Source { source: std::io::Error::other("the checksum thread stopped unexpectedly") }
 }
 
 /// Computes the SHA-256 of a file both with and without its last 32 bytes, in one pass.
