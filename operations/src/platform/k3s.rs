@@ -348,7 +348,7 @@ impl Platform for K3s {
         let edit = replacement_command(moved.change, "/etc/systemd/system/k3s-agent.service.env");
         let step = instruction_without_host(why, [edit, "systemctl restart k3s-agent".to_owned()]);
 
-        // Servers without an API server read this key. k3s clears it in a reset, and writes it again.
+        // Servers without an API server read this key. A reset clears it, and k3s rewrites it.
         let delete = async {
             let client = Client::connect(&connect_options(&self.server)).await?;
             client.writer().delete_range(API_ADDRESSES_KEY, "").await

@@ -91,7 +91,7 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
 }
 
 /// Returns the loopback URL of an etcd that listens on all addresses, if its `advertised` URL has
-/// an address that this host lacks. A certificate may not be valid for that URL, so TLS rules it out.
+/// an address that this host lacks. TLS rules it out, because the certificate may not match.
 fn loopback_url(advertised: &str, listen_urls: &[String]) -> Option<String> {
     first_address(advertised).filter(|address| lacks_address(*address))?;
     let (_, port) = advertised.rsplit_once(':')?;

@@ -60,7 +60,8 @@ fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
     let cases = [
         ("an unknown request", vec![], message_field(77, &[]), Stopped),
         ("bytes that are no request", vec![], vec![0xff; 3], Stopped),
-        ("a newer etcd", vec![], message_field(1300, &[bytes_field(1, "3.99.0")]), Stopped),
+        ("an untested etcd 3", vec![], message_field(1300, &[bytes_field(1, "3.99.0")]), Ignored),
+        ("etcd 4", vec![], message_field(1300, &[bytes_field(1, "4.0.0")]), Stopped),
         ("a failing read and a put", vec![], txn(6, &[future_read(), put_operation("a")]), Stopped),
         ("a failing read alone", vec![], txn(6, &[future_read()]), Ignored),
         ("a nested one", vec![], txn(6, &[txn(4, &[future_read()]), put_operation("a")]), Ignored),

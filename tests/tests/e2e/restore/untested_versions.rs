@@ -136,11 +136,12 @@ fn later_version_is_archived_drilled_restored_and_inspected() {
     agent.wait_for_status("a member", |status| status["members"][0]["version"].is_string());
     let config = agent.config_file().to_str().unwrap();
     let notices = &backup.run(&["status", "--config", config, "-o", "json"]).json()["notices"];
-    assert!(notices.to_string().contains("etcd.untested_version"), "{notices}");
+    let note = notices.as_array().unwrap().iter().find(|it| it["code"] == "etcd.untested_version");
+    let note = note.and_then(|it| it["text"].as_str()).unwrap_or_else(|| panic!("{notices}"));
 
     // The directory is relative to the fixture's.
     let drill = |dir: &str| backup.run(&["drill", "now", "--etcd-bin-dir", dir, "-o", "json"]);
-    drill("bin").assert_ok().assert_notice("etcd.untested_version");
+    drill("bin").assert_ok().assert_stderr(note);
     let older = drill(versions::oldest().dir.to_str().unwrap()).json();
     assert_eq!(older["verdict"], "inconclusive", "{older}");
 

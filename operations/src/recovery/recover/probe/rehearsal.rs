@@ -52,7 +52,7 @@ pub(crate) fn choose_host(
             format!("Check --move-from, --repository and --identity. {DATA_ONLY_ADVICE}"),
         )),
         None => Err(MoveObstacle::new(
-            "a rehearsal is available only for a static pod or a unit that runs etcd itself",
+            "a rehearsal is not available for the way in which this member runs",
             DATA_ONLY_ADVICE,
         )),
     }
