@@ -72,6 +72,7 @@ def join_worker(worker, control_plane):
     wipe(worker)
     join = control_plane.run("kubeadm token create --print-join-command").strip()
     worker.run(f"{join} --ignore-preflight-errors=all")
+    until(f"the lease of {worker}", lambda: control_plane.api("GET", f"{LEASES}/{worker}"))
 
 
 def start_application(worker):
