@@ -198,12 +198,10 @@ impl Case<'_> {
         let is_requested = detour.is_none();
         let steps = detour.unwrap_or(steps);
 
-        let offer = self.offer_rehearsal();
         if let Some(proposal) = &facts.proposal {
-            let steps = self.propose_move(proposal, steps);
-            return Decision::Choose(steps.into_iter().chain(offer).collect());
+            return Decision::Choose(self.offer_rehearsal(self.propose_move(proposal, steps)));
         }
-        let steps: Vec<_> = steps.into_iter().chain(offer).collect();
+        let steps = self.offer_rehearsal(steps);
         match plan.objection {
             Some(TaskObjection::WrongRemedy) if problem == Problem::Healthy => {
                 if facts.are_backups_from_clone {

@@ -100,8 +100,8 @@ impl Case<'_> {
         vec![Step::recover(Place::Option, why, stop), Step::text(rehearsal)]
     }
 
-    /// Returns the offer of a rehearsal, on a machine without a member while production is alive.
-    pub(super) fn offer_rehearsal(self) -> Option<Step> {
+    /// Adds the offer of a rehearsal, on a machine without a member while production is alive.
+    pub(super) fn offer_rehearsal(self, mut steps: Vec<Step>) -> Vec<Step> {
         let Self { request, facts, .. } = self;
         let is_alive =
             facts.is_archive_advancing || facts.peers.iter().any(|peer| peer.state.is_running());
@@ -114,21 +114,23 @@ impl Case<'_> {
             && facts.journal.is_none()
             && !has_production_address(facts);
         if request.rehearsal || !is_alive || !is_blank || !is_possible {
-            return None;
+            return steps;
         }
 
         let rehearsal = RecoveryRequest { rehearsal: true, ..self.diagnosis() };
         let why =
             "To rehearse a restore on this machine, without any effect on the running cluster";
-        // The replacement of a lost member remains the only command.
+        // The replacement of a lost member remains the only command, and the last step.
         let replaces_lost_member = facts.moving().is_some()
             && !facts.is_archive_advancing
             && facts.running_old_machine().is_none();
-        Some(if replaces_lost_member {
-            Step::text(format!("{why}, pass --rehearsal instead."))
+        if replaces_lost_member {
+            let texts = steps.iter().take_while(|step| step.commands.is_empty()).count();
+            steps.insert(texts, Step::text(format!("{why}, pass --rehearsal instead.")));
         } else {
-            Step::recover(Place::Option, format!("{why}:"), rehearsal)
-        })
+            steps.push(Step::recover(Place::Option, format!("{why}:"), rehearsal));
+        }
+        steps
     }
 
     /// Returns the advice for a move while only the change archive shows that the old site runs.
