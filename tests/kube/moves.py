@@ -146,7 +146,8 @@ def there_and_back_without_endpoint():
 
     power_off(cp3)
     take_over(cp2, cp1)
-    until("a new kube-proxy", lambda: kube_proxy_pods(cp2)[cp4.name] != old_pods[cp4.name])
+    stale = (None, old_pods[cp4.name])
+    until("a new kube-proxy", lambda: kube_proxy_pods(cp2).get(cp4.name) not in stale)
 
     steps = diagnose(cp2, "healthy", f"--to {point} --restore")["instructions"]
     execute(cp2, steps[-1]["commands"][0])
