@@ -161,7 +161,8 @@ def there_and_back_without_endpoint():
 def kube_proxy_pods(host):
     path = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app=kube-proxy"
     pods = json.loads(host.api("GET", path))["items"]
-    return {pod["spec"]["nodeName"]: pod["metadata"]["name"] for pod in pods}
+    scheduled = [pod for pod in pods if "nodeName" in pod["spec"]]
+    return {pod["spec"]["nodeName"]: pod["metadata"]["name"] for pod in scheduled}
 
 
 def rehearsal_beside_production():
