@@ -5,13 +5,17 @@ use crate::platform::installation::OtherInstallation;
 use crate::platform::saved_search::SavedHost;
 use crate::recovery::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recovery::recover::plan::stages::{JournaledStage, Stage, list_stages};
-use crate::recovery::recover::probe::identity::{is_stranger, propose_takeover};
+use crate::recovery::recover::probe::identity::{has_moved_away, is_stranger, propose_takeover};
 use crate::recovery::recover::probe::rehearsal::choose_host;
 
 fn saved_host(number: u64) -> SavedHost {
+    saved_host_at(number, &format!("cp{number}"))
+}
+
+fn saved_host_at(number: u64, address: &str) -> SavedHost {
     let etcd = format!(
         "[--name=cp{number}, --data-dir=/d, \
-         '--initial-advertise-peer-urls=https://cp{number}:2380']"
+         '--initial-advertise-peer-urls=https://{address}:2380']"
     );
     let snapshot = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(1), 1);
     SavedHost { member: kubeadm_member(&etcd), files: SavedFiles::of_move(snapshot, Vec::new()) }
@@ -34,6 +38,17 @@ fn only_a_member_that_runs_nowhere_is_taken_over() {
         [facts.peers[0].state, facts.peers[1].state] = states;
         let proposed = propose_takeover(&facts, host_name).map(|proposal| proposal.host);
         assert_eq!(proposed.as_deref(), expected, "row {row}");
+    }
+}
+
+#[test]
+fn files_from_before_a_move_are_outdated_even_at_their_address() {
+    let former = saved_host_at(1, "10.0.0.1").member;
+    for (number, address, expected) in
+        [(1, "10.0.0.2", true), (1, "10.0.0.1", false), (2, "10.0.0.2", false), (1, "cp1", false)]
+    {
+        let newest = [saved_host_at(number, address)];
+        assert_eq!(has_moved_away(&former, &newest), expected, "cp{number} at {address}");
     }
 }
 
