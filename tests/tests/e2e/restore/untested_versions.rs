@@ -143,7 +143,7 @@ fn later_version_is_archived_drilled_restored_and_inspected() {
     let drill = |dir: &str| backup.run(&["drill", "now", "--etcd-bin-dir", dir, "-o", "json"]);
     drill("bin").assert_ok().assert_stderr(note);
     let older = drill(versions::oldest().dir.to_str().unwrap()).json();
-    assert_eq!(older["verdict"], "inconclusive", "{older}");
+    assert_eq!(older["verdict"], "not_carried_out", "{older}");
 
     let members = one_member_layout(&backup);
     let output = try_restore(&backup, &["now"], &members, &[]);
