@@ -706,7 +706,9 @@ fn check_cluster_not_replaced(facts: &RecoveryFacts, task: &RecoveryTask) -> Res
         })
     });
 
-    match replacement.filter(|_| starts_etcd && facts.local_revision().is_some()) {
+    // etcd may serve from a database that etcdr finds corrupt, or cannot read.
+    let has_data = *task == RecoveryTask::StartPods || facts.local_revision().is_some();
+    match replacement.filter(|_| starts_etcd && has_data) {
         Some(peer) => Err(Error::RestoredAt(peer.client_url().to_owned())),
         None => Ok(()),
     }

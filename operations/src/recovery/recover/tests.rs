@@ -312,6 +312,22 @@ fn serving_cluster_is_never_restored() {
 }
 
 #[test]
+fn stopped_member_is_not_started_next_to_a_restored_cluster() {
+    let stopped: FactsChange = |f| f.is_stopped_with_original_data = true;
+    let restored: FactsChange = |f| f.peers[1].state = Serving(restored_cluster_status(3));
+    let unreadable: FactsChange = |f| f.database.as_mut().unwrap().revision = None;
+    let undo = request(Action::Undo);
+    for data in [DOWN, CORRUPT, unreadable] {
+        let check = |peer| {
+            let facts = facts_with(&[DOWN, stopped, data, peer]);
+            check_no_split_brain(&undo, &facts, &RecoveryTask::StartPods)
+        };
+        assert!(check(PEERS_DOWN).is_ok());
+        assert!(matches!(check(restored), Err(Error::RestoredAt(_))));
+    }
+}
+
+#[test]
 fn outage_needs_restore_only_without_other_cause() {
     use Problem::*;
     let diagnose_again = "cp1: etcdr recover";

@@ -241,6 +241,21 @@ fn data_directory_is_the_default_source_if_it_is_newer_than_the_backups() {
     });
 }
 
+/// A member that has just joined has its log, and a database without buckets.
+#[test]
+fn stop_is_undone_although_only_the_wal_has_data() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        host.save();
+        host.run(&["--stop", "--yes"]).assert_ok();
+        fs::write(host.database(), "").unwrap();
+
+        host.run(&["--undo", "--yes", "--warnings-ok"]).assert_ok();
+        assert_eq!(host.value(), "one");
+    });
+}
+
 #[test]
 fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_local_copy() {
     run_isolated(|| {

@@ -88,8 +88,8 @@ pub(super) fn read_host_facts(
     };
 
     Ok(RecoveryFacts {
-        is_stopped_with_original_data: is_untouched
-            && data.as_ref().is_some_and(|data| data.revision.is_some()),
+        // The database may be unreadable: a member that has just joined has written only its WAL.
+        is_stopped_with_original_data: is_untouched && data.is_some(),
         is_held,
         is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
