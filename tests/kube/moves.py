@@ -137,6 +137,9 @@ def there_and_back_without_endpoint():
         await_archive(former)
         power_off(former)
         wipe(host)
+        # Only a move gives this machine settings, even if it has the member's former address.
+        host.run(f"etcdr recover --to {point} --yes", exit_codes=REFUSED)
+        host.run("test ! -e /etc/kubernetes/pki")
         for step in move(host, "no_saved_files")["instructions"]:
             if step.get("host") == cp4.name:
                 cp4.run(" && ".join(step["commands"]))

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use etcdr_repository::{
     Error as RepositoryError, HostArchive, HostDirectory, HostFile, Identities, Repository,
 };
+use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::SavedFiles;
@@ -16,7 +17,9 @@ use super::kubeadm::host::{API_SERVER, ETCD, Host};
 use super::kubeadm::{named_files, saved_host};
 use super::member::LocalMember;
 use super::observed::record::{Record, is_record};
+use super::peer_urls::has_any_peer_url;
 use super::pki::{is_authority, is_shared_across_hosts};
+use super::readdress::first_address;
 use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use super::systemd::search::saved_unit;
@@ -37,6 +40,10 @@ pub(crate) struct SavedHostSearch<'a> {
     pub(crate) host_name: Option<&'a str>,
     /// The member whose files are needed in addition to this host's.
     pub(crate) wanted: Option<&'a str>,
+    /// Whether this host has no settings, so that only its address or name identifies it.
+    pub(crate) is_blank: bool,
+    /// The members in the newest snapshot that has files.
+    pub(crate) newest_members: Option<Vec<Member>>,
     /// The hosts that the search has passed.
     pub(crate) found: Vec<SavedHost>,
     /// The directories of the files in each snapshot that the search has read.
@@ -44,15 +51,27 @@ pub(crate) struct SavedHostSearch<'a> {
 }
 
 impl SavedHostSearch<'_> {
-    fn add(&mut self, snapshot: SnapshotId, files: &[HostFile], saver: Option<&str>) {
-        if let Some(member) = saved_member(files, saver.unwrap_or_default(), None)
-            && member.profile.is_configured
+    fn add(&mut self, snapshot: SnapshotId, files: &[HostFile], member: LocalMember) {
+        if member.profile.is_configured
             && member.profile.manual_commands.is_none()
             && self.found.iter().all(|known| known.member.name != member.name)
         {
             let files = SavedFiles::for_this_host(snapshot, files.to_vec(), |_| true);
             self.found.push(SavedHost { member, files });
         }
+    }
+
+    /// Returns `true` if the member has left the address of its `saved` settings, and has saved
+    /// files at another one. A blank machine with the former address must take over those.
+    pub(crate) fn is_superseded(&self, saved: &LocalMember) -> bool {
+        let newest = self.found.iter().find(|host| host.member.name == saved.name);
+        let current = newest.and_then(|host| first_address(&host.member.peer_urls));
+        let addresses = current.zip(first_address(&saved.peer_urls));
+        // Several members can have one name.
+        let mut listed = self.newest_members.iter().flatten();
+        self.is_blank
+            && addresses.is_some_and(|(current, former)| current != former)
+            && !listed.any(|member| has_any_peer_url(member, &saved.peer_urls))
     }
 
     pub(crate) fn lacks_wanted(&self) -> bool {
@@ -116,6 +135,7 @@ impl SavedFiles {
             }
             let manifest = repository.manifest(cluster, &id).await?.manifest;
             let Some(archive) = &manifest.files else { continue };
+            search.newest_members.get_or_insert_with(|| manifest.members.clone());
             let saved_by = archive.host.clone().ok_or(manifest.source.member_id);
             if seen_hosts.contains(&saved_by) {
                 continue;
@@ -127,8 +147,14 @@ impl SavedFiles {
                     let saver = archive.host.as_deref();
                     let HostArchive { files, directories, .. } = with_local_owners(saved, saver);
                     search.directories.insert(id, directories);
-                    search.add(id, &files, saver);
                     seen_hosts.insert(saved_by);
+                    if let Some(member) = saved_member(&files, saver.unwrap_or_default(), None) {
+                        if search.is_superseded(&member) {
+                            continue;
+                        }
+                        search.add(id, &files, member);
+                    }
+
                     let mut saved = Self::for_this_host(id, files, &is_this_host);
                     let is_own = search.host_name.and_then(|name| saved.belongs_to(name, saver));
                     if saved.host.is_some() || is_own == Some(true) {

@@ -435,6 +435,7 @@ impl AvailableBackups {
         let search = &mut SavedHostSearch {
             host_name: Some(&context.host_name),
             wanted: request.move_from.as_deref(),
+            is_blank: !host.is_some_and(|host| host.profile.is_configured),
             ..SavedHostSearch::default()
         };
         self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;

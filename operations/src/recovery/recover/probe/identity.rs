@@ -12,7 +12,7 @@ use crate::platform::member::LocalMember;
 use crate::platform::observed::observation::find_port_holder;
 use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::readdress::first_address;
-use crate::platform::saved_search::{SavedHost, is_same_host_name};
+use crate::platform::saved_search::is_same_host_name;
 use crate::platform::status::{Persistence, Removal, StartObstacle};
 use crate::recovery::recover::host::relocation::{Proposal, peer_address};
 use crate::support::this_host::{has_url, lacks_address};
@@ -110,14 +110,6 @@ pub(super) fn former_address(facts: &RecoveryFacts) -> Option<IpAddr> {
     let is_configured_here =
         first_address(&host.peer_urls).is_some_and(|it| !it.is_loopback() && !lacks_address(it));
     peer_address(stored).filter(|address| is_configured_here && lacks_address(*address))
-}
-
-/// Returns `true` if `member` has saved newer files at another address. The files that it saved at
-/// its former address are outdated, also for a machine that has this address now.
-pub(crate) fn has_moved_away(member: &LocalMember, saved_hosts: &[SavedHost]) -> bool {
-    let newest = saved_hosts.iter().find(|saved| saved.member.name == member.name);
-    let current = newest.and_then(|saved| first_address(&saved.member.peer_urls));
-    current.zip(first_address(&member.peer_urls)).is_some_and(|(current, former)| current != former)
 }
 
 /// Chooses the saved host that a machine without settings should take over: one that is or was a

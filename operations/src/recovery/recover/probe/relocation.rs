@@ -15,7 +15,7 @@ use super::backups::AvailableBackups;
 use super::connection::connect_options;
 use super::facts::RecoveryFacts;
 use super::host::read_host_facts;
-use super::identity::{former_address, has_moved_away, propose_takeover};
+use super::identity::{former_address, propose_takeover};
 use super::new_address::LocalAddresses;
 use super::rehearsal::choose_host;
 use super::survey::read_members;
@@ -142,10 +142,7 @@ impl HostReader<'_> {
         if request.mode == Mode::Execute && request.action != Action::Recover {
             return Ok(None);
         }
-        let configured = facts.member.as_ref().filter(|member| member.profile.is_configured);
-        let is_moving_back = !has_own_settings(facts)
-            && configured.is_some_and(|member| has_moved_away(member, &facts.backups.saved_hosts));
-        if configured.is_some() && !is_moving_back {
+        if facts.member.as_ref().is_some_and(|member| member.profile.is_configured) {
             return Ok(former_address(facts).map(|address| Proposal {
                 host: facts.member_name.clone(),
                 old_address: Some(address),
@@ -153,7 +150,7 @@ impl HostReader<'_> {
                 alternatives: Vec::new(),
             }));
         }
-        let has_saved_settings = !facts.backups.saved_data_dirs.is_empty() && !is_moving_back;
+        let has_saved_settings = !facts.backups.saved_data_dirs.is_empty();
         if has_saved_settings || facts.backups.saved_hosts.is_empty() || request.data_dir.is_some()
         {
             return Ok(None);

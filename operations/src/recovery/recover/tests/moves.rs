@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::platform::installation::OtherInstallation;
-use crate::platform::saved_search::SavedHost;
+use crate::platform::saved_search::{SavedHost, SavedHostSearch};
 use crate::recovery::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recovery::recover::plan::stages::{JournaledStage, Stage, list_stages};
-use crate::recovery::recover::probe::identity::{has_moved_away, is_stranger, propose_takeover};
+use crate::recovery::recover::probe::identity::{is_stranger, propose_takeover};
 use crate::recovery::recover::probe::rehearsal::choose_host;
 
 fn saved_host(number: u64) -> SavedHost {
@@ -42,13 +42,27 @@ fn only_a_member_that_runs_nowhere_is_taken_over() {
 }
 
 #[test]
-fn files_from_before_a_move_are_outdated_even_at_their_address() {
-    let former = saved_host_at(1, "10.0.0.1").member;
-    for (number, address, expected) in
-        [(1, "10.0.0.2", true), (1, "10.0.0.1", false), (2, "10.0.0.2", false), (1, "cp1", false)]
-    {
-        let newest = [saved_host_at(number, address)];
-        assert_eq!(has_moved_away(&former, &newest), expected, "cp{number} at {address}");
+fn files_from_before_a_move_are_superseded_for_a_blank_machine() {
+    const FORMER: &str = "10.0.0.1";
+    const OTHER: &str = "10.0.0.2";
+    // The newest saved host, the address in the member list, and whether this machine is blank.
+    let cases = [
+        ("moved", (1, OTHER), OTHER, true, true),
+        ("the old machine has returned", (1, OTHER), OTHER, false, false),
+        ("a member with the same name", (1, OTHER), FORMER, true, false),
+        ("not moved", (1, FORMER), FORMER, true, false),
+        ("removed, but not moved", (2, OTHER), OTHER, true, false),
+        ("a name may lead anywhere", (1, "cp1"), "cp1", true, false),
+    ];
+    for (case, (number, address), listed, is_blank, expected) in cases {
+        let member = Member { peer_urls: vec![format!("https://{listed}:2380")], ..member(1) };
+        let search = SavedHostSearch {
+            is_blank,
+            newest_members: Some(vec![member]),
+            found: vec![saved_host_at(number, address)],
+            ..SavedHostSearch::default()
+        };
+        assert_eq!(search.is_superseded(&saved_host_at(1, FORMER).member), expected, "{case}");
     }
 }
 
