@@ -15,6 +15,7 @@ use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
+use super::host::is_blank;
 use super::members::is_same_host;
 use crate::Error;
 use crate::archive::{
@@ -435,7 +436,7 @@ impl AvailableBackups {
         let search = &mut SavedHostSearch {
             host_name: Some(&context.host_name),
             wanted: request.move_from.as_deref(),
-            is_blank: !host.is_some_and(|host| host.profile.is_configured),
+            is_blank: is_blank(request, context),
             ..SavedHostSearch::default()
         };
         self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;

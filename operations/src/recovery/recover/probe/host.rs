@@ -34,6 +34,12 @@ pub(crate) fn member_search<'a>(
     MemberSearch::on_this_host(&context.host_name, context.settings, hints)
 }
 
+/// Returns `true` if this machine is known to have no member's settings.
+pub(super) fn is_blank(request: &RecoveryRequest, context: &Context<'_>) -> bool {
+    let found = detect(member_search(request, context), HostView::OnDisk);
+    found.is_ok_and(|found| found.member.is_none_or(|member| !member.profile.is_configured))
+}
+
 /// Builds the facts from this host's manifests, data directory and journal.
 pub(super) fn read_host_facts(
     request: &RecoveryRequest,
