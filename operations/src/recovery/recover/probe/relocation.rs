@@ -27,6 +27,7 @@ use crate::platform::observed::record::Record;
 use crate::platform::readdress::{AddressChange, first_address};
 use crate::platform::rehearsal;
 use crate::platform::relocation::{FileChanges, MoveObstacle, overlay};
+use crate::platform::saved_search::SavedHost;
 use crate::platform::swap::FileSwap;
 use crate::recovery::recover::context::Context;
 use crate::recovery::recover::host::relocation::{MoveRecord, Proposal, Relocation, peer_address};
@@ -57,6 +58,12 @@ impl HostReader<'_> {
         }
         if facts.member.is_some() && !facts.is_automated() || facts.external_etcd.is_some() {
             return Ok(facts);
+        }
+        if request.action == Action::Undo
+            && facts.member.is_none()
+            && let Some(record) = self.adopt_interrupted_move()?
+        {
+            return self.read_resumed(record);
         }
         let mut proposal = None;
         let may_move = request.action.replaces_data() && request.action != Action::Undo;
@@ -171,6 +178,22 @@ impl HostReader<'_> {
         let etcd_credentials = hosts.iter().find_map(|it| it.files.etcd_credentials.clone());
         self.backups.host_files = Some(SavedFiles { etcd_credentials, ..host.files.clone() });
         true
+    }
+
+    /// Adopts the saved host whose move to this blank machine was interrupted before it wrote the
+    /// settings, and returns that move. Only the settings show where the journal is.
+    fn adopt_interrupted_move(&mut self) -> Result<Option<MoveRecord>, Error> {
+        let own_files = self.backups.host_files.clone();
+        for SavedHost { member, .. } in self.backups.saved_hosts.clone() {
+            self.adopt_saved_host(&member.name);
+            let facts = self.read_with(&[])?;
+            let record = unfinished_move(self.request, &facts).filter(|it| it.host == member.name);
+            if record.is_some() {
+                return Ok(record.cloned());
+            }
+        }
+        self.backups.host_files = own_files;
+        Ok(None)
     }
 
     /// Plans the move of the member `host`. Returns `None` if this host needs none.
