@@ -502,10 +502,10 @@ def follow(commands, verbatim=False):
             check(" --join " in command and " --wait" in command, f"does not wait: {command}")
             waiting.append(stack.enter_context(Command(host, command, verbatim)))
         for joiner in waiting:
-            stopped = wording("recover.step-stopped")
+            stopped = (wording("recover.step-stopped"), wording("recover.step-never-ran"))
             if not any(step.startswith(stopped) for step in joiner.steps()):
                 joiner.finish()
-                raise Failure(f"{joiner.host} exited without printing '{stopped}'")
+                raise Failure(f"{joiner.host} exited without printing one of {stopped}")
 
         stack.enter_context(Stopwatch(last_host))
         report = stack.enter_context(Command(last_host, last_command, verbatim)).finish()

@@ -192,7 +192,11 @@ impl Platform for Kubeadm {
     }
 
     async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {
+        let has_never_run = self.is_held_for_files(false) && !self.is_running().await;
         let stopped = self.pods.stop_pods(&self.host, on_event).await?;
+        if has_never_run {
+            return Ok("Checked that etcd is stopped".to_owned());
+        }
         Ok(format!("Stopped {}", stopped.join(" and ")))
     }
 

@@ -211,6 +211,7 @@ fn new_host_gets_its_missing_files_back_and_keeps_existing_ones() {
         fs::rename(&ca_key, &existing_file).unwrap();
         host.run(&["--yes"])
             .assert_ok()
+            .assert_stderr(wording("recover.step-never-ran"))
             .assert_stderr(&wording_with("recover.step-host-files", &[&2]));
         assert_eq!(host.value(), "one");
         assert_eq!(
