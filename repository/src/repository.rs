@@ -8,6 +8,7 @@ use etcdr_schemas::manifest::Image;
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{ClusterName, Sha256State, SnapshotId};
 use futures_util::Stream;
+use object_store::limit::LimitStore;
 use object_store::path::Path;
 use object_store::{ListResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, UpdateVersion};
 use serde::Deserialize;
@@ -217,6 +218,16 @@ impl Repository {
         if !self.location.is_local() {
             let cache_key = format!("{} {}", self.location, self.info.repository_id);
             self.manifest_cache = ManifestCache::open(root, &cache_key);
+        }
+        self
+    }
+
+    /// Lets at most `max_requests` requests to a bucket run at once, for this value and its clones.
+    /// A local directory has a limit of its own.
+    #[must_use]
+    pub fn with_request_limit(mut self, max_requests: usize) -> Self {
+        if !self.location.is_local() {
+            self.store = Arc::new(LimitStore::new(self.store, max_requests.max(1)));
         }
         self
     }

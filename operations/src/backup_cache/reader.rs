@@ -35,8 +35,6 @@ pub(crate) struct ObjectSource<'a> {
     pub(crate) cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
     identities: Identities,
-    /// The number of objects to read concurrently.
-    pub(crate) concurrency: usize,
     /// Whether an unavailable snapshot is cached as unusable, instead of ending the decision. Only
     /// a caller that reports the skipped snapshots may set this.
     pub(crate) skips_unavailable_snapshots: bool,
@@ -59,7 +57,6 @@ impl<'a> BackupCacheLoader<'a> {
                 repository,
                 cluster,
                 identities,
-                concurrency: MAX_CONCURRENT_READS,
                 skips_unavailable_snapshots: false,
                 last_opened_segment,
             },
@@ -137,7 +134,7 @@ impl ObjectSource<'_> {
             _ => 0,
         };
         let reserved: usize = objects.iter().map(own_requests).sum();
-        let concurrency = self.concurrency.saturating_sub(reserved).max(1);
+        let concurrency = MAX_CONCURRENT_READS.saturating_sub(reserved).max(1);
 
         let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
         let mut reads = stream::iter(reads).buffered(concurrency);

@@ -34,9 +34,6 @@ pub use secondaries::add_secondaries;
 
 /// The maximum number of repositories that are read concurrently.
 const MAX_CONCURRENT_REPOSITORIES: usize = 4;
-/// The maximum number of clusters that are read concurrently, in all repositories together. Each
-/// uses up to four connections, and up to half of them hold a page of their listing in memory.
-const MAX_CONCURRENT_CLUSTERS: usize = 128;
 /// The minimum number of clusters for which a cached survey is reused.
 const MIN_CLUSTERS_TO_CACHE: usize = 50;
 /// The time for which a cached survey may be reused.
@@ -128,8 +125,8 @@ pub async fn survey_with_sizes(
     sizes: Sizes,
     now: DateTime<Utc>,
 ) -> Vec<Survey> {
-    let share = MAX_CONCURRENT_CLUSTERS / repositories.len().clamp(1, MAX_CONCURRENT_REPOSITORIES);
-    let read = |settings| read_repository_status(settings, cached, sizes, share, now);
+    let concurrent = repositories.len().clamp(1, MAX_CONCURRENT_REPOSITORIES);
+    let read = |settings| read_repository_status(settings, cached, sizes, concurrent, now);
     let surveys: Vec<_> = repositories.iter().map(read).collect();
     let mut surveys: Vec<_> =
         stream::iter(surveys).buffered(MAX_CONCURRENT_REPOSITORIES).collect().await;
@@ -145,7 +142,7 @@ async fn read_repository_status(
     settings: &Settings,
     cached: bool,
     sizes: Sizes,
-    concurrency: usize,
+    concurrent_repositories: usize,
     now: DateTime<Utc>,
 ) -> Survey {
     let Config { repository, drills, .. } = &settings.config;
@@ -167,7 +164,8 @@ async fn read_repository_status(
         return survey;
     }
 
-    match read::read_cluster_statuses(settings, measures_sizes, concurrency, now).await {
+    match read::read_cluster_statuses(settings, measures_sizes, concurrent_repositories, now).await
+    {
         Ok((listed, notes)) => {
             survey.upkeep =
                 listed.iter().map(|(status, upkeep)| (status.cluster.clone(), *upkeep)).collect();

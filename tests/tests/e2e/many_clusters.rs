@@ -1,6 +1,7 @@
 //! `--all-clusters` needs few requests, waits for no single cluster, and keeps its order.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use etcdr_tests::aged::{AgedRepository, SEGMENTS_PER_DAY};
 use etcdr_tests::memory_bucket::Clones;
@@ -171,4 +172,22 @@ fn deeper_audits_share_one_budget() {
 
     let read = [0, 1, 2, 3].map(|index| report["audits"][index]["totals"]["bytes_read"].clone());
     assert_eq!(read, [size, size, 0, 0]);
+}
+
+#[test]
+#[ignore = "extended: waits for a slow bucket"]
+fn status_without_sizes_opens_at_most_512_connections() {
+    const DELAY: Duration = Duration::from_millis(500);
+    let aged = AgedRepository::start();
+    aged.set_clusters(200, 3, true);
+    aged.bucket.contents().delay = DELAY;
+
+    let report = aged.backup.run(&[&STATUS[..], &["--no-size"]].concat()).json();
+    let clusters = report["clusters"].as_array().unwrap().iter();
+    assert_eq!(clusters.filter(|status| status["archived_until"].is_string()).count(), 200);
+
+    // Requests whose responses are less than the delay apart have been running at the same time.
+    let log = aged.bucket.take_log();
+    assert!(log.len() > 2000);
+    assert!(log.windows(513).all(|requests| requests[512].at - requests[0].at >= DELAY));
 }

@@ -8,10 +8,6 @@ use super::finder::{Finder, LastChange};
 use super::lineages::load_loss_before;
 use crate::backup_cache::{BackupCacheLoader, ObjectContent};
 
-/// The maximum number of objects to read concurrently. It is low, because many clusters are read at
-/// once.
-const MAX_CONCURRENT_READS: usize = 4;
-
 /// Returns the loss that precedes the snapshot `newest`, and the last change of its etcd cluster
 /// that can be restored. Neither `listed` nor `manifests` is read again.
 ///
@@ -29,7 +25,6 @@ pub(crate) async fn read_loss_and_last_change(
 
     let mut search =
         BackupCacheLoader::new(repository, &newest.cluster, now).with_listing(&overview.listing);
-    search.source.concurrency = MAX_CONCURRENT_READS;
     if !is_partial {
         search.cache.add_tails(archive);
     }

@@ -16,7 +16,7 @@ use etcdr_schemas::{
     SnapshotId,
 };
 use futures_util::TryStreamExt as _;
-use futures_util::future::try_join_all;
+use futures_util::future::{join, try_join_all};
 use tokio::sync::Semaphore;
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
@@ -30,6 +30,17 @@ use crate::snapshots::files::{
 };
 use crate::support::fan_out::fan_out;
 
+// These limits apply to all repositories together.
+
+/// The maximum number of connections, which is half of the usual limit on open files.
+const MAX_CONCURRENT_REQUESTS: usize = 512;
+/// The maximum number of clusters that are listed concurrently. Each holds a page in memory.
+const MAX_CONCURRENT_LISTINGS: usize = 64;
+/// The maximum number of clusters that are read concurrently. Each has about two requests running.
+const MAX_CONCURRENT_CLUSTERS: usize = 256;
+/// The same, if each cluster also holds the listing of its last segments in memory.
+const MAX_CONCURRENT_MEASURED_CLUSTERS: usize = 128;
+
 /// The maximum number of clusters whose external snapshots are read concurrently. Each may have to
 /// unpack a file.
 const MAX_CONCURRENT_EXTERNAL_CLUSTERS: usize = 16;
@@ -42,12 +53,12 @@ const MIN_MANIFESTS_TO_READ: usize = 3;
 const MAX_COMPARED_SNAPSHOT_SIZES: usize = 7;
 
 /// Returns the status and upkeep of every cluster in a repository, and notes on what was skipped.
-/// Reads up to `concurrency` clusters at a time. Unless `measures_sizes` is set, the total size of
-/// a cluster only shows whether it has any objects.
+/// Unless `measures_sizes` is set, the total size of a cluster only shows whether it has any
+/// objects.
 pub(super) async fn read_cluster_statuses(
     settings: &Settings,
     measures_sizes: bool,
-    concurrency: usize,
+    concurrent_repositories: usize,
     now: DateTime<Utc>,
 ) -> Result<(Vec<(ClusterStatus, Upkeep)>, Vec<Notice>), Error> {
     let files = if settings.config.repository.has_files() {
@@ -55,7 +66,9 @@ pub(super) async fn read_cluster_statuses(
     } else {
         None
     };
+    let share = |limit: usize| limit.div_ceil(concurrent_repositories);
     let repository = settings.open_reports_or_empty().await?;
+    let repository = repository.with_request_limit(share(MAX_CONCURRENT_REQUESTS));
     let keys = settings.drill_public_keys()?;
 
     let (mut clusters, mut notes) = match &files {
@@ -94,8 +107,12 @@ pub(super) async fn read_cluster_statuses(
 
     // A listing needs the CPU, and the later reads wait for the backend. Clusters that are all
     // listed at once also wait at once, which leaves the CPU idle.
-    let listing_slots = &Semaphore::new(concurrency.div_ceil(2));
-    let concurrency = if files.is_some() { MAX_CONCURRENT_EXTERNAL_CLUSTERS } else { concurrency };
+    let listing_slots = &Semaphore::new(share(MAX_CONCURRENT_LISTINGS));
+    let concurrency = match files {
+        Some(_) => MAX_CONCURRENT_EXTERNAL_CLUSTERS,
+        None if measures_sizes => share(MAX_CONCURRENT_MEASURED_CLUSTERS),
+        None => share(MAX_CONCURRENT_CLUSTERS),
+    };
     let read = |cluster| read_cluster_status(reader, files, listing_slots, measures_sizes, cluster);
     let statuses = fan_out(clusters, concurrency, || repository.throttled_requests(), read);
     Ok((statuses.try_collect().await?, notes))
@@ -130,14 +147,17 @@ async fn read_cluster_status(
         };
         drop(slot);
 
-        let checks = reader.read_results(&status.cluster, &listed.overview, 1).await?;
-        checks.apply_to_status(&mut status);
-        let prune = if listed.has_prune_record || listed.is_partial {
-            read_last_prune(reader.repository, &status.cluster, reader.now).await?
-        } else {
-            None
+        let read_prune = async {
+            if !listed.has_prune_record && !listed.is_partial {
+                return Ok(None);
+            }
+            read_last_prune(reader.repository, &status.cluster, reader.now).await
         };
-        upkeep = checks.to_upkeep(prune);
+        let read_checks = reader.read_results(&status.cluster, &listed.overview, 1);
+        let (checks, prune) = join(read_checks, read_prune).await;
+        let checks = checks?;
+        checks.apply_to_status(&mut status);
+        upkeep = checks.to_upkeep(prune?);
         match files {
             Some(files) => read_external_snapshots(files, &checks, &mut status).await,
             None => read_snapshots(reader, listed, &checks, &mut status).await,
