@@ -279,17 +279,14 @@ fn open_s3(
     let batches = builder.clone().with_disable_bulk_delete(forbids_batches);
     let batch_store = Some(with_prefix(batches.build().map_err(to_error)?, bucket));
 
-    let store = with_fast_listings(store);
+    let store = with_fast_listings(store, &builder);
     if has_checksum_setting {
         let store = with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket);
         return Ok(OpenedStore { store, uploads, batch_store });
     }
 
-    let with_checksums = builder
-        .with_checksum_algorithm(Checksum::SHA256)
-        .build()
-        .map(with_fast_listings)
-        .map_err(to_error)?;
+    let with_checksums = builder.clone().with_checksum_algorithm(Checksum::SHA256).build();
+    let with_checksums = with_fast_listings(with_checksums.map_err(to_error)?, &builder);
     let store =
         DeniedToNotFoundStore::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
     Ok(OpenedStore { store: with_prefix(store, bucket), uploads, batch_store })

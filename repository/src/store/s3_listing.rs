@@ -7,7 +7,7 @@
 
 use chrono::DateTime;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use object_store::aws::AmazonS3;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{HttpError, HttpResponse};
 use object_store::list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore as _};
 use object_store::path::Path;
@@ -103,19 +103,28 @@ fn is_plain(text: &str) -> bool {
     text.bytes().fold(!text.is_empty(), add_byte)
 }
 
-/// Wraps an S3 client so that its complete listings accept extracted objects.
-pub(super) fn with_fast_listings(store: AmazonS3) -> CustomListingStore<AmazonS3> {
-    CustomListingStore { store, list: list_objects }
+/// Wraps the S3 client from `builder` so that its listings accept extracted objects.
+pub(super) fn with_fast_listings(
+    store: AmazonS3,
+    builder: &AmazonS3Builder,
+) -> CustomListingStore<AmazonS3> {
+    let express = builder.get_config_value(&AmazonS3ConfigKey::S3Express);
+    if express.is_none_or(|value| value == "false") {
+        return CustomListingStore { store, list: list_objects };
+    }
+    // A directory bucket accepts no offset, so object_store filters its listing.
+    let list = |store: &AmazonS3, prefix: Option<&Path>, offset: Option<&Path>| match offset {
+        Some(offset) => store.list_with_offset(prefix, offset),
+        None => list_objects(store, prefix, None),
+    };
+    CustomListingStore { store, list }
 }
 
 fn list_objects(store: &AmazonS3, prefix: Option<&Path>, offset: Option<&Path>) -> Entries {
-    if let Some(offset) = offset {
-        return store.list_with_offset(prefix, offset);
-    }
-
     let store = store.clone();
     let prefix = prefix.filter(|it| !it.as_ref().is_empty()).map(|it| format!("{it}/"));
-    let pages = stream::try_unfold(Some(PaginatedListOptions::default()), move |request| {
+    let first = PaginatedListOptions { offset: offset.map(Path::to_string), ..Default::default() };
+    let pages = stream::try_unfold(Some(first), move |request| {
         let (store, prefix) = (store.clone(), prefix.clone());
         async move {
             let Some(request) = request else { return Ok(None) };
@@ -131,6 +140,7 @@ async fn read_page(
     prefix: Option<&str>,
     mut request: PaginatedListOptions,
 ) -> Result<(Vec<ObjectMeta>, Option<PaginatedListOptions>)> {
+    let offset = request.offset.clone();
     request.extensions.insert(AcceptsExtractedObjects);
     let PaginatedListResult { mut result, page_token } =
         store.list_paginated(prefix, request).await?;
@@ -139,7 +149,7 @@ async fn read_page(
     }
 
     let has_next = page_token.as_ref().is_some_and(|token| !token.is_empty());
-    let next = has_next.then(|| PaginatedListOptions { page_token, ..Default::default() });
+    let next = has_next.then(|| PaginatedListOptions { offset, page_token, ..Default::default() });
     Ok((result.objects, next))
 }
 
