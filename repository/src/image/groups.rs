@@ -2,6 +2,7 @@
 //!
 //! Without SHA instructions, this takes a third of the CPU time of one chunk at a time. It keeps
 //! about as much data in memory as a fast download, which needs that memory for its requests.
+//! Without this reader, a local restore or check on such a CPU takes about a tenth longer.
 
 use std::future::ready;
 use std::ops::Range;

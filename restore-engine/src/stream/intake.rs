@@ -385,7 +385,9 @@ pub(crate) struct FileDigests {
     pub(super) trailer: Sha256Digest,
 }
 
-/// A background thread that hashes the chunks sent to its queue.
+/// A background thread that hashes the chunks sent to its queue. Without it, the restore of a file
+/// takes at least a quarter longer. The repository has its own, because neither crate depends on
+/// the other.
 #[derive(Debug)]
 pub(super) struct HashingThread {
     queue: Option<SyncSender<Bytes>>,
