@@ -16,6 +16,9 @@ use crate::store::window::AbortGuard;
 /// The number of chunks that can always be cached. Neighboring frames often share a chunk.
 pub(super) const MIN_CACHED_CHUNKS: usize = 4;
 
+/// The limit while chunks come from the download cache, which has no latency to hide.
+const MAX_LOCAL_CHUNKS: usize = MIN_CACHED_CHUNKS + 2;
+
 /// The bytes of a chunk, which are set once the chunk has been fetched.
 pub(super) type ChunkCell = Arc<OnceCell<Bytes>>;
 
@@ -42,6 +45,8 @@ pub(super) struct ChunkCache {
     streamed_count: usize,
     /// The limit for cached and streamed chunks together, apart from [`MIN_CACHED_CHUNKS`].
     max_chunks: usize,
+    /// The number of chunks in a row that have come from the download cache.
+    local_streak: usize,
 }
 
 impl ChunkCache {
@@ -51,7 +56,13 @@ impl ChunkCache {
             scans: ScanDetector::default(),
             streamed_count: 0,
             max_chunks,
+            local_streak: 0,
         }
+    }
+
+    /// Records the number of chunks in a row that have come from the download cache.
+    pub(super) const fn set_local_streak(&mut self, chunks: usize) {
+        self.local_streak = chunks;
     }
 
     /// Returns the cell of the chunk at `index`, and marks the chunk as most recently used.
@@ -108,7 +119,10 @@ impl ChunkCache {
     }
 
     fn capacity(&self) -> usize {
-        self.max_chunks.saturating_sub(self.streamed_count).max(MIN_CACHED_CHUNKS)
+        // After a shorter streak, an evicted chunk might have to be downloaded again.
+        let is_local = self.local_streak > self.max_chunks;
+        let limit = if is_local { self.max_chunks.min(MAX_LOCAL_CHUNKS) } else { self.max_chunks };
+        limit.saturating_sub(self.streamed_count).max(MIN_CACHED_CHUNKS)
     }
 
     fn contains(&self, index: u64) -> bool {
@@ -150,6 +164,20 @@ mod tests {
             }
             assert_eq!(streamed, expected_streamed, "{cached}");
             assert_eq!(cache.chunks.len() as u64, 16 - streamed, "{cached}");
+        }
+    }
+
+    #[test]
+    fn fewer_chunks_are_kept_once_all_come_from_the_download_cache() {
+        for (streak, expected) in [(0, (12, 8)), (12, (12, 8)), (13, (6, 2))] {
+            let mut cache = ChunkCache::new(12);
+            cache.set_local_streak(streak);
+            let mut ahead = 0;
+            for index in 0..40 {
+                ahead = cache.plan_read_ahead(index, 10).count();
+                cache.cell(index);
+            }
+            assert_eq!((cache.chunks.len(), ahead), expected, "{streak}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use age::stream::StreamReader;
@@ -389,6 +389,7 @@ impl StoredSnapshotObject {
             key: key.into(),
             checksums,
             download_cache: None,
+            local_streak: Arc::default(),
         });
         Self {
             range_reader,
@@ -441,6 +442,7 @@ impl StoredSnapshotObject {
     /// Returns the cell of the chunk at `index`, and reads ahead if the read continues a scan.
     fn start_random_read(&self, fetcher: &ChunkFetcher, index: u64) -> ChunkCell {
         let mut cache = self.lock_cache();
+        cache.set_local_streak(fetcher.local_streak.load(Ordering::Relaxed));
         let ahead = if self.prefetch_enabled.load(Ordering::Relaxed) {
             cache.plan_read_ahead(index, fetcher.window_chunks())
         } else {
@@ -546,6 +548,8 @@ struct ChunkFetcher {
     key: Arc<str>,
     checksums: ChunkChecksumList,
     download_cache: Option<ObjectCache>,
+    /// The number of chunks in a row that `download_cache` has had.
+    local_streak: Arc<AtomicUsize>,
 }
 
 impl ChunkFetcher {
@@ -590,9 +594,11 @@ impl ChunkFetcher {
             && cached.len() as u64 == range.end.saturating_sub(range.start)
             && let Ok(bytes) = self.verify(range.clone(), cached).await
         {
+            self.local_streak.fetch_add(1, Ordering::Relaxed);
             return Ok(bytes);
         }
 
+        self.local_streak.store(0, Ordering::Relaxed);
         let bytes = match urgency {
             Urgency::Awaited => self.range_reader.read_range_in_parts(range.clone()).await?,
             Urgency::Ahead => self.range_reader.read_range(range.clone()).await?,

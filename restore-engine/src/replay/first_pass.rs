@@ -59,10 +59,12 @@ pub(super) fn read<'a, R: ReadAt>(
     progress: &dyn Progress,
 ) -> Result<FirstPass<'a, R>> {
     let Some(up_to) = keys_up_to.filter(|_| source.can_be_read_with_base()) else {
-        return Ok(FirstPass {
-            base: IndexedDb::read(base, at, progress)?,
-            keys: ChangedKeys(None),
-        });
+        let index = IndexedDb::read(base, at, progress)?;
+        if keys_up_to.is_some() {
+            // The table of keys takes over the memory of the snapshot's caches.
+            base.source().end_pass();
+        }
+        return Ok(FirstPass { base: index, keys: ChangedKeys(None) });
     };
 
     progress.begin("load", source.record_bytes().map(|bytes| bytes.saturating_add(base.size())));
@@ -293,6 +295,36 @@ mod tests {
     fn empty_database() -> Db<Vec<u8>> {
         let writer = Writer::create(Cursor::new(Vec::new()), 1024).unwrap();
         Db::open(writer.finish().unwrap().into_inner()).unwrap()
+    }
+
+    /// A file that counts the passes that have been announced as ended.
+    struct CachingFile(Vec<u8>, AtomicU64);
+
+    impl ReadAt for CachingFile {
+        fn size(&self) -> u64 {
+            self.0.size()
+        }
+
+        fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+            self.0.read_exact_at(buf, offset)
+        }
+
+        fn end_pass(&self) {
+            self.1.fetch_add(1, Relaxed);
+        }
+    }
+
+    #[test]
+    fn caches_are_freed_before_the_keys_unless_memory_is_to_spare() {
+        let at = Revision(19);
+        for (is_small, keys_up_to, freed) in
+            [(false, Some(at), 1), (false, None, 0), (true, Some(at), 0)]
+        {
+            let file = CachingFile(empty_database().source().clone(), AtomicU64::default());
+            let mut source = Changes { is_small, ..Changes::default() };
+            read(&Db::open(&file).unwrap(), &mut source, at, keys_up_to, &Hidden).unwrap();
+            assert_eq!(file.1.into_inner(), freed, "{is_small} {keys_up_to:?}");
+        }
     }
 
     #[test]
