@@ -15,8 +15,8 @@ use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
-use super::host::is_blank;
 use super::members::is_same_host;
+use super::search::is_blank;
 use crate::Error;
 use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,

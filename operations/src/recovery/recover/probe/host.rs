@@ -6,8 +6,9 @@ use etcdr_schemas::Revision;
 use super::backups::AvailableBackups;
 use super::facts::RecoveryFacts;
 use super::health::read_host_health;
+use super::search::member_search;
 use crate::Error;
-use crate::platform::detect::{Detection, MemberHints, MemberSearch, detect};
+use crate::platform::detect::{Detection, MemberSearch, detect};
 use crate::platform::external_etcd::ExternalEtcd;
 use crate::platform::installation::SetAside;
 use crate::platform::member::LocalMember;
@@ -20,25 +21,6 @@ use crate::recovery::recover::host::journal::Journal;
 use crate::recovery::recover::host::local::{self, LocalDatabase};
 use crate::recovery::recover::request::{Action, RecoveryRequest};
 use crate::snapshots::resolve::snapshot_in_backup_directory;
-
-pub(crate) fn member_search<'a>(
-    request: &'a RecoveryRequest,
-    context: &'a Context<'_>,
-) -> MemberSearch<'a> {
-    let hints = MemberHints {
-        manifests: &request.manifests,
-        unit: request.unit.as_deref(),
-        data_dir: request.data_dir.as_deref(),
-        is_offline: request.ignores_units,
-    };
-    MemberSearch::on_this_host(&context.host_name, context.settings, hints)
-}
-
-/// Returns `true` if this machine is known to have no member's settings.
-pub(super) fn is_blank(request: &RecoveryRequest, context: &Context<'_>) -> bool {
-    let found = detect(member_search(request, context), HostView::OnDisk);
-    found.is_ok_and(|found| found.member.is_none_or(|member| !member.profile.is_configured))
-}
 
 /// Builds the facts from this host's manifests, data directory and journal.
 pub(super) fn read_host_facts(
