@@ -231,7 +231,9 @@ fn agent_on_inconsistent_member_archives_majority_data() {
 fn outvoted_member_is_not_the_source_of_the_next_base_snapshot() {
     let compare_without_it = |backup: &mut BackupFixture, cluster: &mut Cluster| {
         cluster.kill_member(2);
-        cluster.put("/elected", "1");
+        // If that member was the leader, a write fails until the next election.
+        let put = || cluster.ctl_at(&cluster.endpoints[0], &["put", "/elected", "1"]);
+        wait_until("a leader", || put().code == 0, || put().stderr);
         backup.use_cluster(cluster);
         backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
         cluster.start_member(2);
