@@ -1,5 +1,6 @@
 //! Selects the segments needed to replay changes from a snapshot up to a revision.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -72,7 +73,7 @@ impl Edge<'_> {
     ) -> bool {
         let started = others.take_while(|other| other.first <= self.last);
         let mut pairs = started.filter_map(|other| other.head.zip(self.head));
-        pairs.any(|(other, own)| is_rival(other) && outranks(other, own))
+        pairs.any(|(other, own)| outranks(other, own) && is_rival(other))
     }
 }
 
@@ -101,15 +102,16 @@ impl Chain {
 /// Selects the edges that lead from revision `base` to `to`, or as far as possible. `edges` must be
 /// sorted by first revision.
 ///
-/// An edge is avoided if another one outranks it in the revisions that it would provide, but no
-/// short segment displaces one that provably continues the chain. Otherwise, such an edge is
-/// preferred, and then the longest one. An edge whose starting position differs from the chain's
-/// belongs to another history, and is never selected.
+/// An edge is avoided if another one outranks it in the revisions that it would provide. If it
+/// provably continues the chain, a short segment displaces it only with such a proof of its own.
+/// Otherwise, a proved edge is preferred, and then the longest one. An edge whose starting position
+/// differs from the chain's belongs to another history, and is never selected.
 pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: Revision) -> Chain {
     // The edges that end at `base` show which history it belongs to.
     let before = edges.iter().take_while(|edge| edge.first <= base);
     let at_base = before.filter(|edge| edge.last == base).filter_map(|it| it.head?.end_position());
-    let mut passed = BTreeMap::from([(base, at_base.collect::<Vec<_>>())]);
+    let mut passed = Positions::default();
+    passed.extend(at_base);
 
     let mut chain = Chain { indexes: Vec::new(), reached: base };
     let mut remaining = edges.iter().enumerate().peekable();
@@ -122,9 +124,12 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
         let later = edges.get(edges.partition_point(|edge| edge.first <= next)..);
         let joins = started.iter().filter_map(|&(index, edge)| {
             let start = edge.head.and_then(SegmentHead::start_position);
-            let matches = start.and_then(|start| is_among(&start, passed.get(&start.revision)?));
+            let matches = start.and_then(|start| passed.contains(&start));
             let is_proved = matches == Some(true) && edge.first == next;
-            let is_rival = |other: &SegmentHead| !is_proved || other.kind == SegmentKind::Pack;
+            let reachable = LazyCell::new(|| reachable_positions(edges, start, edge.last));
+            let is_rival = |other: &SegmentHead| {
+                !is_proved || other.kind == SegmentKind::Pack || reachable.is_continued_by(other)
+            };
             let leads_later = !edge.is_outranked(later.unwrap_or_default().iter(), is_rival);
             let leads_now = !edge.is_outranked(started.iter().map(|(_, other)| *other), is_rival);
             let rank = (leads_later, leads_now, is_proved, edge.last, index);
@@ -134,18 +139,47 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
             break;
         };
 
-        for position in start.into_iter().chain(edge.head.and_then(SegmentHead::end_position)) {
-            passed.entry(position.revision).or_default().push(position);
-        }
+        passed.extend(start.into_iter().chain(edge.head.and_then(SegmentHead::end_position)));
         chain.indexes.push(index);
         chain.reached = edge.last;
     }
     chain
 }
 
-/// Returns whether `position` is one of `others`, or `None` if none of them is comparable.
-fn is_among(position: &Position, others: &[Position]) -> Option<bool> {
-    others.iter().filter_map(|other| other.matches(position)).max()
+/// Returns the positions to which the edges that begin by revision `to` lead from `start`.
+fn reachable_positions(edges: &[Edge<'_>], start: Option<Position>, to: Revision) -> Positions {
+    let earlier = edges.partition_point(|edge| start.is_none_or(|it| edge.first <= it.revision));
+    let following = edges.iter().skip(earlier).take_while(|edge| edge.first <= to);
+
+    let mut reachable = Positions::default();
+    reachable.extend(start);
+    for head in following.filter_map(|edge| edge.head) {
+        if reachable.is_continued_by(head) {
+            reachable.extend(head.end_position());
+        }
+    }
+    reachable
+}
+
+/// Positions by revision. One revision can have several, with different anchors or histories.
+#[derive(Default)]
+struct Positions(BTreeMap<Revision, Vec<Position>>);
+
+impl Positions {
+    fn extend(&mut self, positions: impl IntoIterator<Item = Position>) {
+        for position in positions {
+            self.0.entry(position.revision).or_default().push(position);
+        }
+    }
+
+    /// Returns whether `position` is one of these, or `None` if none of them is comparable.
+    fn contains(&self, position: &Position) -> Option<bool> {
+        self.0.get(&position.revision)?.iter().filter_map(|other| other.matches(position)).max()
+    }
+
+    fn is_continued_by(&self, head: &SegmentHead) -> bool {
+        head.start_position().is_some_and(|start| self.contains(&start) == Some(true))
+    }
 }
 
 /// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.
@@ -165,7 +199,12 @@ pub fn contiguous_ranges(ranges: impl IntoIterator<Item = RevisionSpan>) -> Vec<
 
 #[cfg(test)]
 mod tests {
+    use chrono::TimeDelta;
+    use etcdr_repository::precedence::sent_header;
+    use etcdr_schemas::stream::SegmentKind::{Live, Pack};
+
     use super::*;
+    use crate::archive::reading::joins::fixtures::{Side, Side::*, head};
 
     #[test]
     fn path_prefers_longest_segments_and_detects_gaps() {
@@ -182,5 +221,57 @@ mod tests {
         assert_eq!(path(5, 20), Err(Revision(5)));
         assert_eq!(path(59, 70), Ok(vec![5]));
         assert_eq!(contiguous_ranges(segments.clone()), to_ranges(&[(10, 50), (60, 70)]));
+    }
+
+    #[test]
+    fn late_segment_of_another_history_displaces_none_that_was_sent_after_it() {
+        // The west side's segment from revision 6 is a late one. Each has its key, and the minute
+        // in which it was sent. The chain is given by the last revisions of its segments.
+        type Sent = (Side, SegmentKind, i64, i64, i64);
+        let cases: [(&str, &[Sent], &[i64]); 5] = [
+            (
+                "it starts with one that both sides have",
+                &[(West, Pack, 6, 9, 2), (East, Live, 6, 7, 1), (East, Live, 8, 12, 3)],
+                &[5, 7, 12],
+            ),
+            (
+                "it spans several that both sides have",
+                &[
+                    (West, Pack, 6, 9, 2),
+                    (East, Live, 6, 6, 1),
+                    (East, Live, 7, 7, 1),
+                    (East, Live, 8, 12, 3),
+                ],
+                &[5, 6, 7, 12],
+            ),
+            (
+                "it is the short one",
+                &[(East, Pack, 6, 7, 1), (West, Live, 6, 9, 2), (East, Live, 8, 12, 3)],
+                &[5, 7, 12],
+            ),
+            ("it is longer", &[(West, Pack, 6, 12, 2), (East, Live, 6, 9, 3)], &[5, 9]),
+            (
+                "later ones need a proof",
+                &[
+                    (East, Live, 6, 10, 1),
+                    (West, Live, 9, 11, 2),
+                    (East, Live, 11, 14, 1),
+                    (West, Live, 12, 13, 2),
+                ],
+                &[5, 10, 14],
+            ),
+        ];
+        for (name, segments, expected) in cases {
+            let to_head = |&(side, kind, first, last, minute): &Sent| {
+                let head = head((side, Some(1), first, last));
+                sent_header(&head, kind, head.to + TimeDelta::minutes(minute))
+            };
+            let heads: Vec<_> =
+                [(East, Live, 2, 5, 0)].iter().chain(segments).map(to_head).collect();
+            let edges: Vec<_> = heads.iter().map(Edge::from).collect();
+            let chain = select_chain(&edges, Revision(1), Revision(*expected.last().unwrap()));
+            let ends: Vec<_> = chain.indexes.iter().map(|index| heads[*index].last.0).collect();
+            assert_eq!(ends, expected, "{name}");
+        }
     }
 }

@@ -488,6 +488,14 @@ fn late_upload_from_another_history_changes_no_archived_state() {
                 &[Deliver(0), Deliver(0)],
             ],
         ),
+        (
+            "it comes from a spool, and starts with changes that both sides have",
+            &[
+                &[Run(0), Write(0, 20), Run(0), Run(1), CutOff(1), Write(0, 2), Run(1), Run(0)],
+                &[Write(0, 5), Run(0), CopyDisk, Split, Write(1, 2), Run(1), Reconnect(1)],
+                &[StallAfter(0), Run(1), Write(0, 5), Run(0), Deliver(0)],
+            ],
+        ),
     ]);
 }
 
