@@ -17,8 +17,9 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 /// skipped, because they may not belong to the timeline.
 const MAX_MANIFEST_READS: usize = 16;
 
-/// The maximum number of snapshots outside a timeline's time window that are compared with it.
-const MAX_BASES_AFTER_WINDOW: usize = 4;
+/// The maximum number of snapshots whose records are compared with a timeline that has no other
+/// base, both within its time window and after it.
+const MAX_COMPARED_BASES: usize = 4;
 
 /// The snapshots whose IDs fit a timeline, by ascending revision. Restores, listings and `prune`
 /// all choose their bases from them. Times only limit the search.
@@ -42,7 +43,7 @@ impl Candidates {
         ids.sort_unstable_by_key(|id| (id.revision(), *id));
         let (in_window, mut late): (Vec<_>, Vec<_>) =
             ids.iter().partition(|id| **id == first || timeline.is_in_window(id));
-        late.truncate(MAX_BASES_AFTER_WINDOW);
+        late.truncate(MAX_COMPARED_BASES);
         Self { in_window, late }
     }
 }
@@ -102,7 +103,12 @@ pub(in crate::archive) fn find_base_snapshot(
         return found(id, false);
     }
 
-    for id in late.into_iter().filter(|id| !cache.damaged_snapshots.contains(id)) {
+    // An agent can continue the timeline after a break, which only the records show.
+    let after_break = in_window.iter().rev().take(MAX_COMPARED_BASES).copied();
+    for id in late.into_iter().chain(after_break) {
+        if cache.damaged_snapshots.contains(&id) {
+            continue;
+        }
         // Beyond the end, the records show only what the snapshot continues.
         if find_timeline_end(cache, timeline.id)?.is_some_and(|end| id.revision() <= end.head.last)
             && timeline.place_by_records(cache, &id, id.revision())?.is_proved()

@@ -546,6 +546,16 @@ fn late_merge_of_an_older_agent_hides_no_segment() {
 }
 
 #[test]
+fn snapshot_after_a_rollback_is_the_base_of_the_changes_that_continue_it() {
+    let world = tell(&[
+        &[IgnoreConditions, StallAfter(3), Run(0), Write(0, 20), Run(0), CopyDisk, WaitDays(10)],
+        &[Write(0, 3), Save(1), Save(1), Prune(2), Break(RevertDisk), Write(0, 1), StallAfter(4)],
+        &[Run(0), Write(0, 20), Run(1)],
+    ]);
+    assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data);
+}
+
+#[test]
 fn late_timeline_record_hides_no_state() {
     tell_each(&[
         (
