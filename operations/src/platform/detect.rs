@@ -104,17 +104,20 @@ fn find_record(search: MemberSearch<'_>, view: &mut HostView<'_>) -> Result<Opti
         (HostView::Saved(files), _) => Record::find(files)?,
         (HostView::Restored { saved: Some(saved), .. }, None) => {
             // A replacement machine may have been set up in another way than the saved host.
-            let is_set_up = || {
-                let found = detect_platform(search, HostView::OnDisk);
-                found.is_ok_and(|it| it.member.is_some_and(|it| it.profile.is_configured))
-            };
-            let record = Record::find(&saved.files)?.filter(|it| applies(it) && !is_set_up());
+            let record = Record::find(&saved.files)?
+                .filter(|it| applies(it) && is_set_up(search) != Some(true));
             saved.files.retain(|file| record.is_some() || !is_record(file));
             record
         }
         (HostView::OnDisk | HostView::Restored { .. }, record) => record.cloned(),
     };
     Ok(record.filter(applies).map(|record| record.with_data_dir(units.data_dir)))
+}
+
+/// Returns whether this host's disk has a member's settings, or `None` if that cannot be read.
+pub(crate) fn is_set_up(search: MemberSearch<'_>) -> Option<bool> {
+    let member = detect_platform(search, HostView::OnDisk).ok()?.member;
+    Some(member.is_some_and(|member| member.profile.is_configured))
 }
 
 fn configured_credentials(search: MemberSearch<'_>) -> Result<ConnectOptions, Error> {

@@ -16,7 +16,7 @@ use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
 use super::members::is_same_host;
-use super::search::is_blank;
+use super::search::member_search;
 use crate::Error;
 use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
@@ -25,6 +25,7 @@ use crate::archive::{
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
 use crate::platform::SavedFiles;
+use crate::platform::detect::is_set_up;
 use crate::platform::member::LocalMember;
 use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
@@ -436,7 +437,7 @@ impl AvailableBackups {
         let search = &mut SavedHostSearch {
             host_name: Some(&context.host_name),
             wanted: request.move_from.as_deref(),
-            is_blank: is_blank(request, context),
+            is_blank: is_set_up(member_search(request, context)) == Some(false),
             ..SavedHostSearch::default()
         };
         self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;
