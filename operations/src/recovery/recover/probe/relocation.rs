@@ -59,8 +59,7 @@ impl HostReader<'_> {
         if facts.member.is_some() && !facts.is_automated() || facts.external_etcd.is_some() {
             return Ok(facts);
         }
-        if request.action == Action::Undo
-            && facts.member.is_none()
+        if facts.member.is_none()
             && let Some(record) = self.adopt_interrupted_move()?
         {
             return self.read_resumed(record);
