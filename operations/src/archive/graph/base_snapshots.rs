@@ -103,7 +103,7 @@ pub(in crate::archive) fn find_base_snapshot(
         return found(id, false);
     }
 
-    // An agent can continue the timeline after a break, which only the records show.
+    // An agent can continue the timeline after a break. Only the records show that.
     let after_break = in_window.iter().rev().take(MAX_COMPARED_BASES).copied();
     for id in late.into_iter().chain(after_break) {
         if cache.damaged_snapshots.contains(&id) {

@@ -148,7 +148,10 @@ impl RecoveryRun<'_> {
                 Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
             }
             None if record.is_rehearsal => self.set_rehearsal_aside(host)?,
-            None => Done::with("Left etcd held down, because it has no data from before the move"),
+            None if host.platform.is_held() => {
+                Done::with("Left etcd held down, because it has no data from before the move")
+            }
+            None => Done::default(),
         };
         self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
         // The next move replaces a record that remains.
