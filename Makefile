@@ -16,7 +16,6 @@ help:
 	@echo "make test-sweep     every fault on every file that a restore or a recovery opens"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
 	@echo "make test-systemd   every scenario on hosts with real systemd"
-	@echo "make test-api       compile the cli of every release against the libraries"
 	@echo "make test-azure     storage tests against Azurite; needs npm"
 	@echo "make test-ceph      storage tests against Ceph RGW, with and without versioning"
 	@echo "make test-garage    three agents, a killed writer, a prune and restores on Garage"
@@ -56,9 +55,6 @@ test-patches: setup-quick
 test-sweep: setup-quick
 	scripts/test long sweep::whole
 
-test-api:
-	scripts/check-api --all
-
 test-azure test-ceph test-nfs test-arm64: setup-quick
 	scripts/$@
 
@@ -82,7 +78,6 @@ lint:
 	cargo clippy --workspace --all-targets --features etcdr-tests/bench --locked -- -D warnings
 	cargo clippy --package etcdr-repository --package etcdr-test-features --no-default-features \
 		--locked -- -D warnings
-	scripts/check-api
 	scripts/lint-tools
 	scripts/lint-scripts
 	scripts/check-arm64
@@ -105,4 +100,4 @@ setup: setup-quick
 	scripts/debian-systems & scripts/kube-packages && wait $$!
 	scripts/lint-tools || echo "the test of the script linters will be skipped" >&2
 
-.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-api test-azure test-ceph test-garage test-seaweedfs test-nfs test-arm64 test-soak binary bench lint audit dist setup-quick setup
+.PHONY: help demo test test-extended test-all check check-extended check-stalled test-stale test-versions test-patches test-long test-sweep test-kube test-systemd test-azure test-ceph test-garage test-seaweedfs test-nfs test-arm64 test-soak binary bench lint audit dist setup-quick setup

@@ -57,9 +57,6 @@ jobs:
       ETCDR_TEST_REQUIRE_KUBE: "1"
     steps:
       - uses: actions/checkout@v6
-        with:
-          # scripts/check-api needs the history.
-          fetch-depth: 0
       - uses: actions/download-artifact@v7
         with:
           name: x86_64

@@ -21,9 +21,6 @@ jobs:
       ETCDR_TEST_REQUIRE_KUBE: "1"
     steps:
       - uses: actions/checkout@v6
-        with:
-          # scripts/check-api needs the history.
-          fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
       # scripts/kube-packages gets Kubernetes and Helm with it.
       - uses: mamba-org/setup-micromamba@v2

@@ -430,13 +430,6 @@ pub enum ArchiveUpdate {
     Off,
 }
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    ArchiveSeen, Captured, CatalogSeen, ChangesSeen, CopiesSeen, MemberSeen, PruneSeen,
-    ScheduleSeen, SnapshotSeen, StreamSeen,
-};
-
 // Members.
 
 /// Returns the etcd cluster ID reported by the local member, or else by any other reachable member.

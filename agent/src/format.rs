@@ -5,10 +5,6 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind, UpkeepOutcome, UpkeepRun};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::proven;
-
 /// Formats a duration with at most two units: `45 s`, `12 min`, `2 h 5 min`, `3 d 4 h`.
 #[must_use]
 pub fn span(seconds: u64) -> String {

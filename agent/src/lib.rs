@@ -58,7 +58,6 @@ pub mod admin;
 pub(crate) mod claims;
 pub mod command;
 pub mod configuration;
-mod deprecated;
 mod error;
 pub mod event;
 pub mod format;
@@ -78,7 +77,3 @@ pub use etcdr_operations::schedule;
 pub use run::DrillProgram;
 pub use serve::{AgentEnvironment, Notice, serve};
 pub use supervisor::{DesiredState, Supervisor};
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Outside, Wanted};

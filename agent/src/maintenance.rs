@@ -10,10 +10,6 @@ pub use etcdr_operations::maintenance::{
     MAX_LAG, Members, Probe, Refusal, Round, RoundConditions, plan, quorum_of,
 };
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Situation;
-
 /// Runs [`maintenance::defragment`] and emits an event for each step.
 pub async fn defragment(
     members: &Members,

@@ -25,10 +25,6 @@ mod upkeep;
 pub(crate) use clusters::encode_clusters_with_upkeep;
 pub use clusters::{CLUSTERS_TABLE, cluster_definitions, encode_clusters};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Row, of_clusters};
-
 /// The HTTP content type of the text that [`Metrics::encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

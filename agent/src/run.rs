@@ -55,10 +55,6 @@ mod upkeep_monitor;
 
 pub use drilling::DrillProgram;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Load, Start};
-
 /// The settings, callbacks and environment that [`run`] needs to start an agent.
 pub struct AgentOptions {
     /// The initial settings.

@@ -33,10 +33,6 @@ pub use health::health;
 pub(crate) use health::summarize_data_loss;
 pub(crate) use upkeep::KnownUpkeep;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::About;
-
 /// The properties of an agent that are fixed at startup.
 #[derive(Debug, Clone)]
 pub struct AgentInfo {

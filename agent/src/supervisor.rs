@@ -33,9 +33,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::Error;
 
-#[doc(hidden)]
-pub use crate::deprecated::Wanted;
-
 mod monitoring;
 mod recover;
 

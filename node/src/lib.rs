@@ -50,7 +50,6 @@
 //! ```
 
 mod certificate;
-mod deprecated;
 mod dial;
 mod discovery;
 mod options;
@@ -95,8 +94,6 @@ pub use options::ConnectOptions;
 pub use process::HelperProcess;
 pub use process::{ChildStarter, become_child};
 pub use process::{ShellOutput, SpawnOptions, ToolOutput, shell};
-#[expect(deprecated, reason = "kept for compatibility")]
-pub use procfs::{ask_to_end, runs};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{
@@ -109,9 +106,3 @@ pub use writer::GuardedChange;
 pub use writer::Maintenance;
 pub use writer::Membership;
 pub use writer::Writer;
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    Holder, LastingMember, LastingStart, OwnProgram, Surroundings, Watched, trust_of_clients,
-};

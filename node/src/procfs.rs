@@ -55,26 +55,6 @@ pub fn databases_in_use() -> Vec<PathBuf> {
     databases
 }
 
-/// Returns `true` if any process, inside or outside a container, runs `program` with `argument`.
-#[must_use]
-#[deprecated(note = "use `ProcessFilter::is_running`")]
-pub fn runs(program: &str, argument: &str) -> bool {
-    other_process_ids().any(|pid| runs_program_with_argument(pid, program, argument))
-}
-
-/// Sends SIGTERM to the processes that run `program` with `argument`, and returns their number.
-#[must_use]
-#[deprecated(note = "use `ProcessFilter::terminate`")]
-pub fn ask_to_end(program: &str, argument: &str) -> usize {
-    let terminate_if_matching = |pid: &Pid| {
-        // A PID can be reused before the signal is sent, but a pidfd cannot.
-        let Ok(process) = pidfd_open(*pid, PidfdFlags::empty()) else { return false };
-        runs_program_with_argument(*pid, program, argument)
-            && pidfd_send_signal(process, Signal::TERM).is_ok()
-    };
-    other_process_ids().filter(terminate_if_matching).count()
-}
-
 fn runs_program_with_argument(pid: Pid, program: &str, argument: &str) -> bool {
     const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
 

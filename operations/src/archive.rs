@@ -71,10 +71,3 @@ pub use writing::backlog::Backlog;
 pub use writing::deadline::{SeenRevisions, due_by_snapshots, is_archived};
 pub use writing::spool_upload::upload_spool;
 pub use writing::{accounts, archiver, follower};
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    Archived, BasePace, BuiltPoint, FoundPoint, Held, PointName, WrittenPoint, any_second,
-    following, kept_by_agents, needed, point,
-};

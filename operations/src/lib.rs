@@ -84,7 +84,6 @@ use chrono::{DateTime, Utc};
 pub mod archive;
 mod backup;
 mod backup_cache;
-mod deprecated;
 mod error;
 pub mod exit_code;
 mod management;
@@ -108,9 +107,6 @@ pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, unde
 pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
 pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
 pub use support::{schedule, stop, this_host, webhook};
-
-#[doc(hidden)]
-pub use crate::deprecated::{Work, elsewhere, stream};
 
 /// A function that returns the current time. Operations take a clock as a parameter so that tests
 /// can control the time.

@@ -20,10 +20,6 @@ use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
 use crate::store::retry::with_retries;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Highest, Recent, Shown};
-
 /// The number of concurrent reads in [`Repository::manifests`].
 const MANIFEST_READ_CONCURRENCY: usize = 8;
 

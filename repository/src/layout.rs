@@ -17,12 +17,6 @@ use object_store::path::Path;
 use crate::ballot::Vote;
 use crate::newest::Lineage;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    histories_of, image_of, names_own_pieces, parse_segment, part_of, started,
-};
-
 /// The key of the metadata file that marks a directory or prefix as a repository.
 pub const REPOSITORY: &str = "etcdr.json";
 

@@ -89,7 +89,6 @@
 //! ```
 
 pub mod ballot;
-mod deprecated;
 mod hashing;
 mod known_digests;
 mod lanes;
@@ -185,9 +184,3 @@ pub use store::retry::RetryPolicy;
 pub use store::retry::{StoreWait, StoreWatch};
 pub use sweep::{SweepOptions, SweepSummary};
 pub use transfer::{SourceSnapshot, TransferError, TransferThrottle};
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    Original, Patience, Proof, Recent, Shown, Swept, Taken, Turn, archive,
-};

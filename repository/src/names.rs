@@ -14,10 +14,6 @@ use crate::error::{Error, Result};
 use crate::newest::{self, Candidate};
 use crate::repository::Repository;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::time_of;
-
 /// The maximum number of snapshot IDs listed in an error.
 const MAX_IDS_IN_ERROR: usize = 5;
 
@@ -470,13 +466,6 @@ impl Resolved {
             Subcommand::Audit,
             format!(" to investigate. The newest trusted snapshot is {}", self.id)
         ]))
-    }
-
-    /// Returns the text of [`Self::notice`].
-    #[deprecated(note = "use `notice`, which also returns the code")]
-    #[must_use]
-    pub fn remark(&self) -> Option<String> {
-        self.notice().map(|notice| notice.text)
     }
 }
 

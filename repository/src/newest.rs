@@ -13,12 +13,6 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{
-    Proof, Taken, beyond, find_rollback_before, find_snapshot_above_revision, went_back,
-};
-
 /// The tolerated clock skew between hosts. A time up to this far in the future is treated as now.
 pub const SKEW: Duration = Duration::minutes(5);
 
@@ -371,66 +365,6 @@ mod tests {
 
     fn id(seconds: i64) -> SnapshotId {
         SnapshotId::new(time_at(seconds), Revision(1), 0)
-    }
-
-    #[test]
-    #[expect(deprecated, reason = "the wrapper must keep its behavior")]
-    fn rollback_is_detected_within_the_window() {
-        let snapshot_at = |minutes: i64, revision: i64, cluster: u64| {
-            let id = SnapshotId::new(time_at(60 * minutes), Revision(revision), 0);
-            Candidate {
-                id,
-                taken: SnapshotTime::At(time_at(60 * minutes)),
-                cluster_id: Some(ClusterId(cluster)),
-                imported: false,
-                stored_size: 1,
-                proof: VerificationStatus::ReadBack,
-            }
-        };
-        let higher = snapshot_at(-60, 100, 7);
-        // Each case has another snapshot, and whether it shows that a snapshot at revision 90
-        // follows a rollback.
-        let cases = [
-            ("an hour before, higher", higher, true),
-            ("lower", snapshot_at(-60, 80, 7), false),
-            ("the same", snapshot_at(-60, 90, 7), false),
-            ("another cluster", snapshot_at(-60, 100, 8), false),
-            ("captures that overlapped", snapshot_at(-4, 100, 7), false),
-            ("later", snapshot_at(60, 100, 7), false),
-            ("imported", Candidate { imported: true, ..higher }, false),
-            ("suspect", Candidate { proof: VerificationStatus::Suspect, ..higher }, false),
-            ("damaged", Candidate { proof: VerificationStatus::Damaged, ..higher }, false),
-            (
-                "dated ahead",
-                Candidate { taken: SnapshotTime::Ahead { stored_at: None }, ..higher },
-                false,
-            ),
-        ];
-        for (name, earlier, expected) in cases {
-            let snapshot = snapshot_at(0, 90, 7);
-            let snapshots = [snapshot, earlier];
-            let evidence = find_rollback_before(&snapshots, &snapshot).map(|evidence| evidence.id);
-            assert_eq!(evidence, expected.then_some(earlier.id), "{name}");
-            let imported = Candidate { imported: true, ..snapshot };
-            assert_eq!(
-                find_rollback_before(&snapshots, &imported),
-                None,
-                "{name}: files are of any time"
-            );
-        }
-
-        let later =
-            |count: i64| -> Vec<_> { (0..count).map(|n| snapshot_at(10 * n, n, 7)).collect() };
-        for (count, expected) in [(32, true), (33, false)] {
-            let mut snapshots = [vec![snapshot_at(-600, 100, 7)], later(count)].concat();
-            sort(&mut snapshots);
-            let newest = snapshots[0];
-            assert_eq!(
-                find_rollback_before(&snapshots, &newest).is_some(),
-                expected,
-                "{count} snapshots since"
-            );
-        }
     }
 
     #[test]

@@ -30,10 +30,6 @@ use crate::store::retry::with_retries;
 use crate::store::unfinished::IncompleteUpload;
 use objects::classify_deletion;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Swept;
-
 mod objects;
 mod votes;
 

@@ -37,10 +37,6 @@ pub use entry::placeholder_beside;
 pub use folder::{FailedPath, Folder, FolderListing, ListedFile};
 pub use peek::{Content, Head};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::ends_early;
-
 /// The maximum number of layers that are unwrapped. `snapshot.db.zst.age` inside a tar.gz has four.
 const MAX_FORMAT_LAYERS: usize = 5;
 

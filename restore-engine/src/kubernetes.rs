@@ -32,10 +32,6 @@ pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};
 pub use value::{Encoding, encoding, has_service};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::DEFINITIONS;
-
 /// The Kubernetes object that an etcd key identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectKey<'a> {

@@ -82,7 +82,6 @@
 //! # }
 //! ```
 
-mod deprecated;
 pub mod error;
 pub mod findings;
 

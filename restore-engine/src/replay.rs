@@ -30,10 +30,6 @@ pub use first_pass::FirstPass;
 use leases::LeaseUsage;
 pub use leases::{ENDED_LEASE_TTL, GuessReason, GuessedTtl};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Moment, Replayed};
-
 /// The records of a small bucket, as a map from key to value.
 pub type BucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 

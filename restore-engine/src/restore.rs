@@ -35,8 +35,6 @@ mod targets;
 mod verify;
 
 pub use build::SourceBytes;
-#[expect(deprecated, reason = "it remains part of the public API")]
-pub use old_member::requests_after;
 pub use old_member::{
     OldMember, UnappliedEntries, lacks_v3_store, old_member, unapplied_entries, wal_ids,
 };
@@ -44,10 +42,6 @@ pub use rebuild::WrittenRecords;
 pub use receipt::{receipt_path_in_volume, receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};
 pub use targets::{TargetNotices, check_replaceable};
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Remarks, Unapplied, is_carried_out};
 
 /// The permissions of every directory that is created for a member.
 const MEMBER_DIR_MODE: u32 = 0o700;

@@ -27,7 +27,3 @@ pub use agreement::{Agreement, Comparison, compare_with_wal};
 pub use base::{Base, Condition, is_unusable_database, newest_revision_on_any_page};
 pub use readable::{ReadableRecords, RecordSample, write_readable_records};
 pub use replay::{Replay, ReplayLimits, SampleMatches};
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::agreement;

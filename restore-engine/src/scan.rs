@@ -29,10 +29,6 @@ pub use hash::{
 pub use rows::{Row, VisitRow};
 pub use select::{Changes, Choose, Rows};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::former_hash_kv;
-
 /// A read-only view of a database's key space: its records in revision order, and its state at any
 /// revision that has not been compacted.
 #[derive(Debug)]

@@ -24,10 +24,6 @@ mod scanner;
 pub use intake::{ExpectedChecksum, FileFormat, HashVerifier};
 pub use scanner::{ScannedSnapshot, SnapshotScanner};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Checked, Expected, Form, Source};
-
 // The source of a restore.
 
 /// A description of the snapshot or database that is being restored.

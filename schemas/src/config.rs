@@ -30,10 +30,6 @@ pub use check::{Problem, normalize_values, parse};
 pub use resolve::{ResolveConfigError, Runner, SettingOverride, resolve};
 pub use retention_units::WrittenPeriod;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{FILES, Refused, Typed, understood};
-
 /// The etcdr configuration file, `etcdr.yaml`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

@@ -7,10 +7,6 @@ use std::io;
 
 use crate::{Message, MessagePart};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{carried, carry, uncarry};
-
 /// The exit codes of `etcdr`. They are a stable contract, documented in `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]

@@ -2,9 +2,6 @@
 
 use std::io;
 
-#[doc(hidden)]
-pub use crate::deprecated::Hidden;
-
 // Random access, which separates the code that stores bytes from the code that interprets them.
 
 /// A source of bytes that can be read at any offset, such as a local file, encrypted snapshot data

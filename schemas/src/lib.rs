@@ -61,7 +61,6 @@
 //! # }
 //! ```
 
-mod deprecated;
 pub mod ids;
 pub mod revision;
 pub mod version;
@@ -111,6 +110,3 @@ pub use quorum::Quorum;
 pub use revision::Revision;
 pub use units::Zone;
 pub use version::{EtcdVersion, TargetVersion};
-
-#[doc(hidden)]
-pub use crate::deprecated::Hidden;

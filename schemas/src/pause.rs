@@ -9,10 +9,6 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::holding;
-
 /// The maximum size of a pause record, in bytes.
 pub const MAX_PAUSE_BYTES: u64 = 256 << 10;
 

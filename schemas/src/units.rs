@@ -11,9 +11,6 @@ use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-#[doc(hidden)]
-pub use crate::deprecated::Shown;
-
 /// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w`, `6mo`
 /// (31 days each) and `1y` (365 days). A number without a unit is in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -13,7 +13,6 @@
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
-mod deprecated;
 
 use std::array::from_fn;
 use std::fmt;

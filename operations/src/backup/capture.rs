@@ -50,10 +50,6 @@ pub use pace::Pace;
 pub use policy::AgreementPolicy;
 pub use query::ETCD_QUERY_TIMEOUT;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Always, PATIENCE, Saved, Tries, reach};
-
 mod agreement;
 mod attempt;
 mod comparison;
@@ -175,17 +171,6 @@ impl SaveOutcome {
     #[must_use]
     pub fn all_notices(&self) -> Vec<Notice> {
         [self.notices(), self.lineage().notices()].concat()
-    }
-
-    /// Returns the text of all warnings.
-    #[deprecated(note = "use `all_notices`, which also returns the codes")]
-    #[must_use]
-    pub fn all_warnings(&self) -> Vec<String> {
-        self.all_notices()
-            .into_iter()
-            .filter(Notice::is_warning)
-            .map(|notice| notice.text)
-            .collect()
     }
 }
 

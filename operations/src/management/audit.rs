@@ -51,10 +51,6 @@ pub use choose::{Budget, Selection};
 pub use files::run_on_files;
 pub use sequence::Limits;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::proofs;
-
 mod baseline;
 mod checkpoints;
 mod choose;

@@ -33,10 +33,6 @@ use crate::Clock;
 pub use crate::Error;
 use crate::archive::copy_hold_if_stronger;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Attendants, Turn};
-
 /// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {
     /// The source repository.

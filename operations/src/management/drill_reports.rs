@@ -11,10 +11,6 @@ use crate::management::notify;
 use crate::management::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 use crate::setup::settings::Settings;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{KeptDrills, MOST, of_cluster};
-
 /// The maximum number of drill reports shown on a page or in a list.
 pub const MAX_REPORTS: usize = 60;
 /// The maximum number of reports that are read to find the last verdict sent to the webhook.

@@ -54,10 +54,6 @@ pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
 pub use record::record_policy;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::old_changes;
-
 /// The maximum number of manifests that are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 4;
 

@@ -20,20 +20,6 @@ use crate::{Error, archive};
 /// The number of audit reports that [`read_latest`] reads.
 const RECENT_AUDIT_REPORTS: usize = 8;
 
-/// Returns the restorable periods, oldest first, and the snapshots, newest first.
-///
-/// # Errors
-/// Fails if the repository or a public key cannot be read.
-#[deprecated(note = "use `read_backups`")]
-pub async fn read(
-    settings: &Settings,
-    repository: &Repository,
-    now: DateTime<Utc>,
-) -> Result<(Vec<TimelinePeriod>, Vec<SnapshotSummary>), Error> {
-    let Backups { periods, snapshots, .. } = read_backups(settings, repository, now).await?;
-    Ok((periods, snapshots))
-}
-
 /// The backups of a cluster.
 #[derive(Debug)]
 #[non_exhaustive]

@@ -63,10 +63,6 @@ use scenario::DrillContext;
 pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
 pub use sandbox::clean;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Drilled, plant};
-
 /// The time that an interrupted drill has to stop its members and remove its sandbox.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 

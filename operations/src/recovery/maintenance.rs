@@ -26,10 +26,6 @@ pub mod plan;
 
 pub use plan::{MAX_LAG, Refusal, RoundConditions};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{MemberSeen, Situation};
-
 /// The maximum time for a member to catch up after it has been defragmented.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum time to wait for etcd's metrics to show that a snapshot stream has ended.

@@ -30,7 +30,3 @@ pub use etcd_settings::{EtcdSettings, StartMode};
 pub use examine::{Condition, Examination};
 pub use record::{MemberRecord, NodeFolder, Order};
 pub use startup_blocker::find_startup_blocker;
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Formation, hindrance};

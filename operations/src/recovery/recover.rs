@@ -44,7 +44,6 @@ mod probe;
 mod report;
 
 mod api;
-mod deprecated;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -52,10 +51,6 @@ mod verdict;
 pub use api::{Options, Request, run, run_to_conclusion, run_with_diagnosis};
 pub use briefing::{Briefing, BriefingSection};
 pub use context::{AgentFailure, Context, NewFile, SaveWithAgent};
-#[expect(deprecated, reason = "kept for compatibility")]
-pub use deprecated::{
-    Answer, Etcd, Members, Survey, advice, checklist, end_kubelet, run_with_options,
-};
 pub use host::host_control::Recovery;
 pub use host::journal::{Journal, Origin, RecoveryPhase};
 pub use host::local::{WalReplay, database_in, databases, revision_of};
@@ -73,10 +68,6 @@ use execute::RecoveryRun;
 use plan::{RecoveryPlan, RecoveryTask, plan_recovery};
 use preflight::{Checks, run_preflight_checks};
 use request::RecoveryRequest;
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Done, FULL};
 
 /// The result of one run of `etcdr recover`.
 #[derive(Debug)]

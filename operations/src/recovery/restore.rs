@@ -52,10 +52,6 @@ pub use replay::open_with_replay;
 pub use revision::low_revision_warning;
 pub use source::{Fallback, Restorable, open, open_source};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Opened, Planned, snapshot_before as before};
-
 mod export;
 mod file;
 mod nested;
@@ -374,18 +370,6 @@ impl OpenedSource {
     pub fn with_leading_notices(mut self, notices: Vec<Notice>) -> Self {
         self.notices.splice(..0, notices);
         self
-    }
-
-    /// Adds a warning without a specific code.
-    #[deprecated(note = "use `add_notices`")]
-    pub fn warn(&mut self, warning: String) {
-        self.add_notices([NoticeKind::WarningUnclassified.with(warning)]);
-    }
-
-    /// Adds a note without a specific code.
-    #[deprecated(note = "use `add_notices`")]
-    pub fn note(&mut self, note: String) {
-        self.add_notices([NoticeKind::NoteUnclassified.with(note)]);
     }
 
     /// Plans the restore, without writing anything or reading the targets.

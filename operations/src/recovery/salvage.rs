@@ -93,20 +93,6 @@ pub async fn assess(
     Ok(Assessment::from_selection(&select_base_database(&dir, options, scratch, progress).await?))
 }
 
-/// Like [`advise`], but without the notices.
-///
-/// # Errors
-/// See [`advise`].
-#[deprecated(note = "use `advise`, which also returns the notices of the recommended restore")]
-pub async fn add_advice(
-    resolver: &Resolver<'_>,
-    report: &mut InspectReport,
-    data_dir: &Path,
-    wal_dir: Option<&Path>,
-) -> Result<(), Error> {
-    advise(resolver, report, data_dir, wal_dir).await.map(drop)
-}
-
 /// Adds advice to a data directory's inspection report: the command that recovers the most data
 /// from the directory and the configured repository. Returns the notices of the WAL replay that
 /// this command would perform. Does nothing if etcd is running on the directory.

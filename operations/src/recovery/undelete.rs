@@ -38,21 +38,13 @@ mod write;
 pub use identity::SourceIdentity;
 pub use options::{ExtendedOptions, Options};
 pub use plan::{PendingWrite, Plan};
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use point::choose_point;
 pub use point::{ChosenPoint, choose_point_for};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Rejection, Request};
 pub use reversal::{Reversal, WrongCluster};
-#[expect(deprecated, reason = "kept for existing callers")]
-pub use source::read;
 pub use source::read_objects;
 pub use undo::{UndoOptions, undo};
 pub use write::Outcome;
-
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Lost;
 
 /// The maximum number of concurrent requests to etcd.
 const MAX_CONCURRENT_REQUESTS: usize = 32;

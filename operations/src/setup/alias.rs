@@ -19,10 +19,6 @@ use tokio::time::sleep;
 use crate::setup::settings::{Error, Settings};
 use crate::setup::write_condition::{self, ProbeWriter};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::before;
-
 /// The relationship between the storage locations of two repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Relation {

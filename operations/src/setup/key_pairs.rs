@@ -9,10 +9,6 @@ use etcdr_schemas::{
 
 use crate::setup::settings::Settings;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{saves, signing};
-
 /// A mismatch or other problem with a pair of configured keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFault {

@@ -32,10 +32,6 @@ pub(crate) use file_notes::ignored_key_notes;
 pub use secondaries::Unreachable;
 pub(crate) use secondaries::query_secondaries_in_background;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::TypedOnly;
-
 /// The maximum size of a file that contains a password, credentials or a URL.
 const MAX_SECRET_FILE_BYTES: u64 = 64 << 10;
 

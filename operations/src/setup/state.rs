@@ -25,10 +25,6 @@ mod lookup;
 
 pub(crate) use lookup::StateLookup;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Seen;
-
 /// The maximum size of a state file.
 const MAX_STATE_FILE_BYTES: u64 = 1 << 20;
 

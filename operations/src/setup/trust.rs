@@ -28,10 +28,6 @@ mod removed;
 
 pub use endorsement::{check_before_signing, record_former_id};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Chosen, Weighed, look, newest, weigh};
-
 /// The recipients chosen for new snapshots, with any notices about the choice.
 #[derive(Debug, Clone)]
 pub struct RecipientChoice {

@@ -10,10 +10,6 @@ use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 
 use super::settings::Settings;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{By, Probed};
-
 /// The advice for a storage backend without conditional writes, whenever it lost them.
 pub const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the storage \
     backend lists each object as soon as it is written. A snapshot may be taken twice, and \

@@ -49,10 +49,6 @@ pub(crate) use freshness::{
     FileFetchBudget, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, configured_target_age,
 };
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::RECENT;
-
 /// The maximum number of a cluster's files to examine, starting with the newest.
 pub const MAX_FILES: usize = 10_000;
 /// The number of file headers that are read concurrently. This many recent files are also enough to

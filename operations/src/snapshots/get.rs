@@ -31,10 +31,6 @@ mod saved_keys;
 pub use crate::support::at_rest::EncryptionConfig;
 pub use saved_keys::find_saved_encryption_configs;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Found;
-
 /// The maximum number of bytes of keys and values to hold in memory.
 pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.

@@ -23,10 +23,6 @@ pub struct Replica {
     pub wanted: String,
 }
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Elsewhere, holding, look_in_replicas as look};
-
 /// Returns the secondary repositories that contain the recovery point `name`. Repositories that do
 /// not respond in time are omitted.
 pub async fn find_replicas(
@@ -85,19 +81,6 @@ pub struct NewestCopy {
     pub repository: String,
     /// Whether the primary repository responded. If not, it may have newer data.
     pub first_answers: bool,
-}
-
-/// Resolves `name` across all repositories, and returns the secondary repository that was selected.
-/// Returns `None` if the primary repository's result or error applies.
-#[deprecated(note = "use `resolve::Resolver::select`")]
-pub async fn newest(
-    settings: &Settings,
-    name: &SnapshotName,
-    now: DateTime<Utc>,
-) -> Option<NewestCopy> {
-    let (selection, _) = select_repository(settings, Query::new(name, false), now).await;
-    let is_failover = selection.notices.iter().any(|notice| notice.is(NoticeKind::ReplicaFailover));
-    Some(NewestCopy { repository: selection.secondary?, first_answers: !is_failover })
 }
 
 /// The snapshots of a cluster in one secondary repository.

@@ -202,22 +202,6 @@ impl Resolver<'_> {
         }
     }
 
-    /// Resolves a reference without building the database of a point in time.
-    #[deprecated(note = "use `look_up` with `Locate`")]
-    pub async fn find(&self, reference: &Reference) -> Resolution<Source<FoundMoment>> {
-        self.look_up(reference, Locate).await.into_resolution()
-    }
-
-    /// Resolves a reference, and builds the database if it is a point in time.
-    #[deprecated(note = "use `look_up`")]
-    pub async fn build(
-        &self,
-        reference: &Reference,
-        options: BuildOptions<'_>,
-    ) -> Resolution<Source<BuiltMoment>> {
-        self.look_up(reference, options).await.into_resolution()
-    }
-
     fn build_query<'n>(&self, name: &'n SnapshotName) -> Query<'n> {
         Query::new(name, self.snapshot_only)
     }

@@ -31,10 +31,6 @@ use crate::snapshots::anomalies::{self, SnapshotAnomaly};
 
 pub use local_results::{remember, verified_snapshots};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::found_good;
-
 mod local_results;
 
 /// The maximum number of threads that check a database. More threads would be limited by memory

@@ -97,19 +97,6 @@ impl SealedSegment {
         Ok(segment)
     }
 
-    /// Converts a live segment into a pack, which may overlap other segments. The body is
-    /// unchanged.
-    ///
-    /// This is needed when a shorter live segment already starts at the same revision.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`SealedSegment::seal`].
-    #[deprecated(note = "use `into_sent`, because readers take the result for a merged segment")]
-    pub fn into_pack(self, signing_key: Option<&SigningKey>) -> Result<Self> {
-        let header = SegmentHead { kind: SegmentKind::Pack, ..self.header.clone() };
-        self.with_header(header, signing_key)
-    }
-
     /// Prepares a spooled segment for an upload at `now`, to the key of a `kind`. The body is
     /// unchanged. So is the header, if that avoids the loss of its signature.
     ///

@@ -36,10 +36,6 @@ use crate::{findings, stream};
 use census::DatabaseStats;
 use keys::{KeyPrefixInterner, LeafStats, LeafStatsVisitor};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::disk_damage;
-
 mod census;
 pub(crate) mod keys;
 

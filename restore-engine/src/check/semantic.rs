@@ -47,10 +47,6 @@ use row::{
 use small_buckets::{MetaBucketChecker, SmallBucketSummary};
 use summaries::LeafCheckVisitor;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Examined, KEY_TABLE, content_and_rows};
-
 mod history;
 pub mod kinds;
 mod row;

@@ -423,13 +423,6 @@ impl NewCluster {
         }
         warnings
     }
-
-    /// Returns the text of each warning.
-    #[deprecated(note = "use `notices`, which also returns the codes")]
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        self.notices().into_iter().map(|notice| notice.text).collect()
-    }
 }
 
 /// Computes the ID of a cluster from its original member IDs, which must be in ascending order

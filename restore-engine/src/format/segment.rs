@@ -12,10 +12,6 @@ use etcdr_schemas::stream::{MAX_BLOCK_BYTES, RowSum};
 use crate::error::{Error, Result};
 use crate::format::mvcc::{KeyValue, RowKey, RunningCrc};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Encoded, Received, blocks_of};
-
 /// The maximum uncompressed size of a normal block. A larger record gets a block of its own.
 /// Earlier versions of etcdr read blocks of up to 16 MiB.
 const TARGET_BLOCK_BYTES: usize = 4 << 20;

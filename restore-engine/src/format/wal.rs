@@ -18,10 +18,6 @@ use prost::Message;
 use super::membership::NewCluster;
 use crate::error::{Error, Result};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::HEADER;
-
 mod resync;
 pub mod survey;
 

@@ -49,14 +49,6 @@ pub fn old_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<OldMember> 
     Some(OldMember { revision, member, cluster_id })
 }
 
-/// Counts the requests in a member's WAL that etcd had not yet written to `database` when it was
-/// killed.
-#[must_use]
-#[deprecated(note = "use `unapplied_entries`, which also reports an unreadable WAL")]
-pub fn requests_after(database: &Path) -> u64 {
-    unapplied_entries(database).map_or(0, |unapplied| unapplied.requests)
-}
-
 /// Returns `true` if a database is readable but has no bucket for keys, like those that
 /// `etcdctl backup` writes. etcd creates that bucket before it accepts a request.
 #[must_use]

@@ -9,10 +9,6 @@ use etcdr_repository::precedence::outranks;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{HeldRevisions as Held, between, runs, way};
-
 /// Returns the index range of the segments in `listed` that may contain revisions after `base` and
 /// up to `to`.
 ///

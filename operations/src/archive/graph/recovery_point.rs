@@ -294,15 +294,6 @@ impl LastChange {
         Some(Self { cluster_id: loss.cluster_id?, revision: loss.revision(), at: loss.time() })
     }
 
-    /// Returns `true` if the loss of this change in a rollback should still be reported: the
-    /// cluster, now at revision `reached`, is still behind the change, or the change is less than a
-    /// day old.
-    #[deprecated(note = "use `Loss::is_active`")]
-    #[must_use]
-    pub fn should_report_loss(&self, reached: Option<Revision>, now: DateTime<Utc>) -> bool {
-        Some(self.revision) > reached || now - self.at < LOSS_WARNING_PERIOD
-    }
-
     /// Returns the name that selects this change as a recovery point, given the ID of the etcd
     /// cluster that is currently backed up.
     #[must_use]

@@ -31,10 +31,6 @@ mod headers;
 pub(crate) use bodies::{SegmentOutcome, take_batch, verify_batch};
 pub(crate) use headers::ArchiveHeaders;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{missing, surface};
-
 const NEW_SNAPSHOT_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Recovery \
     points between the affected revision and the next snapshot cannot be restored. Snapshots are \
     not affected.";

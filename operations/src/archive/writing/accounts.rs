@@ -18,10 +18,6 @@ use crate::backup::member_records::read_last_segments;
 
 pub use crate::archive::reading::accounts::stale_accounts_warning;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::older_accounts;
-
 /// The interval at which the member's authentication state is polled.
 const AUTH_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum time between two snapshots that are triggered by account changes.

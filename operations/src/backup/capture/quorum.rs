@@ -2,10 +2,6 @@
 
 use etcdr_schemas::Quorum;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Read, Voices, judge};
-
 /// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadOutcome {

@@ -164,13 +164,6 @@ impl Host {
         Some((format!("https://{address}:{port}"), pod.host_path_from_flag("client-ca-file")?))
     }
 
-    /// Returns the path of the `EncryptionConfiguration` inside the API server's container.
-    #[must_use]
-    #[deprecated(note = "use `encryption_config_on_host`")]
-    pub fn encryption_config(&self) -> Option<&Path> {
-        self.api_server.as_ref()?.flag("encryption-provider-config").map(Path::new)
-    }
-
     /// Returns the path of the API server's `EncryptionConfiguration` on the host.
     #[must_use]
     pub fn encryption_config_on_host(&self) -> Option<PathBuf> {
@@ -230,15 +223,6 @@ impl Host {
             arguments: Some(pod.arguments()).filter(|arguments| !arguments.is_empty()),
         })
     }
-}
-
-/// Returns the keys in `needed` whose names are not in an `EncryptionConfiguration` file.
-#[must_use]
-#[deprecated(note = "a name proves little; decrypt a value with `EncryptionConfig::open`")]
-pub fn unknown_keys(config: Option<&Path>, needed: &[EncryptionKey]) -> Vec<String> {
-    let config = config.and_then(|file| EncryptionConfig::read(file).ok()).unwrap_or_default();
-    let unknown = needed.iter().filter(|needed| !config.has_key_named(&needed.key));
-    unknown.map(|key| format!("{} {} ({} values)", key.provider, key.key, key.values)).collect()
 }
 
 #[cfg(test)]

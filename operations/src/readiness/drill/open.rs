@@ -33,10 +33,6 @@ mod isolation;
 
 pub use api_server::ApiServerRequest;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Running;
-
 /// The name of the only etcd member.
 const MEMBER_NAME: &str = "open";
 /// The minimum TTL of the leases in the copy: one year.

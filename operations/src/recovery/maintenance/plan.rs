@@ -12,9 +12,6 @@ use etcdr_schemas::{MemberId, Revision, Subcommand};
 use super::{MemberState, ObservedMember};
 
 use crate::backup::capture::parse_alarm;
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Situation, compact_at, may_begin};
 
 /// The maximum number of revisions by which a member may lag behind the most recent member. A
 /// member that lags further may be receiving a snapshot from the leader, and no member may be

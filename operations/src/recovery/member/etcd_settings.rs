@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::config::{FlagValue, Problem};
 use serde_json::{Map, Value};
 
-#[doc(hidden)]
-pub use crate::deprecated::Formation;
 use crate::support::process_settings::ProcessSettings;
 
 /// The etcd settings that the supervisor rejects, each with the reason or the alternative.

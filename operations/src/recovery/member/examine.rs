@@ -19,10 +19,6 @@ use etcdr_schemas::{
 use super::etcd_settings::EtcdSettings;
 use super::record::{Disk, MemberRecord};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::mark;
-
 /// The name of the marker file in the data directory that identifies its disk.
 const DISK_MARKER_FILE: &str = ".etcdr-disk";
 

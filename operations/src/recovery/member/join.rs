@@ -16,10 +16,6 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
 use futures_util::future::join_all;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Others, Returning};
-
 use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for a response from one member.

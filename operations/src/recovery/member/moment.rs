@@ -18,10 +18,6 @@ use crate::setup::trust;
 use crate::snapshots::resolve::{BuildOptions, Query, Stored};
 use crate::{Clock, Error};
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::Folding;
-
 /// The inputs for saving a point in time from the change archive as a snapshot.
 pub struct PointInTimeImport<'a> {
     /// The settings that determine how the snapshot is compressed, encrypted and signed.

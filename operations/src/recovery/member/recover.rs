@@ -36,10 +36,6 @@ use crate::snapshots::resolve::{Query, Stored, find_snapshot, select_repository}
 use crate::support::skipped::is_about_skipped_data;
 use crate::support::stop::StopFlag;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Prepared, Proposing, confirmed};
-
 /// A recovery plan that the operator has not confirmed yet.
 #[derive(Debug)]
 pub struct Proposal {

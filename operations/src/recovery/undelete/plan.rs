@@ -84,20 +84,6 @@ impl Plan {
         Ok(Self::new(&candidates, &live, &decisions))
     }
 
-    /// Runs the preflight without `--force`.
-    ///
-    /// # Errors
-    /// Fails if a request to etcd fails.
-    #[deprecated(note = "use `Plan::preflight`")]
-    pub async fn of(
-        client: &Client,
-        objects: &[Object],
-        replace: bool,
-        encryption: &EncryptionConfig,
-    ) -> Result<Self, Error> {
-        Self::preflight(client, objects, Options { replace, force: false }, encryption).await
-    }
-
     fn new(
         candidates: &[UndeleteCandidate<'_>],
         live: &LiveClusterState,

@@ -49,20 +49,6 @@ impl ChosenPoint {
     }
 }
 
-/// Calls [`choose_point_for`] without a cluster.
-///
-/// # Errors
-/// See [`choose_point_for`].
-#[deprecated(note = "use `choose_point_for`")]
-pub async fn choose_point(
-    finder: &Finder<'_>,
-    selector: &Selector,
-    snapshot_only: bool,
-    encryption: &EncryptionConfig,
-) -> Result<Option<ChosenPoint>, Error> {
-    choose_point_for(None, finder, selector, snapshot_only, encryption).await
-}
-
 /// Returns the latest recovery point before the selected objects were deleted, or `None` if no
 /// candidate contains them. If `snapshot_only` is set, the change archive is ignored.
 ///

@@ -38,18 +38,6 @@ pub enum Rejection {
 }
 
 impl Request<'_> {
-    /// Calls [`Request::plan_with`] with the default [`ExtendedOptions`].
-    ///
-    /// # Errors
-    /// Fails if a request to etcd fails.
-    #[deprecated(note = "use `Request::plan_with`")]
-    pub async fn plan(
-        self,
-        warn: impl FnOnce(&Notice),
-    ) -> Result<Result<(Plan, UndeleteReport), Rejection>, Error> {
-        self.plan_with(ExtendedOptions::default(), warn).await
-    }
-
     /// Plans the undelete and returns the plan with its preview report, or a [`Rejection`] if the
     /// whole request is unsafe. Nothing is written.
     ///

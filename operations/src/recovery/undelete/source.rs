@@ -45,23 +45,6 @@ pub async fn read_objects(
     .await?
 }
 
-/// Reads the selected objects, excluding those that are always skipped.
-///
-/// # Errors
-/// Returns the same errors as [`read_objects`].
-#[deprecated(note = "use `read_objects`, which also reports skipped and missing names")]
-pub async fn read(
-    source: KeySource,
-    selector: Selector,
-    all_kinds: bool,
-    encryption: EncryptionConfig,
-) -> Result<(Vec<Object>, KeyMatches), Error> {
-    let (Objects { mut all, .. }, matches) =
-        read_objects(source, selector, all_kinds, encryption).await?;
-    all.retain(|object| !object.is_omitted());
-    Ok((all, matches))
-}
-
 /// A blocking reader of objects from the records of a recovery point.
 struct ObjectReader {
     mvcc_records: Rows<DatabaseReader>,

@@ -11,10 +11,6 @@ use etcdr_repository::InfoSignature;
 
 use crate::setup::state::Pin;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::{Kept, Listed};
-
 /// The repository ID and the recipients listed in a repository's `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedRecipients {

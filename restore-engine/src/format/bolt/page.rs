@@ -6,10 +6,6 @@
 
 use super::Problem;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "re-exports previous names")]
-pub use crate::deprecated::MAX_KEY;
-
 /// The size of a page header in bytes.
 pub const HEADER: usize = 16;
 /// The size of a branch or leaf element in bytes.

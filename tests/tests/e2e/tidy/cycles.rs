@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::paths::{FileReferences, PathReference, code_tokens, parse_references};
 use super::tokens::Token;
 
-/// Modules that may be part of a cycle: `error` names the types of all modules, and `deprecated`
-/// wraps items that their modules re-export under a previous name.
-const EXEMPT_MODULES: [&str; 2] = ["error", "deprecated"];
+/// Modules that may be part of a cycle: `error` names the types of all modules.
+const EXEMPT_MODULES: [&str; 1] = ["error"];
 
 /// The path of a module, relative to the crate root.
 type ModulePath = Vec<String>;
@@ -371,8 +370,6 @@ fn cycles_between_sibling_modules_are_detected() {
     // Parent-child references, `error`, other crates, tests and documentation are ignored.
     check(&[root, ("a.rs", "mod y; use y::Y;"), ("a/y.rs", "use super::A; use crate::top;")], &[]);
     check(&[root, ("a.rs", "use crate::error::E;"), ("error.rs", "use crate::a::A;")], &[]);
-    let aliases = ("deprecated.rs", "use crate::a::New;");
-    check(&[root, ("a.rs", "pub use crate::deprecated::Old;"), aliases], &[]);
     check(&[root, ("a.rs", "use b::B; use ::b::C;"), ("b.rs", "use crate::a;")], &[]);
     check(&[root, ("a.rs", "/// [`crate::b::B`]\nfn f() {}"), ("b.rs", "use crate::a;")], &[]);
     let a = ("a.rs", "#[cfg(test)] mod tests; #[cfg(test)] mod more { use crate::b; }");
