@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 9] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 10] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -90,6 +90,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 9] = [
     COMMIT_4C0D6582,
     COMMIT_78A751FE,
     COMMIT_A8672EA4,
+    COMMIT_2A36FDA4,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -188,6 +189,21 @@ const COMMIT_A8672EA4: ArchivedRepository = ArchivedRepository {
     snapshot_count: 4,
     pruned_count: 1,
     held_id: "20270103T151916Z-r00000000000000000003-c0ee5b7e",
+};
+
+/// Like [`COMMIT_A8672EA4`], from the next release.
+const COMMIT_2A36FDA4: ArchivedRepository = ArchivedRepository {
+    dir_name: "2a36fda4",
+    recovery_points: &[
+        ("20270104T221126Z-r00000000000000000003-d84456df", 1_199_763_985),
+        ("@r4", 2_125_417_894),
+        ("@r6", 242_106_696),
+        ("latest", 228_531_872),
+        ("now", 1_138_498_107),
+    ],
+    snapshot_count: 3,
+    pruned_count: 2,
+    held_id: "20270104T221126Z-r00000000000000000003-d84456df",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.

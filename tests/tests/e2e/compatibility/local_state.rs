@@ -12,8 +12,8 @@ use etcdr_tests::fleet::wait_until;
 use serde_json::json;
 
 use super::{
-    ArchivedRepository, COMMIT_4C0D6582, COMMIT_78A751FE, COMMIT_A8672EA4, WITH_HOST_FILES,
-    WITH_LINEAGES, WITH_POSITIONS, open_archived_repository,
+    ArchivedRepository, COMMIT_2A36FDA4, COMMIT_4C0D6582, COMMIT_78A751FE, COMMIT_A8672EA4,
+    WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS, open_archived_repository,
 };
 use crate::stream::archiving_agent;
 
@@ -27,7 +27,7 @@ struct ArchivedState {
     verified: &'static [bool],
 }
 
-const ARCHIVED_STATES: [ArchivedState; 6] = [
+const ARCHIVED_STATES: [ArchivedState; 7] = [
     ArchivedState {
         repository: WITH_HOST_FILES,
         newest_id: "20261226T012751Z-r00000000000000000025-560432d7",
@@ -63,6 +63,12 @@ const ARCHIVED_STATES: [ArchivedState; 6] = [
         newest_id: "20270103T151930Z-r00000000000000000007-dee16c1f",
         last_archived: 8,
         verified: &[true; 4],
+    },
+    ArchivedState {
+        repository: COMMIT_2A36FDA4,
+        newest_id: "20270104T221136Z-r00000000000000000007-1618c542",
+        last_archived: 8,
+        verified: &[true; 3],
     },
 ];
 
