@@ -1,8 +1,7 @@
 //! Finds processes through `/proc`, by working directory, open database or command line.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -53,20 +52,6 @@ pub fn databases_in_use() -> Vec<PathBuf> {
     databases.sort();
     databases.dedup();
     databases
-}
-
-fn runs_program_with_argument(pid: Pid, program: &str, argument: &str) -> bool {
-    const MAX_COMMAND_LINE_BYTES: u64 = 64 << 10;
-
-    let mut bytes = Vec::new();
-    let read_result = File::open(proc_dir(pid).join("cmdline"))
-        .and_then(|file| file.take(MAX_COMMAND_LINE_BYTES).read_to_end(&mut bytes));
-
-    let mut args = bytes.split(|byte| *byte == 0);
-    let program_name = args.next().map(|arg| Path::new(OsStr::from_bytes(arg)).file_name());
-    read_result.is_ok()
-        && program_name == Some(Some(program.as_ref()))
-        && args.any(|arg| arg == argument.as_bytes())
 }
 
 /// Returns `true` if the working directory of a process is `dir` or one of its subdirectories.

@@ -70,22 +70,6 @@ impl<'c> Writer<'c> {
         Ok(header_revision(reply.header))
     }
 
-    /// Writes a key only if it was last modified at `mod_revision`, where 0 means that the key must
-    /// not exist. Returns `false` if the key has changed since then.
-    ///
-    /// # Errors
-    /// Returns an error if the request fails.
-    pub async fn put_if_unchanged(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        mod_revision: i64,
-    ) -> Result<bool, Error> {
-        let change =
-            GuardedChange { key: key.into(), value: Some(value.into()), lease: 0, mod_revision };
-        Ok(self.commit_if_unchanged([change]).await?.is_some())
-    }
-
     /// Applies all changes in one transaction, and returns its revision. Returns `None`, and
     /// changes nothing, if one of the keys was modified in the meantime.
     ///

@@ -59,7 +59,7 @@
 //! use etcdr_restore_engine::check::structure::check;
 //! use etcdr_restore_engine::mvcc::RowKey;
 //! use etcdr_restore_engine::{facts, scan};
-//! use etcdr_schemas::{Hidden, Revision};
+//! use etcdr_schemas::{NoProgress, Revision};
 //!
 //! # fn main() -> Result<(), etcdr_restore_engine::Error> {
 //! // A database with one record: key `a` was put at revision 2.
@@ -70,13 +70,13 @@
 //! let mut image = writer.finish()?.into_inner();
 //!
 //! let db = Db::open(image.clone())?;
-//! assert_eq!(check(&db, &Hidden)?, []);
+//! assert_eq!(check(&db, &NoProgress)?, []);
 //! assert_eq!(facts::facts(&db)?.revision, Revision(2));
 //! assert_eq!(scan::live_keys(&db, None)?, 1);
 //!
 //! // The check detects a flipped bit in the ID of the root page.
 //! image[2 * 4096] ^= 1;
-//! let findings = check(&Db::open(image)?, &Hidden)?;
+//! let findings = check(&Db::open(image)?, &NoProgress)?;
 //! assert_eq!(findings[0].code, "bolt.page.id");
 //! # Ok(())
 //! # }

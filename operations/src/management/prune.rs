@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::retention::{self, Policy, Verdict};
-use etcdr_repository::sweep::{MAX_LISTED, SweepOptions};
+use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
     Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, RecordedDeletions,
     Repository, StoreFault, SweepSummary, newest,
@@ -56,10 +56,6 @@ pub use record::record_policy;
 
 /// The maximum number of manifests that are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 4;
-
-/// The maximum number of garbage-collected objects that a report lists. The totals include all of
-/// them.
-pub const MAX_SWEPT: usize = MAX_LISTED;
 
 /// The reason that the deletion log stores for a deletion by name.
 const DELETED_BY_NAME_REASON: &str = "it was asked for by name";

@@ -3,13 +3,13 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Identities, RecentSnapshots, Repository, SnapshotName};
-use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, Notice, SnapshotId};
 
 use crate::Error;
 use crate::archive::Finder;
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
-use crate::snapshots::resolve::{Query, Stored, select_repository};
+use crate::snapshots::resolve::{Query, Stored};
 
 /// A secondary repository that contains a requested recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
 pub use crate::Error;
-use crate::archive::{BuiltMoment, Finder, FoundMoment};
+use crate::archive::Finder;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::files::{FetchedFile, Fetcher, FileRepository};

@@ -82,15 +82,6 @@ impl EncryptionConfig {
             .map_err(|_| io::Error::other("not a valid EncryptionConfiguration"))
     }
 
-    /// Returns whether any provider has a key or a KMS plugin with this name.
-    pub(crate) fn has_key_named(&self, name: &str) -> bool {
-        self.resources.iter().flat_map(|rule| &rule.providers).any(|provider| {
-            let lists = [&provider.aescbc, &provider.aesgcm, &provider.secretbox];
-            let mut keys = lists.into_iter().flatten().flat_map(|list| &list.keys);
-            keys.any(|key| key.name == name) || provider.kms.iter().any(|kms| kms.name == name)
-        })
-    }
-
     /// Decrypts the value of an etcd key as the API server would. Returns `None` if the API server
     /// could not read the value. A value for a configured KMS plugin is returned still encrypted,
     /// because only the plugin has the key.

@@ -164,7 +164,7 @@ mod tests {
     use std::sync::atomic::AtomicU64;
     use std::time::Duration;
 
-    use etcdr_schemas::Hidden;
+    use etcdr_schemas::NoProgress;
 
     use super::*;
     use crate::format::bolt::Meta;
@@ -210,13 +210,13 @@ mod tests {
         for (max_keys, has_invalid_record, passes) in [(10, false, 1), (9, false, 2), (10, true, 2)]
         {
             let mut source = Changes { has_invalid_record, ..Changes::default() };
-            let keys = ChangedKeys::read(&mut source, Revision(19), max_keys, &Hidden).unwrap();
+            let keys = ChangedKeys::read(&mut source, Revision(19), max_keys, &NoProgress).unwrap();
             let mut revisions = Vec::new();
             let mut visit = |row: RowKey, _| {
                 revisions.push(row.main.0);
                 Ok(())
             };
-            keys.visit(&mut source, Revision(19), &mut visit, &Hidden).unwrap();
+            keys.visit(&mut source, Revision(19), &mut visit, &NoProgress).unwrap();
             assert_eq!((revisions, source.passes), ((10..20).collect(), passes), "{max_keys}");
         }
     }
@@ -237,7 +237,7 @@ mod tests {
                 let [in_turn, overlapped] = [false, true].map(|is_small| {
                     let mut source = Changes { is_small, ..Changes::default() };
                     let out = Cursor::new(Vec::new());
-                    let replayed = replay(&base, &mut source, moment, out, &Hidden).unwrap();
+                    let replayed = replay(&base, &mut source, moment, out, &NoProgress).unwrap();
                     (replayed.out.into_inner(), replayed.hash, source.passes)
                 });
                 assert!(in_turn == overlapped, "{moment:?}");
@@ -322,7 +322,7 @@ mod tests {
         {
             let file = CachingFile(empty_database().source().clone(), AtomicU64::default());
             let mut source = Changes { is_small, ..Changes::default() };
-            read(&Db::open(&file).unwrap(), &mut source, at, keys_up_to, &Hidden).unwrap();
+            read(&Db::open(&file).unwrap(), &mut source, at, keys_up_to, &NoProgress).unwrap();
             assert_eq!(file.1.into_inner(), freed, "{is_small} {keys_up_to:?}");
         }
     }
@@ -343,7 +343,8 @@ mod tests {
             let mut source = SlowOrFailing { fails: source_fails, ..Default::default() };
 
             let base = Db::open(&file).unwrap();
-            let error = FirstPass::read(&base, &mut source, Revision(19), &Hidden).err().unwrap();
+            let error =
+                FirstPass::read(&base, &mut source, Revision(19), &NoProgress).err().unwrap();
 
             assert!(format!("{error:?}").contains(expected), "{error:?}");
             assert!(file.reads.load(Relaxed) + source.reads.into_inner() < SLOW_READS / 2);

@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::manifest::Manifest;

@@ -10,13 +10,11 @@ use std::path::{Path, PathBuf};
 
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::report::EncryptionKey;
 
 use crate::platform::peer_urls::{
     format_initial_cluster, parse_initial_cluster, parse_listen_address,
 };
 use crate::platform::pki::is_shared_across_hosts;
-use crate::support::at_rest::EncryptionConfig;
 
 mod static_pod;
 
