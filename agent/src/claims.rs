@@ -470,7 +470,8 @@ pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) ->
         .filter_map(|member| {
             let state = member.state.as_ref().ok()?;
             let is_unusable = state.learner && state.version.starts_with("3.4.");
-            let sort_key = (is_lagging(state), !state.errors.is_empty(), state.leader, member.id);
+            let is_stale = !state.knows_leader || is_lagging(state);
+            let sort_key = (is_stale, !state.errors.is_empty(), state.leader, member.id);
             (!is_unusable).then_some(sort_key)
         })
         .collect();
@@ -481,6 +482,9 @@ pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) ->
 
 /// Returns the number of agents that have priority over the agent of `local_member`. If that member
 /// cannot provide a snapshot, its agent ranks last.
+///
+/// A member without a leader may be cut off from a majority that its agent cannot see either, so
+/// the members that did not respond have priority over it too.
 #[must_use]
 pub(crate) fn agent_rank(
     members: &[ObservedMember],
@@ -489,7 +493,15 @@ pub(crate) fn agent_rank(
 ) -> usize {
     let order = rank_snapshot_sources(members, max_lag);
     let position = local_member.and_then(|member| order.iter().position(|id| *id == member));
-    position.unwrap_or(order.len())
+    let rank = position.unwrap_or(order.len());
+
+    let local = members.iter().find(|member| Some(member.id) == local_member);
+    let local_state = local.and_then(|member| member.state.as_ref().ok());
+    if local_state.is_none_or(|state| state.knows_leader) {
+        return rank;
+    }
+    let silent = members.iter().filter(|member| member.voter && member.state.is_err()).count();
+    rank + silent
 }
 
 #[cfg(test)]
@@ -539,6 +551,21 @@ mod order_tests {
         assert_eq!(agent_rank(&members, Some(MemberId(6)), 1000), 1);
         assert_eq!(agent_rank(&members, Some(MemberId(1)), 1000), 5, "own member is down");
         assert_eq!(agent_rank(&members, None, 1000), 5);
+    }
+
+    #[test]
+    fn member_without_a_leader_ranks_after_every_member_that_may_have_one() {
+        let silent = |id| ObservedMember { state: Err("gone".to_owned()), ..member(id, |_| {}) };
+        let cut_off = |id| member(id, |state| state.knows_leader = false);
+        let cases = [
+            ("sees nobody", [cut_off(1), silent(2), silent(3)], 2),
+            ("sees the leader", [cut_off(1), member(2, |own| own.leader = true), silent(3)], 2),
+            ("nobody has a leader", [cut_off(1), cut_off(2), cut_off(3)], 0),
+            ("has a leader", [member(1, |_| {}), silent(2), silent(3)], 0),
+        ];
+        for (name, members, expected) in cases {
+            assert_eq!(agent_rank(&members, Some(MemberId(1)), 1000), expected, "{name}");
+        }
     }
 }
 

@@ -145,7 +145,7 @@ groups:
           runbook: >-
             Run `etcdr status` to see their cluster IDs, and give each cluster a unique `cluster`
             name in the configuration. Until then, specify the cluster when you restore:
-            `etcdr restore latest@<cluster ID>`.
+            `etcdr restore now@<cluster ID>`.
       - alert: EtcdMembersDisagree
         expr: >-
           max by (etcd_cluster) (etcdr_members_dissenting

@@ -25,6 +25,7 @@ mod progress;
 #[cfg(test)]
 mod reference;
 mod replicas;
+mod rerun;
 mod resolve;
 mod restart;
 mod scratch;

@@ -1,7 +1,5 @@
 //! Builds advice about the snapshots that are available in the other configured repositories.
 
-use std::ffi::OsString;
-
 use etcdr_operations::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
@@ -11,7 +9,7 @@ use etcdr_schemas::{
 use crate::exit::{self, CliError};
 use crate::failure::Failure;
 use crate::options::Global;
-use crate::{context, output};
+use crate::{context, output, rerun};
 
 /// The maximum number of snapshot IDs in a suggested `etcdr copy` command.
 const MAX_SNAPSHOT_IDS_PER_COMMAND: usize = 20;
@@ -108,12 +106,7 @@ pub(crate) async fn repair_from_replica_advice(
 async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Message> {
     let candidates = replicas::find_replicas(&global.settings, name, context::now()).await;
     let messages = candidates.iter().map(|replica| {
-        let command = command_line_for_replica(
-            std::env::args_os().skip(1),
-            &replica.repository,
-            name,
-            &replica.wanted,
-        );
+        let command = rerun::with_name(name, &replica.wanted, Some(&replica.repository));
         let repository = &replica.repository;
         let count = replica.snapshots;
         let noun = if count == 1 { "snapshot" } else { "snapshots" };
@@ -126,53 +119,4 @@ async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Messag
         ]
     });
     messages.collect()
-}
-
-/// Rewrites the command line `args` to use `repository`, and replaces the snapshot `name` with
-/// `replacement`.
-fn command_line_for_replica(
-    args: impl Iterator<Item = OsString>,
-    repository: &str,
-    name: &SnapshotName,
-    replacement: &str,
-) -> SuggestedCommand {
-    let mut command = Subcommand::Rerun.command();
-    let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
-    let mut is_replaced = false;
-
-    while let Some(arg) = args.next() {
-        if arg == "--repository" {
-            args.next();
-        } else if !arg.starts_with("--repository=") {
-            let is_name = !is_replaced && arg.parse::<SnapshotName>().is_ok_and(|arg| arg == *name);
-            is_replaced |= is_name;
-            command = command.value(if is_name { replacement } else { &arg });
-        }
-    }
-
-    command.args(["--repository"]).value(repository)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rewritten_command_line_uses_replica_and_snapshot_id() {
-        let id: SnapshotId = "20261122T070000Z-r00000000000000012345-1a2b3c4d".parse().unwrap();
-        let latest = SnapshotName::latest();
-        let cases = [
-            ("restore latest --data-dir /x", "etcdr restore ID --data-dir /x --repository fra"),
-            ("restore --repository s3://a latest", "etcdr restore ID --repository fra"),
-            ("--repository=s3://a restore latest", "etcdr restore ID --repository fra"),
-        ];
-        for (command_line, expected) in cases {
-            let args = command_line.split(' ').map(OsString::from);
-            let expected = expected.replace("ID", &id.to_string());
-            assert_eq!(
-                command_line_for_replica(args, "fra", &latest, &id.to_string()).to_string(),
-                expected
-            );
-        }
-    }
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{
-    self, BuildOptions, BuildToRead, DATABASE, Locate, Reference, Resolution, Resolver, Scope,
-    Selection, Source,
+    self, BuildOptions, BuildToRead, DATABASE, Locate, Lookup, Reference, Resolution, Resolver,
+    Scope, Selection, Source,
 };
 use etcdr_operations::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
@@ -136,14 +136,7 @@ impl<'a> RecoveryPointLookup<'a> {
         reference: &Reference,
     ) -> Result<ResolvedWithNotices<Source<FoundMoment>>> {
         self.require_repository(reference)?;
-        let resolved = self
-            .report_resolution(
-                reference,
-                self.resolver.look_up(reference, Locate).await.into_resolution(),
-            )
-            .await?;
-        cache_snapshot_ids(&resolved.global, &resolved.value);
-        Ok(resolved)
+        self.report_lookup(reference, self.resolver.look_up(reference, Locate).await).await
     }
 
     /// Resolves a reference. For a point in time, builds the database with its full revision
@@ -153,15 +146,28 @@ impl<'a> RecoveryPointLookup<'a> {
         reference: &Reference,
         file: &MakeFile<'_>,
     ) -> Result<ResolvedWithNotices<Source<BuiltMoment>>> {
+        self.report_lookup(reference, self.look_up_and_build(reference, file).await?).await
+    }
+
+    /// Like [`Self::find_and_build_source`], but prints nothing yet.
+    pub(crate) async fn look_up_and_build(
+        &self,
+        reference: &Reference,
+        file: &MakeFile<'_>,
+    ) -> Result<Lookup<Source<BuiltMoment>>> {
         self.require_repository(reference)?;
         let options =
             BuildOptions { history: History::All, file, progress: &self.resolver.progress };
-        let resolved = self
-            .report_resolution(
-                reference,
-                self.resolver.look_up(reference, BuildToRead(options)).await.into_resolution(),
-            )
-            .await?;
+        Ok(self.resolver.look_up(reference, BuildToRead(options)).await)
+    }
+
+    /// Prints the notices of a lookup, and returns its source.
+    pub(crate) async fn report_lookup<P>(
+        &self,
+        reference: &Reference,
+        lookup: Lookup<Source<P>>,
+    ) -> Result<ResolvedWithNotices<Source<P>>> {
+        let resolved = self.report_resolution(reference, lookup.into_resolution()).await?;
         cache_snapshot_ids(&resolved.global, &resolved.value);
         Ok(resolved)
     }

@@ -46,7 +46,7 @@ pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
 pub(crate) use reading::lineages::{
-    read_loss_before, read_timelines, read_timelines_and_missing_changes,
+    read_losses_before, read_timelines, read_timelines_and_missing_changes,
 };
 pub(crate) use reading::local_state::{add_local_state, add_spools};
 pub(crate) use reading::overview::read_loss_and_last_change;

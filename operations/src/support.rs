@@ -1,5 +1,6 @@
 //! Small building blocks that do not depend on any operation.
 
+pub(crate) mod alternative;
 pub(crate) mod at_rest;
 pub(crate) mod byte_size;
 pub(crate) mod download_cache;

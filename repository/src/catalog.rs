@@ -327,7 +327,7 @@ impl<'a> RecentSnapshots<'a> {
     ) -> Self {
         let mut candidates: Vec<_> =
             listing.ids.iter().map(|id| candidate_from_listing(listing, id, now)).collect();
-        newest::sort(&mut candidates);
+        newest::sort_by_date(&mut candidates);
         let ids_newest_first = candidates.into_iter().map(|candidate| candidate.id).collect();
         Self {
             repository,
@@ -355,7 +355,24 @@ impl<'a> RecentSnapshots<'a> {
                 break;
             }
         }
-        Ok(())
+        self.load(&self.misdated_ids()).await
+    }
+
+    /// Returns the unread snapshots that were stored after the one with the latest date, and have a
+    /// higher revision. A wrong clock can date the newest data outside every window that is read.
+    fn misdated_ids(&self) -> Vec<SnapshotId> {
+        let Some(last_dated) = self.manifests().next() else { return Vec::new() };
+        let stored_at = |id: &SnapshotId| self.listing.stored_at.get(id);
+
+        let mut misdated = Vec::new();
+        for id in self.ids_newest_first.iter().skip(self.processed_id_count) {
+            if id.revision() > last_dated.revision && stored_at(id) > stored_at(&last_dated.id) {
+                misdated.push(*id);
+            }
+        }
+        let mut misdated = sorted_by_revision(&misdated);
+        misdated.truncate(RECENT_MANIFEST_CONCURRENCY);
+        misdated
     }
 
     /// Reads the next [`WINDOW`] manifests. Returns `false` if none were left to read.
@@ -370,16 +387,28 @@ impl<'a> RecentSnapshots<'a> {
             .take(WINDOW)
             .copied()
             .collect();
-        let this = &*self;
-        let reads = stream::iter(ids.iter().copied())
-            .map(|id| async move { this.load_snapshot(&id).await });
-        let results: Vec<_> = reads.buffered(RECENT_MANIFEST_CONCURRENCY).collect().await;
+        self.load(&ids).await?;
+        self.processed_id_count = self.processed_id_count.saturating_add(ids.len());
+        Ok(!ids.is_empty())
+    }
 
+    async fn load(&mut self, ids: &[SnapshotId]) -> Result<()> {
+        let mut ids = ids.to_vec();
+        ids.retain(|id| self.loaded_snapshots.iter().all(|loaded| loaded.candidate.id != *id));
+
+        let this = &*self;
+        let reads = stream::iter(ids).map(|id| async move { this.load_snapshot(&id).await });
+        let results: Vec<_> = reads.buffered(RECENT_MANIFEST_CONCURRENCY).collect().await;
         for result in results {
             self.loaded_snapshots.extend(result?);
         }
-        self.processed_id_count = self.processed_id_count.saturating_add(ids.len());
-        Ok(!ids.is_empty())
+        Ok(())
+    }
+
+    /// Returns `true` if a snapshot that has not been read has a revision above `revision`.
+    pub(crate) fn has_unread_above(&self, revision: Revision) -> bool {
+        let mut unread = self.ids_newest_first.iter().skip(self.processed_id_count);
+        unread.any(|id| id.revision() > revision)
     }
 
     /// Returns one snapshot, reading its manifest if necessary. Returns `None` if the snapshot no
@@ -489,6 +518,7 @@ fn candidate_from_listing(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>
         imported: false,
         stored_size: 0,
         proof: VerificationStatus::Suspect,
+        lineage: None,
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{ImageKind, MAX_MANIFEST_BYTES, Manifest};
 use etcdr_schemas::report::Unusable;
 use etcdr_schemas::{AuditId, ClusterName, Diagnose as _, SnapshotId};
@@ -14,7 +15,7 @@ use futures_util::{StreamExt, stream};
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::lineages::SnapshotStates;
-use crate::newest::{self, Candidate, VerificationStatus};
+use crate::newest::{self, Candidate, LineagePlace, VerificationStatus};
 use crate::repository::Repository;
 
 mod listing;
@@ -165,6 +166,7 @@ impl Inventory {
                     imported: entry.kind == ImageKind::Imported,
                     stored_size: entry.stored_size,
                     proof,
+                    lineage: self.states.get(id).and_then(State::record).map(LineagePlace::from),
                 }
             })
             .collect();

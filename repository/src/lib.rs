@@ -168,7 +168,7 @@ pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
 pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates, SplitBrain};
 pub use names::{Resolved, SnapshotName};
-pub use newest::{Candidate, SnapshotTime, VerificationStatus};
+pub use newest::{Candidate, LineagePlace, SnapshotTime, VerificationStatus};
 pub use newest::{Clusters, Lineage, Succession};
 pub use overview::{ArchiveTails, ClusterOverview, Overview};
 pub use ownership::write_as_directory_owner;

@@ -315,6 +315,33 @@ impl Lineages {
         last
     }
 
+    /// Returns the intact snapshot with the highest revision of each lineage. It may be suspect,
+    /// like the last one of a member that has outlived its quorum, and still have the last writes.
+    #[must_use]
+    pub fn highest_snapshots(&self) -> BTreeSet<SnapshotId> {
+        let mut highest = BTreeSet::new();
+        for run in &self.runs {
+            let snapshots = run.members.iter().map(|member| member.candidate);
+            let intact = snapshots.filter(|other| other.proof != VerificationStatus::Damaged);
+            let best = intact.max_by_key(|other| (other.id.revision(), other.proof.is_healthy()));
+            highest.extend(best.map(|snapshot| snapshot.id));
+        }
+        highest
+    }
+
+    /// Returns the snapshots of each lineage that was backed up at the same time as another one.
+    #[must_use]
+    pub fn concurrent_sides(&self) -> Vec<BTreeSet<SnapshotId>> {
+        let mut sides = Vec::new();
+        for (index, run) in self.runs.iter().enumerate() {
+            let mut others = self.runs.iter().enumerate().filter(|(other, _)| *other != index);
+            if others.any(|(_, other)| other.start() < run.end() && run.start() < other.end()) {
+                sides.push(run.members.iter().map(|member| member.candidate.id).collect());
+            }
+        }
+        sides
+    }
+
     /// Returns the ends of the lineages that have ended and still have a healthy snapshot, oldest
     /// first.
     #[must_use]
@@ -387,7 +414,7 @@ impl Run {
         let last = healthy.filter(|member| accepts(member)).max_by(|a, b| {
             // Within a lineage, the revision orders snapshots even if a clock was wrong.
             let by_revision = a.state.revision.cmp(&b.state.revision);
-            by_revision.then_with(|| newest::order(&a.candidate, &b.candidate))
+            by_revision.then_with(|| newest::compare_dates(&a.candidate, &b.candidate))
         });
         last.map(|member| member.candidate.id)
     }

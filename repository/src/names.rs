@@ -534,15 +534,24 @@ async fn load_newest_snapshots(
             .filter(|snapshot| is_eligible_for_cluster(snapshot, cluster_id));
         let mut candidates: Vec<Candidate> = eligible.map(|snapshot| snapshot.candidate).collect();
         newest::sort(&mut candidates);
-        candidates.truncate(offset.saturating_add(1));
 
-        // Manifests are read newest first, so only an undated snapshot can still be displaced.
-        let is_final =
-            candidates.get(offset).is_some_and(|snapshot| snapshot.taken.time().is_some());
+        let is_final = is_place_final(recent, &candidates, offset);
         if is_final || !recent.load_next_window().await? {
+            candidates.truncate(offset.saturating_add(1));
             return Ok(candidates);
         }
     }
+}
+
+/// Returns `true` if no unread snapshot can displace the one at `offset` in `sorted`. The unread
+/// ones have earlier dates, and those count for nothing until a healthy save has been reached.
+fn is_place_final(recent: &RecentSnapshots<'_>, sorted: &[Candidate], offset: usize) -> bool {
+    let Some(rest @ [snapshot, ..]) = sorted.get(offset..) else { return false };
+    let is_dated_save = |other: &Candidate| {
+        !other.imported && other.proof.is_healthy() && other.taken.time().is_some()
+    };
+    rest.iter().any(is_dated_save)
+        || snapshot.taken.time().is_some() && !recent.has_unread_above(snapshot.id.revision())
 }
 
 /// Returns the newest snapshot that matches an `@TIME` or `@rREVISION` name.

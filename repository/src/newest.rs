@@ -3,15 +3,18 @@
 //! These functions are pure. Name resolution, the agent, its status page and metrics, retention and
 //! audits all use them, so that they agree with each other.
 //!
-//! Snapshots are ordered by the time at which they were taken. A snapshot that is dated in the
-//! future, or was imported without a time, ranks below all others because its age is unknown.
+//! `order` decides which snapshot has the newest data. Where dates decide, a snapshot that is dated
+//! in the future, or was imported without a time, ranks below all others: its age is unknown.
 
-use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
+
+mod order;
+
+pub use order::{LineagePlace, compare_dates, disputes, sort, sort_by_date};
 
 /// The tolerated clock skew between hosts. A time up to this far in the future is treated as now.
 pub const SKEW: Duration = Duration::minutes(5);
@@ -146,6 +149,8 @@ pub struct Candidate {
     pub stored_size: u64,
     /// The verification status of the snapshot.
     pub proof: VerificationStatus,
+    /// The lineage that the save recorded, if any.
+    pub lineage: Option<LineagePlace>,
 }
 
 impl Candidate {
@@ -169,19 +174,9 @@ impl Candidate {
             } else {
                 VerificationStatus::Suspect
             },
+            lineage: manifest.lineage().as_ref().map(LineagePlace::from),
         }
     }
-}
-
-/// Compares two snapshots by age. The newer snapshot is greater.
-#[must_use]
-pub fn order(a: &Candidate, b: &Candidate) -> Ordering {
-    (a.taken.sort_key(), a.id).cmp(&(b.taken.sort_key(), b.id))
-}
-
-/// Sorts snapshots from newest to oldest.
-pub fn sort(snapshots: &mut [Candidate]) {
-    snapshots.sort_unstable_by(|a, b| order(b, a));
 }
 
 /// Returns the first [`WINDOW`] snapshots of a list that is sorted newest first.
@@ -190,55 +185,78 @@ pub fn window(sorted: &[Candidate]) -> &[Candidate] {
     sorted.get(..WINDOW).unwrap_or(sorted)
 }
 
-/// Returns the newest snapshot that satisfies `predicate`. `snapshots` may be in any order.
+/// Returns the snapshot with the newest data among those that satisfy `predicate`. `snapshots` may
+/// be in any order.
 #[must_use]
 pub fn newest(
     snapshots: &[Candidate],
     predicate: impl Fn(&Candidate) -> bool,
+) -> Option<Candidate> {
+    let mut matching: Vec<_> = snapshots.iter().copied().filter(predicate).collect();
+    sort(&mut matching);
+    matching.first().copied()
+}
+
+/// Returns the snapshot with the latest date among those that satisfy `predicate`.
+#[must_use]
+pub fn last_dated(
+    snapshots: &[Candidate],
+    predicate: impl Fn(&Candidate) -> bool,
 ) -> Option<&Candidate> {
-    snapshots.iter().filter(|snapshot| predicate(snapshot)).max_by(|a, b| order(a, b))
+    snapshots.iter().filter(|snapshot| predicate(snapshot)).max_by(|a, b| compare_dates(a, b))
 }
 
 /// Returns the newest healthy snapshot of an etcd cluster, which is the one that a restore should
-/// use.
+/// use. If a wrong clock dated it, it takes the time of the last snapshot that it continues.
 #[must_use]
-pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Option<&Candidate> {
-    newest(snapshots, |snapshot| snapshot.cluster_id == cluster_id && snapshot.proof.is_healthy())
+pub fn restorable(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Option<Candidate> {
+    let best =
+        newest(snapshots, |other| other.cluster_id == cluster_id && other.proof.is_healthy())?;
+    let last =
+        last_dated(snapshots, |other| other.id == best.id || best.is_proved_newer_than(other))?;
+    Some(Candidate { taken: last.taken, ..best })
 }
 
 /// Returns the snapshots that retention must keep because a restore would use them, with reasons.
 ///
-/// For each etcd cluster, these are the newest healthy snapshot and the newest one that passed an
-/// audit. If no snapshot is healthy, the newest one that is not known to be corrupt is protected
-/// instead, or failing that, the newest of all.
+/// For each etcd cluster, these are the newest healthy snapshot, the newest one that passed an
+/// audit, and those that [dispute](disputes) the first. If no snapshot is healthy, the newest one
+/// that is not known to be corrupt is protected instead, or failing that, the newest of all.
 #[must_use]
 pub fn protected(snapshots: &[Candidate]) -> Vec<(SnapshotId, &'static str)> {
-    let clusters: BTreeSet<_> = snapshots.iter().map(|snapshot| snapshot.cluster_id).collect();
-    clusters
-        .into_iter()
-        .flat_map(|cluster| snapshots_protected_from_prune(snapshots, cluster))
-        .collect()
+    let mut sorted = snapshots.to_vec();
+    sort(&mut sorted);
+
+    let mut clusters: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for snapshot in sorted {
+        clusters.entry(snapshot.cluster_id).or_default().push(snapshot);
+    }
+    clusters.values().flat_map(|own| protected_in_cluster(own)).collect()
 }
 
-fn snapshots_protected_from_prune(
-    snapshots: &[Candidate],
-    cluster: Option<ClusterId>,
-) -> impl Iterator<Item = (SnapshotId, &'static str)> {
-    let newest_id = |accepts: &dyn Fn(VerificationStatus) -> bool| {
-        newest(snapshots, |snapshot| snapshot.cluster_id == cluster && accepts(snapshot.proof))
-            .map(|snapshot| snapshot.id)
-    };
+/// `sorted` has the snapshots of one etcd cluster, newest first.
+fn protected_in_cluster(sorted: &[Candidate]) -> Vec<(SnapshotId, &'static str)> {
+    let mut protected = Vec::new();
+    if let Some(audited) = sorted.iter().find(|other| other.proof == VerificationStatus::Audited) {
+        protected.push((audited.id, "newest snapshot that passed an audit"));
+    }
 
-    let audited = newest_id(&|proof| proof == VerificationStatus::Audited)
-        .map(|id| (id, "newest snapshot that passed an audit"));
-    let healthy =
-        newest_id(&VerificationStatus::is_healthy).map(|id| (id, "newest healthy snapshot"));
-    let fallback = || {
-        newest_id(&|proof| proof != VerificationStatus::Damaged).or_else(|| newest_id(&|_| true))
+    let healthy = sorted.iter().find(|other| other.proof.is_healthy());
+    let intact = sorted.iter().find(|other| other.proof != VerificationStatus::Damaged);
+    let Some(best) = healthy.or(intact).or(sorted.first()) else { return protected };
+    let reason = match healthy {
+        Some(_) => "newest healthy snapshot",
+        None => "newest snapshot (none is known to be good)",
     };
-    let best =
-        healthy.or_else(|| fallback().map(|id| (id, "newest snapshot (none is known to be good)")));
-    audited.into_iter().chain(best)
+    protected.push((best.id, reason));
+
+    // A member that stays cut off disputes it in every run, so only the extremes are kept.
+    let rivals: Vec<_> = sorted.iter().copied().filter(|other| disputes(best, other)).collect();
+    let highest = rivals.iter().max_by_key(|rival| (rival.id.revision(), rival.id));
+    for rival in highest.into_iter().chain(last_dated(&rivals, |_| true)) {
+        protected.push((rival.id, "its date and revision disagree with the newest snapshot's"));
+    }
+    protected
 }
 
 // Detection of several etcd clusters under one cluster name.
@@ -317,8 +335,8 @@ pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Suc
 /// live, so they are used only as a fallback.
 pub(crate) fn current_cluster_id(snapshots: &[Candidate]) -> Option<ClusterId> {
     let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
-    let captured = newest(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
-    captured.or_else(|| newest(snapshots, has_cluster_id))?.cluster_id
+    let captured = last_dated(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
+    captured.or_else(|| last_dated(snapshots, has_cluster_id))?.cluster_id
 }
 
 /// Returns the newest [`WINDOW`] non-imported snapshots and their etcd clusters, newest first.
@@ -411,7 +429,15 @@ mod tests {
         proof: VerificationStatus,
     ) -> Candidate {
         let cluster_id = Some(ClusterId(cluster));
-        Candidate { id: id(seconds), taken, cluster_id, imported: false, stored_size: 1, proof }
+        Candidate {
+            id: id(seconds),
+            taken,
+            cluster_id,
+            imported: false,
+            lineage: None,
+            stored_size: 1,
+            proof,
+        }
     }
 
     #[test]
@@ -466,6 +492,7 @@ mod tests {
                 taken,
                 cluster_id: Some(ClusterId(u64::from(letter.to_ascii_lowercase()))),
                 imported: letter.is_ascii_uppercase(),
+                lineage: None,
                 stored_size: 1,
                 proof: VerificationStatus::ReadBack,
             });

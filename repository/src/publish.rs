@@ -334,7 +334,7 @@ impl Repository {
                 && snapshot.cluster_id == manifest.cluster_id
                 && snapshot.taken.time().is_some()
         };
-        let previous_id = newest::newest(&candidates, can_precede).map(|snapshot| snapshot.id);
+        let previous_id = newest::last_dated(&candidates, can_precede).map(|snapshot| snapshot.id);
 
         let digest = recent.snapshots().iter().find_map(|snapshot| {
             let loaded = snapshot.loaded.as_ref()?;

@@ -1,15 +1,14 @@
 //! Evaluates a retention policy to decide which snapshots to keep. The functions are pure.
 //!
 //! The rules apply to each etcd cluster separately. Two clusters that share a cluster name, or one
-//! cluster before and after a restore, therefore do not compete for slots. Each rule selects three
-//! times: from all dated snapshots, from only the healthy ones, and from imported snapshots without
-//! a time, which are ordered by import time. The second pass keeps suspect and corrupt snapshots
-//! from displacing healthy ones.
+//! cluster before and after a restore, therefore do not compete for slots. Within a cluster, each
+//! rule selects from several groups, so that no snapshot is displaced by one that cannot replace
+//! it: all dated snapshots, the healthy ones, the healthy ones that were not imported, those of
+//! each lineage that was backed up beside another, and imported ones without a time.
 //!
 //! A snapshot is kept if any rule selects it. If there is a size limit, the oldest snapshots are
-//! then deleted until the rest fit. Held snapshots are never deleted, and neither are each
-//! cluster's newest healthy snapshot, its newest snapshot that passed an audit, the last
-//! healthy snapshot of every lineage that has ended, and those named with [`Policy::keeping`].
+//! then deleted until the rest fit. Held snapshots are never deleted, and neither are the ones that
+//! are [`newest::protected`], the end of each lineage, and those named with [`Policy::keeping`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +29,8 @@ pub struct Policy {
     zone: Zone,
     /// The snapshots that have the last copy of something, each with the reason to keep it.
     last_copies: Vec<(SnapshotId, String)>,
+    /// The snapshots of each lineage that was backed up at the same time as another.
+    sides: Vec<BTreeSet<SnapshotId>>,
 }
 
 /// The decision to keep or delete a snapshot, with its reasons.
@@ -65,15 +66,23 @@ impl Policy {
         if retention.max_total_size.is_some_and(|size| size.0 == 0) {
             return Err(bad_policy("max_total_size must be greater than zero".to_owned()));
         }
-        Ok(Self { retention: retention.clone(), zone, last_copies: Vec::new() })
+        Ok(Self { retention: retention.clone(), zone, last_copies: Vec::new(), sides: Vec::new() })
     }
 
-    /// Returns the policy, extended to keep the last snapshot of each lineage that has ended. It is
-    /// the only copy of the data that a rollback or a reset discarded.
+    /// Returns the policy, extended to keep the end of each lineage, which is the only copy of the
+    /// data that a rollback or a reset discarded, and to apply its rules to each side of a fork.
     #[must_use]
-    pub fn keeping_ended(&self, lineages: &Lineages) -> Self {
-        let reason = "last snapshot before a restore, rollback or reset";
-        self.keeping(lineages.last_snapshots().into_iter().map(|id| (id, reason.to_owned())))
+    pub fn with_lineages(&self, lineages: &Lineages) -> Self {
+        let mut policy = self.clone();
+        for id in lineages.highest_snapshots() {
+            policy.last_copies.insert(0, (id, "highest revision of its lineage".to_owned()));
+        }
+        for id in lineages.last_snapshots() {
+            let reason = "last snapshot before a restore, rollback or reset";
+            policy.last_copies.push((id, reason.to_owned()));
+        }
+        policy.sides = lineages.concurrent_sides();
+        policy
     }
 
     /// Returns the policy, extended to keep `snapshots` for the given reasons, even beyond the size
@@ -221,13 +230,22 @@ fn apply_rules_to_cluster(
     }
 
     let mut cluster_snapshots = cluster_snapshots.to_vec();
-    newest::sort(&mut cluster_snapshots);
-    let (dated, undated): (Vec<_>, Vec<_>) =
+    newest::sort_by_date(&mut cluster_snapshots);
+    let (mut group, undated): (Vec<_>, Vec<_>) =
         cluster_snapshots.into_iter().partition(|snapshot| snapshot.taken.time().is_some());
-    let healthy: Vec<_> =
-        dated.iter().copied().filter(|snapshot| snapshot.proof.is_healthy()).collect();
-    for group in [&dated, &healthy, &undated] {
-        apply_keep_rules(reasons, policy, group);
+    apply_keep_rules(reasons, policy, &group);
+    apply_keep_rules(reasons, policy, &undated);
+
+    group.retain(|snapshot| snapshot.proof.is_healthy());
+    apply_keep_rules(reasons, policy, &group);
+
+    group.retain(|snapshot| !snapshot.imported);
+    apply_keep_rules(reasons, policy, &group);
+
+    for side in &policy.sides {
+        let mut own = group.clone();
+        own.retain(|snapshot| side.contains(&snapshot.id));
+        apply_keep_rules(reasons, policy, &own);
     }
 }
 
@@ -270,7 +288,7 @@ fn protect_snapshots(
     reasons.keys().copied().collect()
 }
 
-/// Applies each keep rule to `snapshots`, which must be sorted newest first.
+/// Applies each keep rule to `snapshots`, which must be sorted by date, latest first.
 fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Candidate]) {
     for (count, rule) in policy.count_based_rules() {
         let mut remaining = count;

@@ -232,6 +232,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         .then(|| kubernetes::post_restore_checklist(None, bump.is_some(), keeps_leases));
     let mut report = RestorePlan {
         source: source.label.clone(),
+        pinned_name: None,
         revision: facts.revision,
         taken_at: options.selection.taken_at,
         target_version,

@@ -108,6 +108,32 @@ impl CommandOutput {
         )
     }
 
+    /// Asserts that a command with JSON output has refused to choose its data, and returns the
+    /// arguments of each `etcdr` command that it offers instead.
+    ///
+    /// # Panics
+    /// Panics unless the exit code is 21, and stderr ends with an error that offers a command.
+    #[must_use]
+    #[track_caller]
+    pub fn offered_commands(self) -> Vec<Vec<String>> {
+        let output = self.assert_code(21);
+        let last_line = output.stderr.lines().last().unwrap_or_default();
+        let error: serde_json::Value = serde_json::from_str(last_line).expect("an error report");
+
+        let mut commands = Vec::new();
+        for part in error["next_parts"].as_array().into_iter().flatten() {
+            let lists = [&part["command"]["subcommand"], &part["command"]["args"]];
+            let words = lists.into_iter().filter_map(serde_json::Value::as_array).flatten();
+            let words = words.filter_map(serde_json::Value::as_str);
+            let words: Vec<_> = words.map(|word| word.trim_matches('\'').to_owned()).collect();
+            if !words.is_empty() {
+                commands.push(words);
+            }
+        }
+        assert!(!commands.is_empty(), "{last_line}");
+        commands
+    }
+
     /// Parses stdout as JSON.
     ///
     /// # Panics

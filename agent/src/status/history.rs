@@ -54,7 +54,7 @@ impl SnapshotHistory {
             .map(|candidate| self.mark_if_known_corrupt(candidate))
             .collect();
         let cluster_id = local_cluster_id.or_else(|| Clusters::from_snapshots(&candidates).current);
-        newest::restorable(&candidates, cluster_id).copied()
+        newest::restorable(&candidates, cluster_id)
     }
 
     /// Returns `true` if the primary repository lists the snapshot, or it was deliberately deleted.
@@ -108,7 +108,7 @@ impl SnapshotHistory {
         self.known_snapshots.insert(candidate.id, candidate);
 
         if self.known_snapshots.len() > MAX_KNOWN_SNAPSHOTS {
-            let oldest = self.known_snapshots.values().min_by(|a, b| newest::order(a, b));
+            let oldest = self.known_snapshots.values().min_by(|a, b| newest::compare_dates(a, b));
             if let Some(id) = oldest.map(|oldest| oldest.id) {
                 self.known_snapshots.remove(&id);
             }

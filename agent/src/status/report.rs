@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::ForkedChanges;
-use etcdr_repository::newest::{SKEW, order};
+use etcdr_repository::newest::{SKEW, compare_dates};
 use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
@@ -348,14 +348,14 @@ fn newest_in_any_repository(state: &ObservedState) -> (Option<Candidate>, Option
     // The primary repository's verdict on a snapshot, such as corrupt, applies to its copies too.
     let is_eligible = |snapshot: &Candidate| {
         let is_new = !state.snapshot_history.is_in_primary_repository(&snapshot.id)
-            && primary.is_none_or(|primary| order(snapshot, &primary).is_ge());
+            && primary.is_none_or(|primary| compare_dates(snapshot, &primary).is_ge());
         let is_same_cluster =
             state.local_cluster_id.is_none() || snapshot.cluster_id == state.local_cluster_id;
         is_same_cluster && (is_new || state.is_repository_gone)
     };
     let secondaries =
         state.newest_secondary_snapshots.iter().filter(|(_, snapshot)| is_eligible(snapshot));
-    match secondaries.max_by(|(_, a), (_, b)| order(a, b)) {
+    match secondaries.max_by(|(_, a), (_, b)| compare_dates(a, b)) {
         Some((repository, snapshot)) => (Some(*snapshot), Some(repository.clone())),
         None => (primary, None),
     }

@@ -102,6 +102,7 @@ mod tests {
                 taken: SnapshotTime::imported(Some(at(snapshot)), at(100)),
                 cluster_id: None,
                 imported: false,
+                lineage: None,
                 stored_size: 1,
                 proof: VerificationStatus::ReadBack,
             };

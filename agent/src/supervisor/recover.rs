@@ -558,7 +558,7 @@ fn rejoin_obstacle_advice(obstacle: &Obstacle) -> Message {
         Obstacle::Alone => {
             message![
                 "Restore a snapshot with ",
-                Subcommand::Restore.args(["latest", "--data-dir", "DIR", "…"]),
+                Subcommand::Restore.args(["now", "--data-dir", "DIR", "…"]),
                 ", then run ",
                 Subcommand::NodeAdopt,
                 "."

@@ -112,6 +112,7 @@ pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> ListedSnapshot {
         taken: SnapshotTime::captured(&snapshot_id(at), None, noon()),
         cluster_id: Some(ClusterId(7)),
         imported: false,
+        lineage: None,
         stored_size: 110 << 20,
         proof: if suspect { VerificationStatus::Suspect } else { VerificationStatus::ReadBack },
     };

@@ -89,7 +89,7 @@ fn render_conclusion(report: &DemoReport, current_dir: &Path) -> String {
          etcdr snapshot save --endpoints ENDPOINT --cacert CA_FILE --cert CERT_FILE \
          --key KEY_FILE\n  \
          etcdr verify latest\n  \
-         etcdr restore latest --dry-run --all-members {new} \
+         etcdr restore now --dry-run --all-members {new} \
          --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,\
          c=https://10.0.0.3:2380\n\
          Replace these placeholders in the commands:\n  \

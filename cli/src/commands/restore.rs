@@ -14,7 +14,7 @@ use clap::ArgGroup;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::exit_code;
 use etcdr_operations::resolve::{BuildOptions, Reference, Resolution, Source};
-use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
+use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
@@ -28,7 +28,7 @@ use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
-use crate::{context, details, output, progress, replicas};
+use crate::{context, details, output, progress, replicas, rerun};
 use content::ContentFlags;
 use replay::ReplayFlags;
 use targets::{RestoreMembership, TargetFlags};
@@ -48,23 +48,27 @@ use targets::{RestoreMembership, TargetFlags};
 /// the default token and revision bump, because they can differ from one run to the next.
 ///
 /// When you restore the first member, etcdr prints the complete command for each of the other
-/// members (the `member_commands` field of the restore plan). These commands refer to the snapshot
-/// by its ID instead of `latest`, and use absolute paths for the repository and any other files.
+/// members (the `member_commands` field of the restore plan). These commands refer to the data
+/// by a pinned name instead of `now`, and use absolute paths for the repository and any other files.
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("where").args(["data_dir", "all_members"]).required(true))]
 #[command(group = ArgGroup::new("what").args(["snapshot", "file"]).required(true))]
 #[command(after_long_help = "Examples:
-  etcdr restore latest --data-dir /var/lib/etcd --name a \\
+  etcdr restore now --data-dir /var/lib/etcd --name a \\
     --initial-cluster a=https://10.0.0.1:2380 --dry-run
-  etcdr restore latest --all-members restored \\
+  etcdr restore now --all-members restored \\
     --initial-cluster a=https://10.0.0.1:2380,b=https://10.0.0.2:2380
   etcdr restore --file backup.db --data-dir /var/lib/etcd
   etcdr restore --file /var/lib/etcd --data-dir /var/lib/etcd --replace
   etcdr restore latest --replay /var/lib/etcd --data-dir /var/lib/etcd --replace")]
 pub(super) struct Args {
-    /// Recovery point to restore, such as latest, now or @TIME. Also accepts latest~N, a snapshot
+    /// Recovery point to restore, such as now or @TIME. Also accepts latest, latest~N, a snapshot
     /// ID or a unique part of one, and @rREVISION. With a change archive, now, @TIME and @rREVISION
     /// select an exact point in time
+    ///
+    /// If now, latest or @TIME would leave newer restorable data behind, or if a loss alarm is
+    /// active for now or latest, etcdr exits with code 21 and prints a command for each choice.
+    /// For latest, archived changes count as newer data unless you pass `--snapshot-only`.
     ///
     /// For a point in time:
     ///
@@ -243,6 +247,13 @@ pub(super) struct Args {
     like_etcdutl: bool,
 }
 
+/// The source of one attempt to restore.
+struct SourceRequest {
+    reference: Reference,
+    /// The other meanings of the name that the user typed, or `None` for a file.
+    choice: Option<Choice>,
+}
+
 /// The engine checks a stream of bytes, and does not know the file that it comes from.
 fn with_name_of_corrupt_file(failure: Failure, path: &Path) -> Failure {
     let path = path.display().to_string();
@@ -288,21 +299,31 @@ impl Args {
                 )
             };
             let path = self.file.as_ref().ok_or_else(missing_source)?;
-            let mut reference = Reference::Path(path.clone());
-            let result = self.restore_from_source(global, &mut reference, &[], &[], &stop).await;
+            let mut request =
+                SourceRequest { reference: Reference::Path(path.clone()), choice: None };
+            let result = self.restore_from_source(global, &mut request, &[], &[], &stop).await;
             return result.map_err(|failure| with_name_of_corrupt_file(failure, path));
         };
 
-        let selected =
-            RecoveryPointLookup::new(global, self.moment).select_repository(name).await?;
+        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let mut choice = Choice::new(name.clone());
+        let ((mut selection, left_behind), ()) = tokio::join!(
+            lookup.resolver.select_and_compare(name),
+            choice.add_archived_changes(&lookup.resolver)
+        );
+        choice.add_selection(&selection, &left_behind);
+        selection.notices.extend(left_behind.notices());
+
+        let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
         let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
         loop {
-            let mut reference = Reference::Name(source.name.clone());
+            let reference = Reference::Name(source.name.clone());
+            let mut request = SourceRequest { reference, choice: Some(choice.clone()) };
             let result = self
                 .restore_from_source(
                     global,
-                    &mut reference,
+                    &mut request,
                     &selected.notices,
                     &source.notices(),
                     &stop,
@@ -310,13 +331,14 @@ impl Args {
                 .await;
             let Err(failure) = result else { return result };
 
-            if let Reference::Name(failed) = reference {
+            if let Reference::Name(failed) = request.reference {
                 source.name = failed;
             }
             let scratch_dir = std::env::temp_dir();
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
                 && source.step_back(&global.settings, error, &scratch_dir, context::now()).await?
             {
+                choice.forget_newer_data();
                 continue;
             }
             return Err(replicas::with_replica_hint(global, name, failure).await);
@@ -328,10 +350,10 @@ impl Args {
     async fn plan_restore(
         &self,
         global: &Global,
-        reference: &mut Reference,
+        request: &mut SourceRequest,
         earlier_notices: Vec<Notice>,
     ) -> Result<(PlannedRestore, Option<BuiltMoment>)> {
-        let (mut opened, built) = self.open_restore_source(global, reference).await?;
+        let (mut opened, built) = self.open_restore_source(global, request).await?;
         opened.add_notices(earlier_notices);
 
         let name = pinned_source_name(&opened.source().label, built.as_ref());
@@ -358,6 +380,9 @@ impl Args {
             highest_replaced,
         )?;
         let mut planned = opened.plan(options)?;
+        if self.snapshot.is_some() {
+            planned.plan_mut().report.pinned_name = Some(name);
+        }
         if let Some((uid, gid)) = self.owner {
             planned.plan_mut().set_owner(uid, gid);
         }
@@ -374,14 +399,14 @@ impl Args {
     async fn restore_from_source(
         &self,
         global: &Global,
-        reference: &mut Reference,
+        request: &mut SourceRequest,
         repository_notices: &[Notice],
         fallback_notices: &[Notice],
         stop: &StopFlag,
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
         let earlier_notices = [repository_notices, fallback_notices].concat();
-        let (planned, built) = self.plan_restore(global, reference, earlier_notices).await?;
+        let (planned, built) = self.plan_restore(global, request, earlier_notices).await?;
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
@@ -458,13 +483,14 @@ impl Args {
 
     /// Resolves and opens the source. For a point in time, also returns the database built for it.
     /// Dropping that value deletes the database, unless a restore has moved it into place.
-    /// Replaces a snapshot's name in `reference` with its ID.
+    /// Replaces a snapshot's name in `request` with its ID.
     async fn open_restore_source(
         &self,
         global: &Global,
-        reference: &mut Reference,
+        request: &mut SourceRequest,
     ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
         let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
+        let SourceRequest { reference, choice } = request;
         lookup.require_repository(reference)?;
         let resolver = &lookup.resolver;
 
@@ -478,8 +504,19 @@ impl Args {
         };
 
         let started_at = Instant::now();
-        let Resolution { result, mut notices, .. } =
-            resolver.look_up(reference, options).await.into_resolution();
+        let found = resolver.look_up(reference, options).await;
+        if let Some(choice) = choice {
+            choice.add_lookup(&found).await;
+        }
+        let confirm = |replayed| match &*choice {
+            Some(choice) => rerun::confirm_choice(choice, replayed, "restore"),
+            None => Ok(()),
+        };
+        if !self.replay.names_wal() {
+            confirm(None)?;
+        }
+
+        let Resolution { result, mut notices, .. } = found.into_resolution();
         if let Some(id) = result.as_ref().ok().and_then(Source::snapshot_id) {
             *reference = Reference::Name(id.into());
         }
@@ -502,6 +539,9 @@ impl Args {
         // On success, the notices are printed later, together with the plan's notices.
         let (opened, built) =
             opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet))?;
+        if self.replay.names_wal() {
+            confirm(Some(opened.source().facts.revision))?;
+        }
         if built.is_some() && self.dry_run {
             let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(

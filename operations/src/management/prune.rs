@@ -269,7 +269,7 @@ pub(crate) fn decide_snapshot_retention(
 ) -> Vec<Verdict> {
     let replaced = inventory.take_replaced(&mut candidates);
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, timelines);
-    let policy = policy.keeping_ended(&lineages);
+    let policy = policy.with_lineages(&lineages);
     let mut verdicts = retention::decide(&policy, &candidates, holds);
     verdicts.extend(replaced.iter().map(|(old, new)| retention::replaced(old, new, holds)));
     verdicts.sort_unstable_by_key(|verdict| Reverse(verdict.candidate.id));

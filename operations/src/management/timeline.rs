@@ -94,7 +94,8 @@ pub async fn read_latest(
     let manifest = recent.manifests().find(|manifest| Some(manifest.id) == snapshot);
     let mut active_loss = None;
     if let Some(manifest) = manifest {
-        let loss = archive::read_loss_before(repository, (&listing, true), manifest, now).await;
+        let losses = archive::read_losses_before(repository, &listing, manifest, now).await;
+        let loss = losses.first().copied();
         active_loss = loss.filter(|loss| loss.is_active);
     }
 

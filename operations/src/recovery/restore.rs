@@ -45,6 +45,7 @@ use crate::support::file_stamp::FileStamp;
 use crate::support::response_timeout::response_timeout;
 use crate::support::stop::{StopFlag, StoppableProgress};
 
+pub use choice::{Ambiguity, Choice};
 pub use export::export_with_bumped_revision;
 pub use file::{open_fetched, open_file, open_file_with};
 pub use nested::nested_data_warnings;
@@ -52,6 +53,7 @@ pub use replay::open_with_replay;
 pub use revision::low_revision_warning;
 pub use source::{Fallback, Restorable, open, open_source};
 
+mod choice;
 mod export;
 mod file;
 mod nested;

@@ -8,9 +8,9 @@ use etcdr_repository::{Listing, Loss, Repository};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Notice, NoticeKind};
 
-use crate::archive::read_loss_before;
+use crate::archive::read_losses_before;
 
-/// A reason to doubt a snapshot. An anomaly never blocks a restore, because the snapshot may be the
+/// A reason to doubt a snapshot. It never blocks a restore by ID, because the snapshot may be the
 /// only one left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SnapshotAnomaly {
@@ -34,6 +34,14 @@ impl SnapshotAnomaly {
             Self::AfterLoss(_) | Self::AfterOtherCluster(..) => NoticeKind::LineageBreak,
         };
         kind.with(self.to_string())
+    }
+
+    /// Returns the loss, if its alarm is active.
+    pub(crate) const fn alarm(&self) -> Option<&Loss> {
+        match self {
+            Self::AfterLoss(loss) | Self::AfterOtherCluster(loss) if loss.is_active => Some(loss),
+            _ => None,
+        }
     }
 }
 
@@ -77,7 +85,9 @@ pub(crate) async fn detect_anomalies(
         Some((other, own)) if other != own => SnapshotAnomaly::AfterOtherCluster(loss),
         _ => SnapshotAnomaly::AfterLoss(loss),
     };
-    let loss = read_loss_before(repository, (listing, true), manifest, now).await;
+    let mut losses = read_losses_before(repository, listing, manifest, now).await.into_iter();
+    let first = losses.next();
+    let losses = first.into_iter().chain(losses.filter(|loss| loss.is_active));
     let suspect = manifest.suspect.iter().cloned().map(SnapshotAnomaly::MarkedSuspect);
-    suspect.chain(loss.map(to_anomaly)).collect()
+    suspect.chain(losses.map(to_anomaly)).collect()
 }

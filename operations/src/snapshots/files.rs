@@ -5,8 +5,8 @@
 //! ```
 //! `names` and `identify` classify each file, and `stamps` and `dating` determine when it was
 //! taken. `fetch` turns it into a plain local file, which the code for ordinary snapshot files can
-//! read. `choice` and `skipped` report doubts about the chosen file, and `series` and `freshness`
-//! detect stale backups.
+//! read. `revisions` checks the dates against the data, `choice` and `skipped` report doubts about
+//! the chosen file, and `series` and `freshness` detect stale backups.
 //!
 //! etcdr never writes to such a repository. Its drill and audit reports are stored on this host
 //! ([`Settings::open_reports`]).
@@ -40,6 +40,7 @@ mod fetch;
 mod freshness;
 mod identify;
 mod names;
+mod revisions;
 mod series;
 mod skipped;
 mod stamps;

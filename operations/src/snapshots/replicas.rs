@@ -1,7 +1,7 @@
 //! Looks up snapshots in the secondary repositories.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::newest::WINDOW;
+use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Candidate, Identities, RecentSnapshots, Repository, SnapshotName};
 use etcdr_schemas::{ClusterId, ClusterName, Notice, SnapshotId};
 
@@ -145,7 +145,12 @@ pub(crate) async fn newest_restorable_snapshot(
     recent: &RecentSnapshots<'_>,
     cluster_id: Option<ClusterId>,
 ) -> Result<Option<Candidate>, Error> {
+    let mut stored_in_full: Vec<Candidate> = Vec::new();
     for id in recent.order().iter().take(WINDOW) {
+        // Only a higher revision can outrank a snapshot with a later date.
+        if stored_in_full.iter().any(|later| later.id.revision() >= id.revision()) {
+            continue;
+        }
         let Some(snapshot) = recent.load_snapshot(id).await? else { continue };
         let Some(loaded) = &snapshot.loaded else { continue };
         let candidate = snapshot.candidate;
@@ -157,8 +162,9 @@ pub(crate) async fn newest_restorable_snapshot(
         let manifest = &loaded.manifest;
         let stored = repository.stored_image(&manifest.cluster, &manifest.image.key).await?;
         if stored.is_some_and(|stored| stored.size == manifest.image.stored_size) {
-            return Ok(Some(candidate));
+            stored_in_full.push(candidate);
         }
     }
-    Ok(None)
+    let Some(last_dated) = stored_in_full.first() else { return Ok(None) };
+    Ok(newest::restorable(&stored_in_full, last_dated.cluster_id))
 }

@@ -32,6 +32,7 @@ mod query;
 mod selection;
 
 pub use crate::platform::layout::DATABASE;
+pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 pub use access::encrypted;
 use depth::Depth;
 pub use depth::{BuildOptions, BuildToRead, Locate};
@@ -96,7 +97,7 @@ pub struct OpenRepository {
     pub settings: Settings,
     /// The opened repository.
     pub repository: Repository,
-    now: DateTime<Utc>,
+    pub(crate) now: DateTime<Utc>,
 }
 
 impl OpenRepository {
@@ -171,12 +172,13 @@ impl Resolver<'_> {
             }
         };
 
-        let (Selection { secondary, name, mut notices }, mut left_behind) =
+        let (Selection { secondary, name, mut notices }, left_behind) =
             self.select_and_compare(name).await;
         let lookup = if self.settings.config.repository.has_files() {
-            let fetched = Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await;
-            left_behind.0.extend(fetched.iter().flat_map(|file| file.skipped.clone()));
-            Lookup::without_choice(fetched.map(|it| Source::External(Box::new(it))))
+            match Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await {
+                Ok(file) => external_lookup(file),
+                Err(error) => Lookup::without_choice(Err(error)),
+            }
         } else {
             let lookup = Box::pin(self.look_up_in(secondary.as_deref(), &name, depth)).await;
             lookup.unwrap_or_else(|error| Lookup::without_choice(Err(error)))
@@ -249,6 +251,12 @@ impl Resolver<'_> {
             .push(NoticeKind::ExternalResolved.with(format!("{name} resolves to {description}")));
         Ok(fetched)
     }
+}
+
+fn external_lookup<P>(file: FetchedFile) -> Lookup<Source<P>> {
+    let (point, rival) = file.dispute.clone().unzip();
+    let left_behind = LeftBehind { skipped: file.skipped.clone(), rivals: Vec::from_iter(rival) };
+    Lookup::of_file(Source::External(Box::new(file)), point, left_behind)
 }
 
 fn local_source<P>(path: &Path) -> Source<P> {

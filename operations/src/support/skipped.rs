@@ -11,6 +11,8 @@ use etcdr_schemas::message::MessagePart::{Code, Text};
 use etcdr_schemas::report::Unevaluated;
 use etcdr_schemas::{Diagnose, ExitCode, Message, Notice, NoticeKind, Revision};
 
+use super::alternative::Alternative;
+
 const TRUST_ADVICE: &str = "If you trust the key that signed it, add that key to repository.trust.";
 const DISK_ADVICE: &str = "Check the disk, its mount and the file's permissions.";
 
@@ -37,6 +39,8 @@ pub(crate) struct SkippedData {
     pub(crate) reason: SkipReason,
     /// The highest revision that the data could lead to, or `None` if nothing limits it.
     reaches: Option<Revision>,
+    /// The way to restore the data, if it is known to be newer and intact.
+    pub(crate) alternative: Option<Alternative>,
 }
 
 impl SkippedData {
@@ -51,7 +55,7 @@ impl SkippedData {
 
     pub(crate) fn unreadable(name: impl Display, error: impl Display, fix: impl Display) -> Self {
         let entry = Unevaluated::new(name.to_string(), error.to_string(), fix.to_string());
-        Self { entry, reason: SkipReason::Unreadable, reaches: None }
+        Self { entry, reason: SkipReason::Unreadable, reaches: None, alternative: None }
     }
 
     pub(crate) fn unreadable_file(name: impl Display, error: impl Display) -> Self {

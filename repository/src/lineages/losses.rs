@@ -36,7 +36,8 @@ pub struct Loss {
     /// has a lower revision than `last`.
     pub is_behind: bool,
     /// Whether the alarm is active. It clears when the cluster is restored, after [`WINDOW`]
-    /// snapshots, or when both [`LOSS_WARNING_PERIOD`] and the lost revision have been passed.
+    /// snapshots, or when both [`LOSS_WARNING_PERIOD`] and the lost revision have been passed. It
+    /// stays for as long as a cluster that started empty has had no write.
     pub is_active: bool,
     /// Whether the cluster is proved to lack data of the other side. Otherwise, only the break is.
     pub is_proved: bool,
@@ -204,11 +205,17 @@ impl Lineages {
         };
         let newest = self.latest_run(|_| true);
         let later = newest.and_then(|(_, newest)| self.accidents_between(branches, ended, newest));
+        let Some(later) = later.filter(|later| !later.is_empty() && next.follows(ended)) else {
+            return false;
+        };
+        // Nobody has accepted the loss by using a cluster that has had no write.
+        if later.iter().all(|run| run.reached() <= Revision::FIRST) {
+            return true;
+        }
+
         // Older versions stopped reporting a rollback once the revision had been passed.
         let is_recent = next.is_origin_recorded && now - origin.seen_at < LOSS_WARNING_PERIOD;
-        later.is_some_and(|later| (1..=WINDOW as u64).contains(&count_snapshots(&later)))
-            && next.follows(ended)
-            && (is_recent || next.reached() < ended.reached())
+        count_snapshots(&later) <= WINDOW as u64 && (is_recent || next.reached() < ended.reached())
     }
 
     /// Returns `true` if the backups recently changed sides, and nothing came after the fork.

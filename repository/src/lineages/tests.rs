@@ -35,6 +35,7 @@ impl Snapshots {
             taken: SnapshotTime::At(id.time()),
             cluster_id: state.cluster_id,
             imported: false,
+            lineage: state.record().map(Into::into),
             stored_size: 1,
             proof: VerificationStatus::ReadBack,
         });
@@ -118,6 +119,63 @@ fn breaks_end_lineages_and_losses_raise_the_alarm() {
         let found = (&*unrecorded.ends(), unrecorded.alarm(0));
         assert_eq!(found, (ends, alarm_after_upgrade), "{name}, by an older version");
     }
+}
+
+#[test]
+fn alarm_over_an_empty_start_lasts_until_the_cluster_has_had_a_write() {
+    for (last_revision, expected) in [(1, Some(100)), (2, None)] {
+        let mut snapshots = Snapshots::default();
+        snapshots.save((0, 1, 100, 200));
+        for hour in 1..=100 {
+            snapshots.save((hour * 60, 1, 1, 4));
+        }
+        snapshots.save((101 * 60, 1, last_revision, 5));
+        assert_eq!(snapshots.alarm(365 * 24 * 60), expected, "at revision {last_revision}");
+    }
+}
+
+#[test]
+fn rules_apply_to_each_side_that_is_backed_up_beside_another() {
+    use etcdr_schemas::config::Retention;
+
+    use crate::retention::{Policy, decide};
+
+    // The revisions of two clusters with one ID, or of one cluster that was reset, and the kept.
+    let cases: [(&[i64], &[i64]); 2] =
+        [(&[100, 10, 110, 20, 120, 30], &[30, 120, 20, 110]), (&[100, 110, 10, 20, 30], &[30, 20, 110])];
+    for (revisions, expected) in cases {
+        let mut snapshots = Snapshots::default();
+        for (hour, revision) in (0..).zip(revisions) {
+            let side = u32::from(*revision < 100);
+            let name = SnapshotId::new(minute(i64::from(side) * 60), Revision(1), side);
+            let earlier = snapshots.candidates.first().map(|first| first.id);
+            snapshots.add((hour * 60, 1, *revision, revision.cast_unsigned()), |state| {
+                let mut record = LineageRecord::first(name, Fingerprint::default());
+                let first = State::new(state.cluster_id, Revision(100), None);
+                let verdict = relate(&first, &state.clone().current());
+                let lineage = LineageId::starting_at(SnapshotId::new(minute(0), Revision(1), 0));
+                record.checks.extend(earlier.map(|id| Check::new(id, Some(lineage), verdict)));
+                Some(record)
+            });
+        }
+
+        let retention = Retention { keep_last: Some(2), ..Retention::default() };
+        let policy = Policy::new(&retention).unwrap().with_lineages(&snapshots.lineages());
+        let mut verdicts = decide(&policy, &snapshots.candidates, &BTreeMap::new());
+        verdicts.retain(crate::retention::Verdict::keeps);
+        let kept: Vec<_> = verdicts.iter().map(|kept| kept.candidate.id.revision().0).collect();
+        assert_eq!(kept, expected, "{revisions:?}");
+    }
+}
+
+#[test]
+fn suspect_snapshot_with_the_last_writes_of_a_lineage_is_its_highest() {
+    let mut snapshots = Snapshots::default();
+    snapshots.save((0, 1, 100, 200));
+    snapshots.add_unrecorded((10, 1, 108, 210));
+    snapshots.candidates[1].proof = VerificationStatus::Suspect;
+    let highest = snapshots.lineages().highest_snapshots();
+    assert_eq!(highest, BTreeSet::from([snapshots.candidates[1].id]));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn candidate(time: DateTime<Utc>, nonce: u32, proof: VerificationStatus) -> Cand
     let id = SnapshotId::new(time, Revision(1), nonce);
     let taken = SnapshotTime::At(time);
     let cluster_id = Some(ClusterId(7));
-    Candidate { id, taken, cluster_id, imported: false, stored_size: 10, proof }
+    Candidate { id, taken, cluster_id, imported: false, lineage: None, stored_size: 10, proof }
 }
 
 /// Runs [`super::decide`], treating snapshots that are dated after `now` as being in the future.

@@ -53,8 +53,9 @@ impl SuggestedCommand {
         self.args.iter().any(|arg| arg.split('=').next() == Some(flag))
     }
 
-    /// Removes `flag` and the value that follows it.
+    /// Removes `flag` and its value, as `--flag value` or as `--flag=value`.
     pub fn remove_flag(&mut self, flag: &str) {
+        self.args.retain(|arg| !arg.trim_start_matches('\'').starts_with(&format!("{flag}=")));
         if let Some(index) = self.args.iter().position(|arg| arg == flag) {
             self.args.drain(index..self.args.len().min(index + 2));
         }

@@ -414,6 +414,8 @@ notice_kinds! {
     SnapshotEmpty = "snapshot.empty", Note;
     /// The members have different data, so a snapshot of each variant was saved.
     SnapshotNoMajority = "snapshot.no_majority", Warning;
+    /// A backup with a later date has a lower revision, and nothing shows which data is newer.
+    SnapshotOrderUnknown = "snapshot.order_unknown", Warning;
     /// The snapshot may be inconsistent or outdated.
     SnapshotSuspect = "snapshot.suspect", Warning;
     /// The storage backend does not list a snapshot yet.

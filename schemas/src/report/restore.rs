@@ -17,6 +17,10 @@ use crate::version::TargetVersion;
 pub struct RestorePlan {
     /// The snapshot ID or file to restore.
     pub source: String,
+    /// The pinned name of the source, which means the same data on every host and at any later
+    /// time; absent for `--file`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_name: Option<String>,
     /// The revision of the source.
     pub revision: Revision,
     /// When the source was taken from its cluster, if known.

@@ -8,7 +8,7 @@ use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::export::{self, Destination, Exported};
 use etcdr_operations::host_files;
 use etcdr_operations::resolve::{Reference, Source, StoredSnapshot};
-use etcdr_operations::restore::export_with_bumped_revision;
+use etcdr_operations::restore::{Choice, export_with_bumped_revision};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -22,16 +22,19 @@ use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
-use crate::{output, replicas, resolve};
+use crate::{output, replicas, rerun, resolve};
 
 /// Export a backup as a plain etcd snapshot file
 ///
 /// The file is decrypted, decompressed and verified against all recorded checksums. It has the
 /// format of `etcdctl snapshot save`, so it works with `etcdutl snapshot restore`. It contains all
 /// of the cluster's secrets, without etcdr's encryption.
+///
+/// Like a restore, the export exits with code 21 if a name such as `now` could mean other data,
+/// for example after a loss, and prints a command for each choice.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  etcdr snapshot export latest backup.db
+  etcdr snapshot export now backup.db
   etcdr snapshot export latest --files host-files")]
 pub(in crate::commands) struct Args {
     /// Recovery point to export, such as latest, now or @TIME. Also accepts latest~N, a snapshot ID
@@ -144,8 +147,13 @@ impl Args {
             if to_stdout { scratch::create_file_in_temp_dir() } else { Ok(OutFile::create(path)?) }
         };
         let lookup = RecoveryPointLookup::new(global, self.moment);
-        let resolved =
-            lookup.find_and_build_source(&Reference::Name(self.name.clone()), &create_file).await?;
+        let reference = Reference::Name(self.name.clone());
+        let found = lookup.look_up_and_build(&reference, &create_file).await?;
+        let mut choice = Choice::new(self.name.clone());
+        choice.add_lookup(&found).await;
+        rerun::confirm_choice(&choice, None, "export")?;
+
+        let resolved = lookup.report_lookup(&reference, found).await?;
         let code = resolved.exit_code();
 
         let progress = &lookup.resolver.progress;

@@ -15,7 +15,9 @@ pub(super) fn add_preceding_loss(
     timelines: &[Timeline],
     point: FoundMoment,
 ) -> CacheQueryResult<FoundMoment> {
-    let Some(loss) = loss_before(cache, &point.base)? else { return Ok(point) };
+    let mut alarms = losses_before(cache, &point.base)?;
+    let Some(loss) = alarms.first().copied() else { return Ok(point) };
+    alarms.retain(|loss| loss.is_active);
 
     let has_revision = |timeline: &&Timeline| {
         Some(timeline.id.cluster_id) == loss.cluster_id
@@ -33,6 +35,7 @@ pub(super) fn add_preceding_loss(
     Ok(FoundMoment {
         set_back: LastChange::before(&loss).filter(|_| is_reported),
         other_side: Some(Box::new((OtherSide::Before { loss, same_revision }, loss.is_active))),
+        alarms,
         ..point
     })
 }
@@ -53,7 +56,8 @@ pub(super) fn add_reused_revision(
         return Ok(point);
     }
 
-    let Some(loss) = loss_before(cache, &next.base_snapshot)? else { return Ok(point) };
+    let losses = losses_before(cache, &next.base_snapshot)?;
+    let Some(loss) = losses.first() else { return Ok(point) };
     let is_active = loss.is_active && base.record().is_some();
     let other_side = OtherSide::After(SnapshotName::in_timeline(point.revision, next.id));
     Ok(FoundMoment { other_side: Some(Box::new((other_side, is_active))), ..point })
@@ -64,13 +68,13 @@ pub(in crate::archive) fn last_lost_change(
     cache: &ClusterBackupCache,
 ) -> Result<Option<LastChange>, UncachedObjects> {
     let Some(newest) = cache.snapshots()?.ids.first() else { return Ok(None) };
-    Ok(loss_before(cache, newest)?.as_ref().and_then(LastChange::before))
+    Ok(losses_before(cache, newest)?.first().and_then(LastChange::before))
 }
 
-fn loss_before(
+fn losses_before(
     cache: &ClusterBackupCache,
     snapshot: &SnapshotId,
-) -> Result<Option<Loss>, UncachedObjects> {
-    let Ok(loaded) = cache.manifest(snapshot)? else { return Ok(None) };
-    Ok(ends::losses_before(cache, &loaded.manifest)?.into_iter().next())
+) -> Result<Vec<Loss>, UncachedObjects> {
+    let Ok(loaded) = cache.manifest(snapshot)? else { return Ok(Vec::new()) };
+    ends::losses_before(cache, &loaded.manifest)
 }

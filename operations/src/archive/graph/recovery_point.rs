@@ -111,6 +111,8 @@ pub struct FoundMoment {
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
     /// that loss is active.
     pub(in crate::archive) other_side: Option<Box<(OtherSide, bool)>>,
+    /// The losses before the recovery point whose alarm is active, unless its name was pinned.
+    pub(crate) alarms: Vec<Loss>,
     pub(in crate::archive) accounts: AccountsEvidence,
 }
 
@@ -163,6 +165,7 @@ impl FoundMoment {
             is_outside_timeline: false,
             is_record_unverified: false,
             other_side: None,
+            alarms: Vec::new(),
             accounts: AccountsEvidence::None,
         }
     }

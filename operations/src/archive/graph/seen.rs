@@ -16,10 +16,12 @@ use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
 use etcdr_schemas::{ClusterId, Notice, Revision, SnapshotId};
 
 use super::recovery_point::{FoundMoment, MomentName};
+use crate::support::alternative::{Alternative, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
 mod advice;
 mod cached;
+mod disputes;
 #[cfg(test)]
 mod tests;
 
@@ -56,6 +58,12 @@ impl From<&FoundMoment> for Position {
             timeline: (!point.is_outside_timeline).then_some(point.history),
             is_settled,
         }
+    }
+}
+
+impl From<Position> for PinnedPoint {
+    fn from(position: Position) -> Self {
+        Self::new(&position.pinned_name(), position.revision)
     }
 }
 
@@ -121,8 +129,10 @@ pub(crate) struct Seen {
     states: BTreeMap<SnapshotId, State>,
     /// The data that could not be read, and may be newer.
     pub(crate) skipped: Vec<SkippedData>,
-    /// The notes about data that is not newer, but that the repository lacks.
+    /// The notices about data that is not known to be newer.
     pub(crate) notes: Vec<Notice>,
+    /// The data across a loss, and the data whose order is disputed.
+    pub(crate) alternatives: Vec<Alternative>,
     /// The newest position that can be restored, if the search has failed.
     pub(crate) readable: Option<Position>,
 }

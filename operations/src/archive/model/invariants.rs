@@ -596,7 +596,7 @@ fn has_misdated_snapshot(store: &Store) -> bool {
     store.snapshots().any(|snapshot| !snapshot.host.clock_error.is_zero())
 }
 
-/// Returns the losses for which `restore latest` warns.
+/// Returns the losses for which `restore latest` refuses.
 pub(super) fn alarms(store: &Store) -> Vec<Loss> {
     let Ok(latest) = store.latest(&SnapshotName::latest()) else { return Vec::new() };
     let manifest = &store.snapshot(&latest).unwrap().manifest;

@@ -1,6 +1,6 @@
 //! Saves a snapshot of a simulated cluster. The product decides what its manifest records.
 
-use etcdr_repository::Predecessors;
+use etcdr_repository::{Predecessors, newest};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Member, Source};
 use etcdr_schemas::stream::{HistoryId, SegmentHead};
@@ -17,7 +17,8 @@ pub(super) const CONCLUSIVE_RECORDS: i64 = 16;
 pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
     let nonce = u32::try_from(store.version).unwrap();
     let id = SnapshotId::new(store.now + host.clock_error, etcd.revision(), nonce);
-    let candidates = store.candidates();
+    let mut candidates = store.candidates();
+    newest::sort_by_date(&mut candidates);
     let recent: Vec<_> = candidates.iter().filter_map(|it| store.snapshot(&it.id)).collect();
 
     let predecessors = Predecessors::select(recent.iter().map(|it| &it.manifest), Some(etcd.id));

@@ -42,33 +42,33 @@ pub(crate) async fn read_timelines_and_missing_changes(
     (timelines.unwrap_or_default(), missing.unwrap_or_default())
 }
 
-/// Returns the loss that precedes a snapshot. The archive is not read unless `may_have_archive`.
-pub(crate) async fn read_loss_before(
+/// Returns the losses that precede a snapshot, the most important first.
+pub(crate) async fn read_losses_before(
     repository: &Repository,
-    (listing, may_have_archive): (&Listing, bool),
+    listing: &Listing,
     manifest: &Manifest,
     now: DateTime<Utc>,
-) -> Option<Loss> {
+) -> Vec<Loss> {
     let mut loader =
         BackupCacheLoader::new(repository, &manifest.cluster, now).with_listing(listing);
-    load_loss_before(&mut loader, may_have_archive, manifest).await
+    load_losses_before(&mut loader, true, manifest).await
 }
 
-/// Like [`read_loss_before`], with a cache that may already have some of the objects.
-pub(super) async fn load_loss_before(
+/// Like [`read_losses_before`], with a cache that may already have some of the objects. The archive
+/// is not read unless `may_have_archive`.
+pub(super) async fn load_losses_before(
     loader: &mut BackupCacheLoader<'_>,
     may_have_archive: bool,
     manifest: &Manifest,
-) -> Option<Loss> {
-    let decide =
-        |cache: &_| ends::losses_before(cache, manifest).map(|losses| losses.first().copied());
+) -> Vec<Loss> {
+    let decide = |cache: &_| ends::losses_before(cache, manifest);
     if may_have_archive {
         match loader.load_until_decided(decide).await {
-            Ok(loss) => return loss,
+            Ok(losses) => return losses,
             Err(error) => tracing::warn!(%error, "cannot read the change archive"),
         }
     }
 
     loader.cache.add(ObjectContent::TimelineListing(Vec::new()));
-    loader.load_until_decided(decide).await.ok().flatten()
+    loader.load_until_decided(decide).await.unwrap_or_default()
 }

@@ -5,7 +5,7 @@ use etcdr_repository::{ClusterOverview, LoadedManifest, Loss, Repository};
 use etcdr_schemas::manifest::Manifest;
 
 use super::finder::{Finder, LastChange};
-use super::lineages::load_loss_before;
+use super::lineages::load_losses_before;
 use crate::backup_cache::{BackupCacheLoader, ObjectContent};
 
 /// Returns the loss that precedes the snapshot `newest`, and the last change of its etcd cluster
@@ -32,7 +32,7 @@ pub(crate) async fn read_loss_and_last_change(
         search.cache.add(ObjectContent::Manifest(loaded.manifest.id, Box::new(Ok(loaded.clone()))));
     }
 
-    let loss = load_loss_before(&mut search, may_have_archive, newest).await;
+    let loss = load_losses_before(&mut search, may_have_archive, newest).await.first().copied();
     let has_no_timeline = search.cache.timeline_ids().is_ok_and(<[_]>::is_empty);
     if !may_have_archive || has_no_timeline || newest.cluster_id.is_none() {
         return (loss, None);

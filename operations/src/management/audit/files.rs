@@ -313,6 +313,7 @@ impl<'a> ExternalSnapshotAudit<'a> {
             taken: SnapshotTime::imported(facts.taken_at, now),
             cluster_id: None,
             imported: true,
+            lineage: None,
             stored_size: facts.size,
             proof: match facts.state {
                 FileState::Listed => {

@@ -108,6 +108,7 @@ impl AuditedManifest {
             } else {
                 VerificationStatus::ReadBack
             },
+            lineage: details.state.as_deref().and_then(State::record).map(Into::into),
         })
     }
 }

@@ -293,7 +293,7 @@ async fn read_snapshots(
     status.newest = Some(newest.id.to_string());
     status.taken_at = newest.taken.time();
     status.newest_bytes = Some(newest.stored_size);
-    let sizes = list_earlier_sizes(overview, &usable, newest);
+    let sizes = list_earlier_sizes(overview, &usable, &newest);
     check_snapshot_shrinkage(status, newest.stored_size, sizes.into_iter());
 
     if let Some(loaded) = manifests.iter().find(|loaded| loaded.manifest.id == newest.id) {

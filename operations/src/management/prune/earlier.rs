@@ -72,6 +72,7 @@ mod tests {
             taken: SnapshotTime::At(day(number)),
             cluster_id: None,
             imported: false,
+            lineage: None,
             stored_size: 1,
             proof: VerificationStatus::ReadBack,
         });

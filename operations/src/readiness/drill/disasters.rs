@@ -194,7 +194,7 @@ impl ScenarioRunner<'_> {
         let identities = original.restore.identities.iter();
         let identities: String = identities.map(|file| format!(" --identity {file}")).collect();
         self.observations.recovery_commands.push(format!(
-            "etcdr restore latest --config /dev/null --repository {} --cluster {}{identities} \
+            "etcdr restore now --config /dev/null --repository {} --cluster {}{identities} \
              --all-members DIR --initial-cluster NAME=PEER_URL,…",
             repository.url, self.request.cluster
         ));
@@ -218,7 +218,7 @@ impl ScenarioRunner<'_> {
             match opened.await {
                 Ok(repository) => {
                     self.repository = repository;
-                    let command = format!("etcdr restore latest --repository {}", copy.name);
+                    let command = format!("etcdr restore now --repository {}", copy.name);
                     self.observations.recovery_commands.push(command);
                     return self.run_basic_scenario().await;
                 }

@@ -115,7 +115,7 @@ fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
         address: options.address,
         peer_addresses: options.peer_addresses,
         rehearsal: options.rehearsal,
-        left_behind: options.left_behind.0,
+        left_behind: options.left_behind.skipped,
         manual_stop: None,
     }
 }

@@ -36,7 +36,7 @@ pub(super) async fn check_recipients(
     recent.load_until_usable().await?;
 
     let candidates = recent.candidates();
-    let newest_id = newest::newest(&candidates, |candidate| candidate.taken.time().is_some())
+    let newest_id = newest::last_dated(&candidates, |candidate| candidate.taken.time().is_some())
         .map(|candidate| candidate.id);
     let mut manifests = recent
         .snapshots()

@@ -338,7 +338,7 @@ async fn find_newest_trusted_snapshot(
                 && candidate.cluster_id == cluster_id
                 && candidate.taken.time().is_some()
         };
-        let newest_id = etcdr_repository::newest::newest(&recent.candidates(), is_eligible)
+        let newest_id = etcdr_repository::newest::last_dated(&recent.candidates(), is_eligible)
             .map(|candidate| candidate.id);
         if newest_id.is_some() || !recent.load_next_window().await? {
             return Ok(newest_id);

@@ -17,6 +17,7 @@ use super::identify::classify_truncated_file;
 use super::{ClusterFiles, Error, FileRepository, FoundFile, MAX_FILES, MAX_RECENT_FILES};
 use crate::setup::settings::Settings;
 use crate::snapshots::verify;
+use crate::support::alternative::{Alternative, PinnedPoint};
 use crate::support::skipped::SkippedData;
 use crate::support::stop::StopFlag;
 
@@ -47,6 +48,8 @@ pub struct FetchedFile {
     pub notices: Vec<Notice>,
     /// The paths that could not be examined, and may be newer. `notices` has their warnings.
     pub(crate) skipped: Vec<SkippedData>,
+    /// This file and one with an earlier date and a higher revision, if their order is unknown.
+    pub(crate) dispute: Option<(PinnedPoint, Alternative)>,
     /// The temporary copy, or `None` for a plain local file, which is read in place.
     temporary_copy: Option<OutFile>,
 }
@@ -99,9 +102,14 @@ impl Fetcher<'_> {
     ) -> Result<FetchedFile, Error> {
         let min_complete = if name.is_latest() { MAX_RECENT_FILES } else { MAX_FILES };
         let mut files = self.repository.examine_files(cluster, min_complete).await?;
+        let is_undated = files.complete().next().is_some_and(FoundFile::has_only_modification_time);
+        if name.is_latest() && is_undated && files.files.len() >= MAX_RECENT_FILES {
+            files = self.repository.examine_files(cluster, MAX_FILES).await?;
+        }
+
         let mut fetched = self.resolve_and_fetch(&mut files, name).await?;
         if name.is_relative() {
-            fetched.skipped = files.skipped_paths(Some(&fetched.file));
+            fetched.skipped.extend(files.skipped_paths(Some(&fetched.file)));
         }
         Ok(fetched)
     }
@@ -132,7 +140,11 @@ impl Fetcher<'_> {
                     entries.for_each(|entry| entry.mark_unusable(state, reason.clone()));
                 }
                 fetched => {
-                    return Ok(fetched?.with_notices(cluster_files.choice_notices(name, &file)));
+                    let fetched = fetched?.with_notices(cluster_files.choice_notices(name, &file));
+                    if !name.is_latest() && !name.is_now() {
+                        return Ok(fetched);
+                    }
+                    return Ok(Box::pin(self.prefer_newest_data(cluster_files, fetched)).await);
                 }
             }
         }
@@ -180,6 +192,7 @@ impl Fetcher<'_> {
         };
         let stored = FetchedFile {
             skipped: Vec::new(),
+            dispute: None,
             file: file.clone(),
             passed_over: Vec::new(),
             notes: Vec::new(),

@@ -5,6 +5,7 @@ use etcdr_schemas::Notice;
 use super::Resolution;
 use crate::Error;
 use crate::archive::{Position, Seen};
+use crate::support::alternative::{Alternative, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
 /// The data that a reference resolves to, with any newer data that the choice has left behind.
@@ -12,16 +13,29 @@ use crate::support::skipped::SkippedData;
 pub struct Lookup<T> {
     resolution: Resolution<T>,
     position: Option<Position>,
+    /// The result, or else the newest data that a failed search could have restored.
+    restorable: Option<PinnedPoint>,
     left_behind: LeftBehind,
 }
 
 /// The data that is newer than the chosen data, or may be.
 #[derive(Debug, Clone, Default)]
-pub struct LeftBehind(pub(crate) Vec<SkippedData>);
+pub struct LeftBehind {
+    pub(crate) skipped: Vec<SkippedData>,
+    /// The restorable data that is not known to continue the chosen data.
+    pub(super) rivals: Vec<Alternative>,
+}
 
 impl LeftBehind {
-    pub(super) fn notices(&self) -> impl Iterator<Item = Notice> {
-        self.0.iter().map(SkippedData::notice)
+    /// Returns a warning for all data that was skipped.
+    pub fn notices(&self) -> impl Iterator<Item = Notice> {
+        self.skipped.iter().map(SkippedData::notice)
+    }
+
+    /// Returns the data that can be restored instead of the chosen data.
+    pub(crate) fn alternatives(&self) -> Vec<Alternative> {
+        let newer = self.skipped.iter().filter_map(|skipped| skipped.alternative.clone());
+        self.rivals.iter().cloned().chain(newer).collect()
     }
 }
 
@@ -33,9 +47,17 @@ impl<T> Lookup<T> {
         seen: Seen,
         mut notices: Vec<Notice>,
     ) -> Self {
-        let left_behind = LeftBehind(seen.left_behind(position));
+        let skipped = seen.left_behind(position);
+        let left_behind = LeftBehind { skipped, rivals: seen.alternatives };
+        let restorable = position.or(seen.readable).map(PinnedPoint::from);
         notices.extend(seen.notes);
-        Self { resolution: Resolution { result, secondary: None, notices }, position, left_behind }
+        let resolution = Resolution { result, secondary: None, notices };
+        Self { resolution, position, restorable, left_behind }
+    }
+
+    /// Returns the lookup of an external file, which was compared with the files around it.
+    pub(super) fn of_file(result: T, point: Option<PinnedPoint>, left_behind: LeftBehind) -> Self {
+        Self { restorable: point, left_behind, ..Self::without_choice(Ok(result)) }
     }
 
     /// Returns the lookup of a file, or one that has failed before it saw any backup.
@@ -46,7 +68,8 @@ impl<T> Lookup<T> {
     pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Lookup<U> {
         let Resolution { result, secondary, notices } = self.resolution;
         let resolution = Resolution { result: result.map(convert), secondary, notices };
-        Lookup { resolution, position: self.position, left_behind: self.left_behind }
+        let Self { position, restorable, left_behind, .. } = self;
+        Lookup { resolution, position, restorable, left_behind }
     }
 
     /// Adds the outcome of the choice between the repositories.
@@ -56,15 +79,38 @@ impl<T> Lookup<T> {
         notices: Vec<Notice>,
         left_behind: LeftBehind,
     ) -> Self {
+        let own_newer = self.left_behind.skipped.iter_mut().flat_map(|own| &mut own.alternative);
+        for alternative in own_newer.chain(&mut self.left_behind.rivals) {
+            alternative.point.repository.clone_from(&secondary);
+        }
+        if let Some(point) = &mut self.restorable {
+            point.repository.clone_from(&secondary);
+        }
+
         self.resolution.secondary = secondary;
         self.resolution.notices.splice(..0, notices);
-        self.left_behind.0.extend(left_behind.0);
+        self.left_behind.skipped.extend(left_behind.skipped);
+        self.left_behind.rivals.extend(left_behind.rivals);
         self
     }
 
     /// Returns the position of a snapshot or a point in time in a repository.
     pub(crate) const fn position(&self) -> Option<Position> {
         self.position
+    }
+
+    /// Returns the resolved data, unless the lookup has failed.
+    pub(crate) fn value(&self) -> Option<&T> {
+        self.resolution.result.as_ref().ok()
+    }
+
+    /// Returns the pinned name of the result, or else of the newest data that can be restored.
+    pub(crate) const fn restorable(&self) -> Option<&PinnedPoint> {
+        self.restorable.as_ref()
+    }
+
+    pub(crate) const fn left_behind(&self) -> &LeftBehind {
+        &self.left_behind
     }
 
     /// Returns the result, with a warning for all data that was left behind.
@@ -76,7 +122,7 @@ impl<T> Lookup<T> {
 
     /// Returns the result, and appends the data that was left behind to `skipped`.
     pub(crate) fn record_in(self, skipped: &mut Vec<SkippedData>) -> Resolution<T> {
-        skipped.extend(self.left_behind.0);
+        skipped.extend(self.left_behind.skipped);
         self.resolution
     }
 

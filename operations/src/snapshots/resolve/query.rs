@@ -13,6 +13,7 @@ use crate::archive::{
 };
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
+use crate::support::alternative::Alternative;
 use crate::support::byte_size::ByteSize;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
@@ -122,6 +123,7 @@ impl<'a> Query<'a> {
         let mut notices = Vec::new();
         let result = match point {
             Ok(Some(Prepared { point, verification, notices: own })) => {
+                seen.alternatives.extend(D::found(&point).alarms.iter().map(Alternative::from));
                 let described = self.describe_point(finder, D::found(&point), verification).await;
                 described.map(|description| {
                     notices = [description, own].concat();
@@ -255,6 +257,8 @@ impl<'a> Query<'a> {
             anomalies::detect_anomalies(finder.repository, &snapshot.listing, manifest, finder.now)
                 .await;
         notices.extend(anomalies.iter().map(|anomaly| anomaly.notice(name.is_relative())));
+        let alarms = anomalies.iter().filter_map(SnapshotAnomaly::alarm);
+        seen.alternatives.extend(alarms.map(Alternative::from));
         Ok(snapshot)
     }
 }

@@ -15,6 +15,7 @@ use crate::archive::{Finder, FoundMoment, Position, Seen, add_local_state, add_s
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{self, query_secondaries};
 use crate::setup::trust::memory::Memory;
+use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
 /// The repository to read a name from.
@@ -136,6 +137,7 @@ pub(crate) async fn select_repository(
     }
 
     let choice = choose_among_matches(&primary, &matches, query.name.before_latest());
+    let mut rivals = Vec::new();
     for secondary in &choice.diverged_secondaries {
         seen.retain(|(name, _)| *name != secondary.name);
         // If the primary repository has this snapshot too, its ordering already accounts for it.
@@ -146,6 +148,7 @@ pub(crate) async fn select_repository(
         };
         if !is_shared {
             selection.notices.push(diverged_secondary_warning(secondary));
+            rivals.push(secondary.as_rival());
         }
     }
 
@@ -158,7 +161,8 @@ pub(crate) async fn select_repository(
         selection.notices.push(secondary_selected_notice(query.name, name, unavailable));
         selection.secondary = Some(name.clone());
     }
-    (selection, LeftBehind(probe.left_in_other_repositories(settings, &primary, &choice, &seen)))
+    let skipped = probe.left_in_other_repositories(settings, &primary, &choice, &seen);
+    (selection, LeftBehind { skipped, rivals })
 }
 
 /// Chooses the newest match, or the snapshot that is `offset` positions older.
@@ -239,6 +243,14 @@ fn find_nth_newest_snapshot<'a>(
     (secondary.filter(|_| !contains_wanted(primary_snapshots)).copied(), Some(*wanted))
 }
 
+impl SecondaryRepositoryMatch {
+    fn as_rival(&self) -> Alternative {
+        let mut point = PinnedPoint::from(self.best_match.position);
+        point.repository = Some(self.name.clone());
+        Alternative { point, kind: AlternativeKind::Disputed }
+    }
+}
+
 impl RecoveryPointMatch {
     fn from_snapshot(snapshot: Candidate, recent: Vec<Candidate>) -> Self {
         // A snapshot with an unknown or future date counts as the oldest.
@@ -262,8 +274,8 @@ fn are_different_clusters(a: &RecoveryPointMatch, b: &RecoveryPointMatch) -> boo
     a.cluster_id().zip(b.cluster_id()).is_some_and(|(a, b)| a != b)
 }
 
-/// Returns `true` if the later match has the lower revision, or if `other` would replace `best`
-/// although data was lost between them.
+/// Returns `true` if the later match has the lower revision without being proved older, or if
+/// `other` would replace `best` although data was lost between them.
 ///
 /// Either the cluster lost data or was rolled back in between, or a clock was wrong. Only the user
 /// can decide which match is the right one.
@@ -271,7 +283,8 @@ fn have_diverged(best: &RecoveryPointMatch, other: &RecoveryPointMatch) -> bool 
     let (earlier, later) =
         if best.unix_seconds <= other.unix_seconds { (best, other) } else { (other, best) };
     let went_back = earlier.unix_seconds < later.unix_seconds
-        && later.position.revision < earlier.position.revision;
+        && later.position.revision < earlier.position.revision
+        && !earlier.snapshot.is_proved_newer_than(&later.snapshot);
     let kind = relate(&earlier.state, &later.state).break_kind(&earlier.state, &later.state);
     went_back || kind.is_some_and(BreakKind::is_loss) && is_newer(other, best)
 }
@@ -480,6 +493,7 @@ mod tests {
             taken: SnapshotTime::At(time),
             cluster_id: Some(ClusterId(1)),
             imported: false,
+            lineage: None,
             stored_size: 1,
             proof: VerificationStatus::ReadBack,
         }

@@ -1,6 +1,9 @@
 //! Explains why newer data was not chosen, and how to restore it.
 
+use etcdr_repository::SnapshotName;
+
 use super::{Place, Position, SightedData, Sighting};
+use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
 impl Sighting {
@@ -39,6 +42,29 @@ impl Sighting {
                  replica or from the bucket's old versions.",
             ),
         };
-        skipped.reaching(Some(*revision))
+        let mut skipped = skipped.reaching(Some(*revision));
+        skipped.alternative = self.as_alternative();
+        skipped
+    }
+
+    /// Returns the way to restore the data. Archived changes that no plan reached have none.
+    fn as_alternative(&self) -> Option<Alternative> {
+        match (&self.place, self.data) {
+            (Place::Spool, SightedData::Changes(timeline)) => {
+                let name = SnapshotName::in_timeline(self.revision, timeline.id);
+                let point = PinnedPoint::new(&name, self.revision);
+                Some(Alternative { point, kind: AlternativeKind::Spooled })
+            }
+            (Place::ChosenRepository, SightedData::Snapshot { id, .. }) => {
+                let point = PinnedPoint::new(&id, self.revision);
+                Some(Alternative { point, kind: AlternativeKind::Newer })
+            }
+            (Place::OtherRepository(repository), SightedData::Snapshot { id, .. }) => {
+                let mut point = PinnedPoint::new(&id, self.revision);
+                point.repository = Some(repository.clone());
+                Some(Alternative { point, kind: AlternativeKind::Newer })
+            }
+            _ => None,
+        }
     }
 }

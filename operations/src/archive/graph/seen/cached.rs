@@ -54,7 +54,7 @@ impl Seen {
                 self.add_snapshot(source, id, state.clone(), taken.time().is_none());
             }
         }
-        Ok(self)
+        self.with_dispute(cache, chosen)
     }
 
     /// Adds what a search of the change archive for `name` has seen, given its result.

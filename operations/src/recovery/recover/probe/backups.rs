@@ -20,7 +20,7 @@ use super::search::member_search;
 use crate::Error;
 use crate::archive::{
     Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
-    forked_changes, last_mass_deletion, read_loss_before,
+    forked_changes, last_mass_deletion, read_losses_before,
 };
 use crate::management::data_loss::{self, potential_data_loss};
 use crate::management::timeline::{self, Backups};
@@ -416,8 +416,8 @@ impl AvailableBackups {
         self.highest_revision = recent.manifests().map(|manifest| manifest.revision).max();
 
         // Only the overview can choose between several clusters, or the sides of a loss.
-        let loss = read_loss_before(repository, (listing, true), &newest, now).await;
-        if loss.is_some_and(|loss| loss.is_reported()) || recent.clusters().ambiguous().is_some() {
+        let losses = read_losses_before(repository, listing, &newest, now).await;
+        if losses.iter().any(Loss::is_reported) || recent.clusters().ambiguous().is_some() {
             self.skipped.push(SkippedData::from_error(repository_name(settings), error));
         } else {
             self.notes.push(format!("Cannot read all of the backups: {error}"));
