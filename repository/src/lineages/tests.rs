@@ -141,8 +141,10 @@ fn rules_apply_to_each_side_that_is_backed_up_beside_another() {
     use crate::retention::{Policy, decide};
 
     // The revisions of two clusters with one ID, or of one cluster that was reset, and the kept.
-    let cases: [(&[i64], &[i64]); 2] =
-        [(&[100, 10, 110, 20, 120, 30], &[30, 120, 20, 110]), (&[100, 110, 10, 20, 30], &[30, 20, 110])];
+    let cases: [(&[i64], &[i64]); 2] = [
+        (&[100, 10, 110, 20, 120, 30], &[30, 120, 20, 110]),
+        (&[100, 110, 10, 20, 30], &[30, 20, 110]),
+    ];
     for (revisions, expected) in cases {
         let mut snapshots = Snapshots::default();
         for (hour, revision) in (0..).zip(revisions) {
@@ -211,7 +213,7 @@ fn alarm_clears_after_a_day_or_32_snapshots_even_if_they_were_pruned() {
     let mut behind = Snapshots::default();
     behind.save((0, 1, 100, 200));
     for number in 1..=33 {
-        behind.save((60 * number, 1, 1, 4));
+        behind.save((60 * number, 1, 2, 5));
         behind.candidates.drain(1..behind.candidates.len() - 1);
         assert_eq!(behind.alarm(10_000), (number <= 32).then_some(100), "snapshot {number}");
         assert_eq!(behind.lineages().breaks().len(), 1, "the mark stays");

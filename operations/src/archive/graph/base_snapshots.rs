@@ -39,7 +39,7 @@ impl Candidates {
         let first = timeline.base_snapshot;
         let revisions = first.revision()..=up_to;
         let mut ids = snapshots.to_vec();
-        ids.retain(|id| id.time() >= first.time() && revisions.contains(&id.revision()));
+        ids.retain(|id| timeline.precedes(id) && revisions.contains(&id.revision()));
         ids.sort_unstable_by_key(|id| (id.revision(), *id));
         let (in_window, mut late): (Vec<_>, Vec<_>) =
             ids.iter().partition(|id| **id == first || timeline.is_in_window(id));
@@ -131,7 +131,7 @@ pub(super) fn find_later_snapshot(
     let last_before_break = last_snapshot_before_break(cache, timeline)?;
     let later = cache.snapshots()?.ids.iter().rev().filter(|id| {
         id.revision() >= revision
-            && id.time() >= start.time()
+            && timeline.precedes(id)
             && (timeline.replaced_at.is_none_or(|replaced_at| id.time() < replaced_at)
                 || Some(**id) == last_before_break)
             && !cache.damaged_snapshots.contains(id)

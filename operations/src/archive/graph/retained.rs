@@ -14,6 +14,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::lineages::evidence::{Findings, Placement};
 use etcdr_repository::{Candidate, Inventory, Lineages, ListedSegment};
+use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
 use etcdr_schemas::stream::{HistoryId, SegmentKind};
 use etcdr_schemas::units::Span;
@@ -76,8 +77,10 @@ struct TimelineBases {
     end: Revision,
     /// The base snapshots, sorted by revision.
     bases: Vec<BaseSnapshot>,
-    /// The last snapshot that was taken during the timeline and lacks some of its changes.
+    /// The last snapshot that was taken during the timeline and lacks some of its changes, or may.
     contradicted_by: Option<SnapshotId>,
+    /// Whether the next timeline starts before the end, which no snapshot is proved to have.
+    is_overlapped: bool,
     /// The snapshot that is kept with all changes after it, if no later timeline has the end.
     end_base: Option<SnapshotId>,
     /// The revision after which no change expires.
@@ -89,6 +92,8 @@ struct BaseSnapshot {
     id: SnapshotId,
     /// Whether its own save, or a later one in its lineage, proves that it lies on the timeline.
     is_proved: bool,
+    /// Whether its own save proves that, so that a restore needs no other snapshot to accept it.
+    proves_itself: bool,
     /// The last revision whose segment it makes unnecessary.
     supersedes: Revision,
     /// The later of the snapshot's own timestamp and its modification time in the storage backend.
@@ -254,14 +259,16 @@ impl<'a> RetainedPlans<'a> {
             let is_last = end.as_ref().is_some_and(|(_, it)| it.is_none()) || is_furthest(own);
             let is_lost = end.as_ref().is_some_and(|(end, _)| end.is_lost);
             let [_, later] = self.neighbors(index);
-            let is_disputed = own.contradicted_by.is_some() || rules::precedes_divergence(&later);
+            let is_disputed = own.contradicted_by.is_some()
+                || own.is_overlapped
+                || rules::precedes_divergence(&later);
 
             let end_base = match EndBase::choose(is_last, is_lost, is_disputed) {
                 EndBase::LastCertain => self.last_certain_base(own)?,
                 EndBase::Newest => self.first_usable(own, own.bases.iter().rev())?,
                 EndBase::Unneeded => None,
             };
-            let mut kept_after = end_base.map(|id| id.revision());
+            let mut kept_after = end_base.map(|id| own.last_dispensable_change(id));
             if let Some((_, limit)) = end {
                 *limit = limit.or(kept_after);
                 kept_after = kept_after.or(*limit);
@@ -286,8 +293,8 @@ impl<'a> RetainedPlans<'a> {
         let pruned_until = self.cache.deletion_log()?.changes_until(own.timeline.id);
         let with_plan = own.bases.iter().filter(|it| Some(it.id.revision()) >= pruned_until);
 
-        let proved = with_plan.clone().rfind(|it| it.is_usable && it.is_proved);
-        Ok(match proved {
+        let proved = with_plan.clone().rev().filter(|base| base.is_usable && base.is_proved);
+        Ok(match self.first_confirmed(own, proved)? {
             Some(base) => Some(base.id),
             None => self.first_usable(own, with_plan)?.or(own.bases.last().map(|base| base.id)),
         })
@@ -313,7 +320,7 @@ impl<'a> RetainedPlans<'a> {
         bases: impl Iterator<Item = &'b BaseSnapshot>,
     ) -> Result<Option<&'b BaseSnapshot>, UncachedObjects> {
         for base in bases {
-            if base.is_proved || !own.timeline.had_passed(self.cache, &base.id)? {
+            if base.proves_itself || !own.timeline.had_passed(self.cache, &base.id)? {
                 return Ok(Some(base));
             }
         }
@@ -365,6 +372,13 @@ impl<'a> RetainedPlans<'a> {
 }
 
 impl TimelineBases {
+    /// Returns the last change that a replay on `base` does not need. A restore may have to compare
+    /// the snapshot's own revision with the archive.
+    fn last_dispensable_change(&self, base: SnapshotId) -> Revision {
+        let is_checked = self.bases.iter().any(|own| own.id == base && own.proves_itself);
+        rules::last_superseded(base.revision(), self.end, is_checked)
+    }
+
     const fn link(&self) -> Link {
         Link {
             has_diverged: self.timeline.diverged_from_previous,
@@ -394,13 +408,12 @@ impl TimelineBases {
             let known: &mut Option<_> = witnessed.entry(lineages.index_of(id)).or_default();
             *known = until.max(*known);
         }
-        // An agent may have gone on after the next timeline started.
-        let ended_at = archived.last_change.map(|it| it.at);
-        let overlaps = timeline.next_base_snapshot.is_some_and(|next| Some(next.time()) < ended_at);
-        let lacking =
-            saved.iter().filter(|(_, (_, state))| archived.answer(state, Lacks).is_some());
-        let contradicted_by =
-            lacking.map(|(id, _)| *id).rfind(|id| overlaps || timeline.is_in_window(id));
+        let states = || saved.values().map(|(_, state)| *state);
+        let has_end = states().any(|state| archived.answer(state, Contains) >= Some(end));
+        let is_end_unproved = archived.last_change.is_some() && !has_end;
+        let is_overlapped = is_end_unproved
+            && timeline.continuation_snapshot.is_some_and(|next| next.revision() < end);
+        let contradicted_by = find_contradiction(&timeline, archived, states(), is_end_unproved);
 
         let findings =
             Findings { earlier: inventory.states.get(&archived.base), ..Findings::default() };
@@ -433,6 +446,7 @@ impl TimelineBases {
             Some(BaseSnapshot {
                 id,
                 is_proved,
+                proves_itself: placement.is_proved(),
                 supersedes: rules::last_superseded(id.revision(), end, is_checked),
                 available_at: rules::available_at(id.time(), stored_at.copied()),
                 is_usable: rules::is_usable_base(
@@ -443,8 +457,37 @@ impl TimelineBases {
             })
         };
         let bases = placed.into_iter().filter_map(to_base).collect();
-        Self { timeline, end, bases, contradicted_by, end_base: None, kept_after: LAST_REVISION }
+        let (end_base, kept_after) = (None, LAST_REVISION);
+        Self { timeline, end, bases, contradicted_by, is_overlapped, end_base, kept_after }
     }
+}
+
+/// Returns the last of `snapshots` that shows that other data existed beside a timeline.
+fn find_contradiction<'a>(
+    timeline: &Timeline,
+    archived: &ArchivedTimeline,
+    snapshots: impl Iterator<Item = &'a State>,
+    is_end_unproved: bool,
+) -> Option<SnapshotId> {
+    // An agent may have gone on after the next timeline started.
+    let ended_at = archived.last_change.map(|change| change.at);
+    let overlaps = timeline.next_base_snapshot.is_some_and(|next| Some(next.time()) < ended_at);
+
+    let mut last = None;
+    for state in snapshots {
+        let Some((id, _)) = state.snapshot else { continue };
+        let is_in_window = timeline.is_in_window(&id);
+        let lacks_changes = archived.answer(state, Lacks).is_some() && (overlaps || is_in_window);
+        // Its save could not compare the end, so it may be from the other side of a split.
+        let was_ahead = is_end_unproved
+            && is_in_window
+            && state.timeline_checks.iter().any(|check| check.history == timeline.id)
+            && id.revision() > archived.end();
+        if lacks_changes || was_ahead {
+            last = Some(id);
+        }
+    }
+    last
 }
 
 /// Returns the merged segments of a timeline, and the time at which its last segment was stored.

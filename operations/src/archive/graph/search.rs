@@ -45,6 +45,7 @@ use super::revision_times::{
     accounts_at_change, ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time,
     segment_receive_times,
 };
+use super::seen::Position;
 use super::timeline_end::{ensure_end_is_readable, find_timeline_end};
 use super::timeline_records::read_or_rebuild_record;
 use super::timelines::Timeline;
@@ -389,7 +390,8 @@ fn resolve_newest_recovery_point(
 
     let base = result.as_ref().ok().map(|point| point.base);
     if let Some(latest) = latest.filter(|latest| Some(*latest) != base)
-        && is_outside_timelines(cache, &latest, timelines, base)?
+        && (is_outside_timelines(cache, &latest, timelines, base)?
+            || is_superseded_by(cache, result.as_ref().ok(), &latest)?)
     {
         let reached = Reached { base: latest, revision: latest.revision(), timeline: None };
         let later = find_further_point(cache, timelines, reached, MomentName::Now)?;
@@ -398,6 +400,28 @@ fn resolve_newest_recovery_point(
 
     let point = extend_in_other_timelines(cache, timelines, result?)?;
     losses::add_preceding_loss(cache, timelines, point).map(Some)
+}
+
+/// Returns `true` if the records show that the snapshot `latest` comes after `point`. The search of
+/// a timeline misses it if a wrong clock has dated it, or if the timeline's changes have expired.
+fn is_superseded_by(
+    cache: &ClusterBackupCache,
+    point: Option<&FoundMoment>,
+    latest: &SnapshotId,
+) -> Result<bool, UncachedObjects> {
+    let Some(point) = point else { return Ok(false) };
+    let (Some(base), Some(state)) = (cache.state(&point.base)?, cache.state(latest)?) else {
+        return Ok(false);
+    };
+    let (Some(base), Some(record)) = (base.record(), state.record()) else { return Ok(false) };
+
+    if base.id == record.id {
+        return Ok(record.number > base.number
+            && state.revision > point.revision
+            && Position::from(point).may_precede(state));
+    }
+    let has_left_base = record.origin.is_some_and(|origin| origin.parent == Some(base.id));
+    Ok(has_left_base && point.segments.is_empty() && point.base < *latest)
 }
 
 /// Returns `point`, or a later point for the same name in a timeline that overlaps its own.

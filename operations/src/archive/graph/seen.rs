@@ -70,7 +70,7 @@ impl From<Position> for PinnedPoint {
 impl Position {
     /// Returns `false` if the save of `snapshot` compared it with timelines, and did not find the
     /// changes after the base. Both sides of a split continue the same base.
-    fn may_precede(&self, snapshot: &State) -> bool {
+    pub(super) fn may_precede(&self, snapshot: &State) -> bool {
         let Some(timeline) = self.timeline else { return true };
         let timeline = ArchivedTimeline::new(timeline, self.base, false, None);
         self.revision == self.base.revision()

@@ -20,6 +20,8 @@ pub(crate) struct Timeline {
     pub(crate) id: HistoryId,
     /// The snapshot that the timeline starts from.
     pub(crate) base_snapshot: SnapshotId,
+    /// The base snapshot of the previous timeline, if this one has diverged from it.
+    pub(super) base_before_break: Option<SnapshotId>,
     /// The base snapshot of the next timeline, or `None` if this timeline is the newest.
     pub(crate) next_base_snapshot: Option<SnapshotId>,
     /// The base snapshot of the next timeline, if that timeline continues this one: it belongs to
@@ -64,9 +66,13 @@ impl Timeline {
     pub(crate) fn from_records(records: &[&HistoryRecord]) -> Vec<Self> {
         let to_timeline = |(index, record): (usize, &&HistoryRecord)| {
             let later = records.get(index + 1..).unwrap_or_default();
+            let previous = index.checked_sub(1).and_then(|previous| records.get(previous));
+            let left =
+                previous.filter(|left| diverged_from_previous(record) && left.base != record.base);
             Self {
                 id: record.history,
                 base_snapshot: record.base,
+                base_before_break: left.map(|left| left.base),
                 next_base_snapshot: later.first().map(|next| next.base),
                 continuation_snapshot: later
                     .first()
@@ -86,12 +92,18 @@ impl Timeline {
         records.iter().enumerate().map(to_timeline).collect()
     }
 
+    /// Returns `true` if a snapshot was taken since the start of this timeline. Dates decide that,
+    /// except where the timeline records contradict a wrong clock.
+    pub(crate) fn precedes(&self, id: &SnapshotId) -> bool {
+        id.time() >= self.base_snapshot.time() && Some(*id) != self.base_before_break
+    }
+
     /// Returns `true` if a snapshot was taken between the start of this timeline and of the next.
     pub(crate) fn is_in_window(&self, id: &SnapshotId) -> bool {
         let start = self.base_snapshot.time();
         // Ignore an end before the start, because a clock may have been set back.
         let end = self.next_base_snapshot.map(|next| next.time()).filter(|end| *end >= start);
-        id.time() >= start && end.is_none_or(|end| id.time() < end)
+        self.precedes(id) && end.is_none_or(|end| id.time() < end)
     }
 
     /// Returns the timeline as the lineages know it, given its last change.
@@ -252,6 +264,7 @@ mod tests {
         let window = |from, to| Timeline {
             id: HistoryId { cluster_id: ClusterId(1), number: 0 },
             base_snapshot: snapshot(from),
+            base_before_break: None,
             next_base_snapshot: Some(snapshot(to)),
             continuation_snapshot: None,
             replaced_at: None,

@@ -75,6 +75,13 @@ impl Data {
         self.until(written.revision()) == written
     }
 
+    /// Returns `true` if both states have the same records, byte for byte. Two restores of one
+    /// snapshot are different runs, but write the same bump record.
+    pub(super) fn has_same_records(&self, other: &Self) -> bool {
+        let own = self.ancestors().map(|change| (change.revision, &change.message));
+        self == other || own.eq(other.ancestors().map(|change| (change.revision, &change.message)))
+    }
+
     /// Returns the records that remain after a compaction, oldest first.
     pub(super) fn records(&self, compacted: Revision) -> Vec<&Change> {
         let mut seen_keys = [false; 256];

@@ -248,9 +248,11 @@ impl Trial {
         if let Ok(data) = &restored
             && let Some(meaning) = self.meanings.insert(point, data.clone())
         {
-            let verdict = require(meaning == *data, "1: a pinned name keeps its meaning", || {
-                format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0)
-            });
+            let verdict = require(
+                meaning.has_same_records(data),
+                "1: a pinned name keeps its meaning",
+                || format!("@r{}@{} was {meaning:?} and is {data:?}", point.1, point.0),
+            );
             let is_by_revision = self.facts.timelines_by_revision.contains(&point.0);
             let is_old = self.has_old_objects() && !self.facts.is_proved_lost(&meaning, data);
             self.excuse(verdict, &[(is_by_revision, NO_POSITION), (is_old, OLD_WRITER)])?;

@@ -630,3 +630,52 @@ fn loss_of_data_that_the_cluster_has_is_not_called_proved() {
         ),
     ]);
 }
+
+#[test]
+fn end_that_no_snapshot_is_proved_to_have_outlasts_the_retention_period() {
+    let stories: [&[&[Step]]; 5] = [
+        // The other side of a split was ahead, and was then restored.
+        &[
+            &[Run(0), Split, Write(0, 3), Write(1, 20), Save(1), Run(0), Break(RestoreNow)],
+            &[WaitDays(10), Save(0), Prune(1)],
+        ],
+        // A late spool extends a timeline beyond the start of the next one.
+        &[
+            &[Write(0, 20), Run(0), CutOff(0), Write(0, 20), Run(0), CompactKeeping(1, 20), Run(1)],
+            &[CopyDisk, Split, Write(0, 5), Save(1), Reconnect(0), Run(0), Write(1, 5), Save(1)],
+            &[WaitDays(10), Save(1), Prune(1)],
+        ],
+        // The same for a copy, with a clock that hides the overlap.
+        &[
+            &[NoHashes, SetClock(0, -120), Break(BumpedStockRestore), Save(1), Run(0), CopyDisk],
+            &[Split, CutOff(0), Write(0, 5), Run(0), Write(1, 20), Run(1), Reconnect(0)],
+            &[Write(0, 20), Run(0), WaitDays(10), Save(1), CopyRecent],
+        ],
+        // Only the records place a base whose clock was ahead.
+        &[
+            &[Run(0), SetClock(1, 2), WaitDays(10), Write(1, 8), Save(1), CopyRecent, Run(0)],
+            &[Split, Write(0, 1), Run(0), Run(1), WaitDays(10), Save(1), Prune(1)],
+        ],
+        // The surviving side has the lower revision, and its changes have expired.
+        &[
+            &[Run(0), Split, Write(1, 20), Save(1), Write(0, 2), Run(0), EndSplit(0), Save(1)],
+            &[WaitDays(10), Save(1), Prune(2)],
+        ],
+    ];
+    for story in stories {
+        let mut trial = Trial::new();
+        for step in story.concat() {
+            trial.step(step).unwrap_or_else(|fault| panic!("{story:?}: {fault:?}"));
+        }
+    }
+}
+
+#[test]
+fn now_is_the_highest_snapshot_of_a_lineage_whatever_its_date() {
+    for minutes in [-120, 120] {
+        let mut world = World::new();
+        let steps = [Write(0, 20), Run(0), Stop(0), Write(0, 20), SetClock(1, minutes), Save(1)];
+        steps.into_iter().for_each(|step| world.apply(step));
+        assert_eq!(restore_now(&world.store).unwrap().data, world.sides[0].data, "{minutes}");
+    }
+}
