@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Datelike, Duration, Timelike, Utc};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{PruneAction, PruneReason, PruneRule};
+use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, SnapshotId, Zone};
 
 use crate::error::{Error, Result};
@@ -114,7 +115,7 @@ impl Policy {
 
     /// Returns the `keep_within` duration, or `None` if the rule is disabled.
     fn keep_within(&self) -> Option<Duration> {
-        let span = self.retention.keep_within?.0;
+        let span = self.retention.keep_within.as_ref()?.span().0;
         let longest = || Duration::try_days(365_000).unwrap_or(Duration::MAX);
         (!span.is_zero()).then(|| Duration::from_std(span).unwrap_or_else(|_| longest()))
     }
@@ -295,7 +296,7 @@ fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Can
     // expire when backups stop.
     for candidate in snapshots {
         if retention_time(newest).signed_duration_since(retention_time(candidate)) <= keep_within {
-            let span = policy.retention.keep_within.unwrap_or_default();
+            let span = Span(keep_within.to_std().unwrap_or_default());
             add_keep_reason(
                 reasons,
                 candidate.id,

@@ -16,6 +16,7 @@ mod hosts;
 mod manual;
 mod old_versions;
 mod record;
+mod rules;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -113,7 +113,7 @@ fn repeated_daylight_saving_hour_forms_two_buckets() {
 
 #[test]
 fn keep_within_counts_from_the_newest_non_future_snapshot() {
-    let within = Retention { keep_within: Some(Span::hours(2)), ..Retention::default() };
+    let within = Retention { keep_within: Some(Span::hours(2).into()), ..Retention::default() };
     let snapshots =
         ["2026-11-20T01:00:00Z", "2026-11-20T03:00:00Z", "2026-11-20T05:00:00Z"].map(healthy);
     let expected = ["2026-11-20T03:00:00Z", "2026-11-20T05:00:00Z"];
@@ -164,7 +164,7 @@ fn empty_policy_keeps_everything_and_invalid_policy_is_rejected() {
     let snapshots = ["2026-11-20T01:00:00Z", "2026-11-20T03:00:00Z"].map(healthy);
     let no_rules = Retention {
         keep_last: Some(0),
-        keep_within: Some(Span::seconds(0)),
+        keep_within: Some(Span::seconds(0).into()),
         ..Retention::default()
     };
     assert_kept(
@@ -233,7 +233,7 @@ fn arb_retention() -> impl Strategy<Value = Retention> {
             keep_weekly: week,
             keep_monthly: month,
             keep_yearly: year,
-            keep_within: within.map(Span::seconds),
+            keep_within: within.map(|seconds| Span::seconds(seconds).into()),
             max_total_size: size.map(Size),
             time_zone: zone.map(str::to_owned),
         },
@@ -471,7 +471,7 @@ fn keep_last(count: u32) -> Retention {
 #[test]
 fn rules_apply_per_cluster_and_keep_its_newest_healthy_snapshot() {
     let size = Retention { max_total_size: Some(Size(1)), ..Retention::default() };
-    let within = Retention { keep_within: Some(Span::hours(1)), ..Retention::default() };
+    let within = Retention { keep_within: Some(Span::hours(1).into()), ..Retention::default() };
     let saved = |cluster, hour| in_cluster(cluster, on_day_1(hour));
 
     // Each case has a name, a policy, the snapshots, and the times of the kept snapshots in hours

@@ -93,7 +93,7 @@ pub(super) async fn dry_run(
 ) -> Result<(PruneReport, Span), Error> {
     let config = &settings.config;
     let changes = prune::archive_retention(settings, repository, &config.cluster, now).await?;
-    let rules = Rules { retention: &config.retention, grace: config.prune.grace, changes };
+    let rules = Rules { changes, ..Rules::from_config(config)? };
     let memory = Memory::from_settings(settings);
     let report = prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun).await?;
 
