@@ -302,11 +302,7 @@ impl RepositoryAccess for ConfiguredRepository {
             let repository = settings.open().await.map_err(box_error)?;
             let now = (self.clock)();
 
-            let rules = Rules {
-                retention: &config.retention,
-                grace: config.prune.grace,
-                changes: config.stream.keep,
-            };
+            let rules = Rules::from_config(config).map_err(box_error)?;
             let memory = Memory::from_settings(&settings);
             let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
             let report = plan.await.map_err(box_error)?;

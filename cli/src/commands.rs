@@ -23,6 +23,7 @@ mod progress_text;
 mod prune;
 mod recover;
 mod repository;
+mod rerun;
 mod restore;
 mod snapshot;
 mod status;
@@ -302,13 +303,10 @@ impl Cli {
             command if command.needs_settings() => {
                 let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);
-                let periods = self.global.resolve_settings(overrides)?;
+                self.global.resolve_settings(overrides)?;
                 // `stream run` is a daemon that runs next to a member, like an agent.
                 if !matches!(command, Command::Stream(stream::Command::Run(_))) {
                     self.global.settings.enable_fast_downloads();
-                }
-                if matches!(command, Command::Prune(_)) {
-                    crate::config::explain_prune_periods(&self.global.settings.config, periods);
                 }
                 Ok(())
             }

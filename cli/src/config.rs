@@ -8,14 +8,14 @@ use etcdr_agent::configuration;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::systemd::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
-use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner, WrittenPeriod};
+use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message, secrets};
 
 use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::{context, output, typed_flags};
+use crate::{context, output};
 
 /// The name of the configuration file in the default locations.
 const CONFIG_FILE_NAME: &str = "etcdr.yaml";
@@ -38,12 +38,10 @@ impl Global {
 
     /// Resolves the settings of a command. Flags and environment variables override the
     /// configuration file, if there is one, and the file overrides the defaults.
-    ///
-    /// Returns the retention periods as they are written in the file.
     pub(crate) fn resolve_settings(
         &mut self,
         mut overrides: ConfigOverrides,
-    ) -> Result<Vec<WrittenPeriod>, CliError> {
+    ) -> Result<(), CliError> {
         self.add_overrides(&mut overrides);
 
         let path = self.config_path();
@@ -53,7 +51,6 @@ impl Global {
             None => YamlDocument::default(),
         };
 
-        let periods = WrittenPeriod::all_in(&document.value);
         let config = config::resolve(document.value.clone(), &overrides.values, Runner::Command);
         let mut config = config.map_err(|error| match (error, &path) {
             (ResolveConfigError::File(problems), Some(path)) => {
@@ -93,7 +90,7 @@ impl Global {
             ..Settings::default()
         };
         output::print_notices(&self.settings.file_notices(&document.value), self.quiet);
-        Ok(periods)
+        Ok(())
     }
 }
 
@@ -106,18 +103,10 @@ pub(crate) fn load_agent_config(path: &Path) -> Result<Config, Vec<Problem>> {
 /// Loads an agent's configuration like [`load_agent_config`], then checks it and builds the agent's
 /// settings.
 pub(crate) fn load_agent_settings(path: &Path) -> Result<Settings, Vec<Problem>> {
-    load_agent_settings_and_periods(path).map(|(settings, _)| settings)
-}
-
-/// Like [`load_agent_settings`], but also returns the retention periods as they are written.
-pub(crate) fn load_agent_settings_and_periods(
-    path: &Path,
-) -> Result<(Settings, Vec<WrittenPeriod>), Vec<Problem>> {
     let mut document = read_config_document(path)?;
-    let periods = WrittenPeriod::all_in(&document.value);
     let config = resolve_agent_config(&mut document)?;
     let settings = configuration::check(config, context::object_store_env_vars());
-    Ok((settings.map_err(|problems| document.add_line_numbers(problems))?, periods))
+    settings.map_err(|problems| document.add_line_numbers(problems))
 }
 
 /// Returns the notes on an agent's configuration file at `path`, and on the files that it names.
@@ -125,23 +114,6 @@ pub(crate) fn agent_file_notices(settings: &Settings, path: &Path) -> Vec<Notice
     // A pipe cannot be read again.
     let document = path.is_file().then(|| read_config_document(path).ok()).flatten();
     settings.file_notices(&document.unwrap_or_default().value)
-}
-
-/// Prints a note for each retention period whose unit is easy to misread. `--quiet` does not hide
-/// the note, because a misread period deletes backups.
-pub(crate) fn explain_retention_periods<'a>(periods: impl IntoIterator<Item = &'a WrittenPeriod>) {
-    for note in periods.into_iter().filter_map(WrittenPeriod::note) {
-        output::print_notice(&note);
-    }
-}
-
-/// Explains the retention periods that `prune` applies, from its flag or from the file.
-pub(crate) fn explain_prune_periods(config: &Config, mut periods: Vec<WrittenPeriod>) {
-    let flag = typed_flags::recorded().iter().find(|flag| flag.name == "keep-within");
-    periods.extend(flag.map(|flag| WrittenPeriod::new("--keep-within", &flag.value)));
-
-    let applied = [config.retention.keep_within, Some(config.stream.keep)];
-    explain_retention_periods(periods.iter().filter(|period| applied.contains(&period.span())));
 }
 
 /// Resolves an agent's configuration from `document`, whose value is consumed.

@@ -15,8 +15,8 @@ use crate::units::Span;
 mod agent;
 mod backup;
 mod check;
+mod period;
 mod resolve;
-mod retention_units;
 
 pub use agent::{
     AdminConfig, AgentConfig, CompactConfig, DefragmentConfig, FlagValue, LogFormat,
@@ -27,8 +27,8 @@ pub use backup::{
     ScheduleConfig, SpoolConfig, StreamConfig,
 };
 pub use check::{Problem, normalize_values, parse};
+pub use period::{AmbiguousPeriod, Period, PeriodMeaning};
 pub use resolve::{ResolveConfigError, Runner, SettingOverride, resolve};
-pub use retention_units::WrittenPeriod;
 
 /// The etcdr configuration file, `etcdr.yaml`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

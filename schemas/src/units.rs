@@ -11,8 +11,8 @@ use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `7d`, `2w`, `6mo`
-/// (31 days each) and `1y` (365 days). A number without a unit is in seconds.
+/// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `6min`, `7d`, `2w`,
+/// `6mo` (31 days each) and `1y` (365 days). A number without a unit is in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Span(pub Duration);
 
@@ -27,7 +27,7 @@ pub enum UnitError {
     #[error("invalid duration {0:?}: expected a value such as 300ms, 5s, 1h30m or 7d")]
     Time(String),
     /// The duration has an unknown unit.
-    #[error("unknown time unit {0:?}: use ms, s, m, h, d, w, mo or y")]
+    #[error("unknown time unit {0:?}: use ms, s, m, min, h, d, w, mo or y")]
     TimeUnit(String),
     /// The text is not a valid size.
     #[error("invalid size {0:?}: expected a value such as 50GiB")]
@@ -41,7 +41,7 @@ pub enum UnitError {
 }
 
 /// The suffix of each time unit, and its length in milliseconds.
-const TIME_UNITS: [(&str, u64); 9] = [
+const TIME_UNITS: [(&str, u64); 10] = [
     ("y", 365 * 86_400_000),
     ("mo", 31 * 86_400_000),
     ("w", 7 * 86_400_000),
@@ -51,6 +51,7 @@ const TIME_UNITS: [(&str, u64); 9] = [
     ("s", 1_000),
     ("ms", 1),
     ("", 1_000),
+    ("min", 60_000),
 ];
 
 impl Span {
@@ -246,6 +247,8 @@ macro_rules! impl_unit_serde {
         }
     };
 }
+
+pub(crate) use impl_unit_serde;
 
 impl_unit_serde!(
     Span,

@@ -108,6 +108,25 @@ impl CommandOutput {
         )
     }
 
+    /// Returns the arguments of each command that an error in JSON suggests. They stay quoted.
+    ///
+    /// # Panics
+    /// Panics if the last line of stderr is not such an error.
+    #[must_use]
+    #[track_caller]
+    pub fn suggested_commands(&self) -> Vec<Vec<String>> {
+        let line = self.stderr.lines().last().unwrap_or_default();
+        let error: serde_json::Value = serde_json::from_str(line).expect("an error in JSON");
+        let mut commands = Vec::new();
+        for part in error["next_parts"].as_array().into_iter().flatten() {
+            let Some(command) = part.get("command") else { continue };
+            let lists = ["subcommand", "args"].map(|field| command[field].as_array());
+            let words = lists.into_iter().flatten().flatten().filter_map(|word| word.as_str());
+            commands.push(words.map(str::to_owned).collect());
+        }
+        commands
+    }
+
     /// Parses stdout as JSON.
     ///
     /// # Panics

@@ -12,7 +12,7 @@ use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{Error as OperationError, alias};
 use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
-use etcdr_schemas::config::{Config, CopyConfig, OnStart, PruneConfig};
+use etcdr_schemas::config::{Config, CopyConfig, OnStart};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -203,7 +203,7 @@ async fn prune_all_repositories(shared: &SharedState) {
 
     let settings = shared.settings();
     let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
-    for CopyConfig { name, retention, .. } in settings.config.copies() {
+    for CopyConfig { name, .. } in settings.config.copies() {
         let pruning = async {
             let replica_settings = settings.at(name).map_err(|error| error.to_string())?;
             let repository = alias::open_distinct(
@@ -214,8 +214,9 @@ async fn prune_all_repositories(shared: &SharedState) {
             .await;
             let repository = repository.map_err(|error| error.to_string())?;
 
-            let Config { cluster, prune: PruneConfig { grace, .. }, stream, .. } = &settings.config;
-            let rules = Rules { retention, grace: *grace, changes: stream.keep };
+            let cluster = &settings.config.cluster;
+            let rules =
+                Rules::from_config(&replica_settings.config).map_err(|error| error.to_string())?;
             let memory = Memory::from_settings(&replica_settings);
             let now = (shared.clock)();
             match prune::run(&repository, cluster, rules, &memory, now, mode).await {
@@ -240,8 +241,7 @@ async fn prune_all_repositories(shared: &SharedState) {
 
 async fn prune_primary_repository(shared: &SharedState) {
     let settings = shared.settings();
-    let Config { cluster, retention, prune: PruneConfig { grace, .. }, stream, .. } =
-        &settings.config;
+    let cluster = &settings.config.cluster;
 
     let pruning = async {
         let open =
@@ -252,7 +252,7 @@ async fn prune_primary_repository(shared: &SharedState) {
         let now = (shared.clock)();
         let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
         let memory = Memory::from_settings(&settings);
-        let rules = Rules { retention, grace: *grace, changes: stream.keep };
+        let rules = Rules::from_config(&settings.config).map_err(|error| error.to_string())?;
         let run = prune::run(&repository, cluster, rules, &memory, now, mode);
         run.await.map_err(|error| error.to_string())
     };

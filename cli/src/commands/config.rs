@@ -2,7 +2,10 @@
 
 mod example;
 
+use std::path::Path;
+
 use etcdr_operations::doctor;
+use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep::{self, UpkeepReader};
 use etcdr_schemas::config::{Config, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport, WithUpkeep};
@@ -99,11 +102,8 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         checks: Vec::new(),
         ok: false,
     };
-    let loaded = config::load_agent_settings_and_periods(&path).map(|(settings, periods)| {
-        config::explain_retention_periods(&periods);
-        config::agent_file_notices(&settings, &path).iter().for_each(output::print_notice);
-        settings
-    });
+    let loaded = config::load_agent_settings(&path);
+    let has_warning = loaded.as_ref().is_ok_and(|settings| print_file_notices(settings, &path));
     let mut recorded = None;
     let mut notes = Vec::new();
     match loaded {
@@ -146,7 +146,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         ExitCode::Config
     } else if has_result(Checked::Failed) {
         ExitCode::Failed
-    } else if has_result(Checked::Warning) {
+    } else if has_warning || has_result(Checked::Warning) {
         ExitCode::Warnings
     } else {
         ExitCode::Done
@@ -157,6 +157,17 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     output::print(global.output, report, |checked| render_text(&checked.report))?;
     output::print_notices(&notes, global.quiet);
     Ok(code)
+}
+
+/// Prints the notices about a valid file. Returns `true` if a setting stops pruning.
+fn print_file_notices(settings: &Settings, path: &Path) -> bool {
+    let periods = settings.config.all_ambiguous_periods();
+    for problem in &periods {
+        let text = format!("{problem}. Until then, backups continue, but pruning is refused");
+        output::print_notice(&NoticeKind::ConfigRetentionUnit.with(text));
+    }
+    config::agent_file_notices(settings, path).iter().for_each(output::print_notice);
+    !periods.is_empty()
 }
 
 /// Renders the problems in the file, or else a table of the checks followed by their advice.

@@ -12,11 +12,13 @@ use etcdr_repository::keys::{self, AgePair};
 use etcdr_repository::sign;
 use etcdr_restore_engine::{durable, outfile};
 use etcdr_schemas::ExitCode;
+use etcdr_schemas::config::Period;
 use etcdr_schemas::report::KeygenReport;
 
+use super::rerun::require_clear_period;
 use crate::exit::CliError;
 use crate::failure::{FailureContext as _, Result};
-use crate::options::{Global, parse_duration};
+use crate::options::Global;
 use crate::{context, output};
 
 /// Generate encryption and signing keys
@@ -50,9 +52,8 @@ pub(super) struct Args {
     #[arg(long, conflicts_with_all = ["post_quantum", "drill_key"])]
     rotate_signing_key: bool,
     /// Time for which hosts may still sign with the old key [default: 7d]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    #[arg(requires = "rotate_signing_key")]
-    overlap: Option<Duration>,
+    #[arg(long, value_name = "TIME", requires = "rotate_signing_key")]
+    overlap: Option<Period>,
     /// Only remove this earlier key from signing.pub, because it is compromised
     #[arg(long, value_name = "KEY")]
     #[arg(conflicts_with_all = ["post_quantum", "drill_key", "rotate_signing_key"])]
@@ -67,7 +68,14 @@ const PUBLIC_FILE_MODE: u32 = 0o644;
 
 impl Args {
     pub(super) fn run(self, global: &Global) -> Result<ExitCode> {
-        let until = context::now() + self.overlap.unwrap_or(DEFAULT_OVERLAP).min(MAX_OVERLAP);
+        require_clear_period("--overlap", self.overlap.as_ref())?;
+        let overlap = self.overlap.as_ref().map_or(DEFAULT_OVERLAP, |period| period.span().0);
+        if overlap.is_zero() {
+            let next = "Pass the time that the hosts need to switch, such as --overlap 7d.";
+            return Err(CliError::usage("--overlap must be greater than zero", next).into());
+        }
+
+        let until = context::now() + overlap.min(MAX_OVERLAP);
         let report = if self.rotate_signing_key {
             change_signing_keys(&self.dir, || replace_signing_key(&self.dir, until))?
         } else if let Some(key) = &self.drop_key {

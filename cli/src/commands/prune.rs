@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use etcdr_operations::exit_code;
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::trust::memory::Memory;
-use etcdr_schemas::config::Retention;
+use etcdr_schemas::config::Period;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
@@ -14,6 +14,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
+use super::rerun::require_clear_period;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
@@ -133,8 +134,11 @@ pub(in crate::commands) struct RetentionFlags {
     ///
     /// Because the time is counted from the latest snapshot, the last backups do not expire if
     /// backups stop.
+    ///
+    /// The units are `min`, `h`, `d`, `w`, `mo` (31 days) and `y` (365 days). `6m` and a number
+    /// without a unit are refused, because other tools read them as months and days.
     #[arg(long, value_name = "TIME")]
-    keep_within: Option<Span>,
+    keep_within: Option<Period>,
 
     /// Delete the oldest snapshots until the total size fits, even if a rule keeps them
     ///
@@ -175,7 +179,7 @@ impl RetentionFlags {
         rules.set("--keep-weekly", "retention.keep_weekly", self.keep_weekly);
         rules.set("--keep-monthly", "retention.keep_monthly", self.keep_monthly);
         rules.set("--keep-yearly", "retention.keep_yearly", self.keep_yearly);
-        rules.set("--keep-within", "retention.keep_within", self.keep_within);
+        rules.set("--keep-within", "retention.keep_within", self.keep_within.as_ref());
         rules.set("--max-total-size", "retention.max_total_size", self.max_total_size);
 
         if let Some(first) = rules.values.first() {
@@ -195,16 +199,15 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let config = &global.settings.config;
-        prune_backups(global, &config.retention, config.prune.grace, &self).await
+        require_clear_period("--keep-within", self.rules.keep_within.as_ref())?;
+        prune_backups(global, Rules::from_config(&global.settings.config)?, &self).await
     }
 }
 
-/// Prunes the cluster's backups according to `policy`, and prints the report.
+/// Prunes the cluster's backups according to `rules`, and prints the report.
 async fn prune_backups(
     global: &Global,
-    policy: &Retention,
-    grace: Span,
+    rules: Rules<'_>,
     Args { dry_run, delete_first, rules: flags, .. }: &Args,
 ) -> Result<ExitCode> {
     let repository =
@@ -216,7 +219,7 @@ async fn prune_backups(
 
     let archive_retention =
         prune::archive_retention(&global.settings, &repository, cluster, now).await?;
-    let rules = Rules { retention: policy, grace, changes: archive_retention };
+    let rules = Rules { changes: archive_retention, ..rules };
     let report = if *delete_first {
         prune::run_deleting_first(&repository, cluster, rules, &memory, now, mode).await
     } else {

@@ -53,7 +53,7 @@ pub async fn read_backups(
 
     // The agents may keep changes for longer than this host's configuration does.
     let inferred = archive::infer_agent_retention(repository, cluster, now).await?;
-    let keep = Span(settings.config.stream.keep.0.max(inferred.0));
+    let keep = Span(settings.config.stream.keep.span().0.max(inferred.0));
     let no_identities = Identities::none();
     let finder = archive::Finder::new(repository, cluster, &no_identities, now);
     let periods = Box::pin(finder.restorable_periods(&listed.list.snapshots, keep)).await?;

@@ -36,6 +36,11 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
         std::fs::File::open(page).unwrap().set_modified(stored_at.into()).unwrap();
     }
 
+    let mut ambiguous = settings.clone();
+    ambiguous.config.stream.keep = "6m".parse().unwrap();
+    delete_expired_changes(&ambiguous, start + TimeDelta::hours(72)).await;
+    assert_eq!(pages().len(), 72, "an ambiguous period deletes nothing");
+
     delete_expired_changes(&settings, start + TimeDelta::hours(72)).await;
 
     assert!(pages().len() <= 25, "only the last day's pages and a merged one: {:?}", pages());

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Period;
 use crate::TargetVersion;
 use crate::scenario::DrillScenario;
 use crate::units::{Size, Span};
@@ -320,8 +321,8 @@ pub struct Retention {
     /// Keep the newest snapshot from each of the last N years that have one.
     pub keep_yearly: Option<u32>,
     /// Keep all snapshots taken within this duration of the newest snapshot, such as `30d`, or
-    /// `6mo` for six months of 31 days. `6m` is six minutes, and `30` is 30 seconds.
-    pub keep_within: Option<Span>,
+    /// `6mo` for six months of 31 days. Pruning refuses `6m` and a number without a unit.
+    pub keep_within: Option<Period>,
     /// Delete the oldest snapshots until the total size of the snapshot data is within this limit,
     /// even if a keep rule matches them. Snapshots with a hold and the newest healthy snapshot are
     /// never deleted.
@@ -404,14 +405,15 @@ pub struct StreamConfig {
     /// restored. Older segments and base snapshots are kept as long as a recovery point in the
     /// period needs them.
     ///
-    /// Changes made after the newest snapshot are always kept.
+    /// Changes made after the newest snapshot are always kept. With `6m` or a number without a
+    /// unit, nothing is pruned: write `6mo`, `6min` or `30d`.
     ///
     /// `etcdr prune` uses the value that is configured on the agents, even if you run the command
     /// on another host.
     ///
     /// The agents place holds on the snapshots that the changes depend on. You may see the holds in
     /// `etcdr snapshot list`. They expire automatically, so you do not need to release them.
-    pub keep: Span,
+    pub keep: Period,
     /// The memory limit for changes waiting to be uploaded, at most 128MiB. If it is exceeded, the
     /// agent takes a snapshot and resumes archiving from there.
     ///
@@ -452,7 +454,7 @@ impl Default for StreamConfig {
             enabled: false,
             interval: Span::seconds(5),
             pack: Span::minutes(5),
-            keep: Span::days(7),
+            keep: Span::days(7).into(),
             memory: Size::mib(64),
             spool: Size::mib(1024),
             prove: Span::minutes(60),

@@ -80,8 +80,8 @@ notice_kinds! {
     ConfigEmpty = "config.empty", Note;
     /// A flag or environment variable overrides a setting.
     ConfigOverridden = "config.overridden", Note;
-    /// A retention period is in minutes or seconds, but could be mistaken for months or days.
-    ConfigRetentionUnit = "config.retention_unit", Note;
+    /// A retention period has the unit `m` or none, so pruning is refused.
+    ConfigRetentionUnit = "config.retention_unit", Warning;
     /// The deletion log of the destination is unsigned or could not be written.
     CopyDeletionLogIncomplete = "copy.deletion_log_incomplete", Warning;
     /// Older external snapshots were not copied.
@@ -172,6 +172,8 @@ notice_kinds! {
     HistoryCorruptSegment = "history.corrupt_segment", Warning;
     /// The reason why no changes were found.
     HistoryEmpty = "history.empty", Note;
+    /// The snapshot that `stream fold` saved is held.
+    HoldFolded = "hold.folded", Note;
     /// A hold disappeared without being released on this host.
     HoldMissing = "hold.missing", Warning;
     /// A hold cannot be read, and still applies.
@@ -460,7 +462,7 @@ notice_kinds! {
     StreamAuthNotWatched = "stream.auth_not_watched", Note;
     /// The UTC time that an argument refers to.
     TimeResolved = "time.resolved", Note;
-    /// The target of `undelete` is neither the source of the backup nor a restore of it.
+    /// The target of `undelete` is not, or may not be, the source of the backup or a restore of it.
     UndeleteOtherCluster = "undelete.other_cluster", Warning;
     /// The recovery point that `undelete` chose.
     UndeleteResolved = "undelete.resolved", Note;

@@ -29,27 +29,49 @@ fn session_token_from_the_shell_is_not_sent_with_the_key_from_the_file() {
 }
 
 #[test]
-fn retention_period_in_minutes_or_seconds_is_explained() {
-    let backup = BackupFixture::new();
-    let config = json!({
-        "repository": {"url": backup.repository},
-        "retention": {"keep_within": 30},
-    });
-    fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+fn period_in_minutes_or_without_a_unit_is_refused_with_a_command_for_each_meaning() {
+    let mut backup = BackupFixture::new();
+    let cluster = crate::one_member_cluster(&mut backup);
+    cluster.put("/a", "1");
+    backup.save();
+    let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
 
-    // The command line, and the spellings for months that it suggests.
-    let cases: [(&str, &[&str]); 6] = [
-        ("prune", &["`30mo`"]),
-        ("config check --offline", &["`30mo`"]),
-        ("prune --quiet --keep-within 6m", &["`6mo`"]),
-        ("prune --keep-within 6mo", &[]),
-        ("prune --keep-last 3", &[]),
-        ("repository show", &[]),
+    let cases = [
+        ("prune --keep-within", "6m", ["6mo", "6min"]),
+        ("prune --keep-within", "30", ["30d", "30s"]),
+        ("snapshot hold latest --reason audit --expires", "6m", ["6mo", "6min"]),
+        ("keygen --dir keys --rotate-signing-key --overlap", "7", ["7d", "7s"]),
     ];
-    for (line, expected) in cases {
-        let output = backup.run(&line.split(' ').collect::<Vec<_>>()).assert_ok();
-        let words = output.stderr.split_whitespace().filter(|word| word.ends_with("mo`"));
-        assert_eq!(words.collect::<Vec<_>>(), expected, "{output:?}");
+    for (command, period, spellings) in cases {
+        let before = backup.object_keys();
+        let refused = run(&format!("{command} {period} -o json")).assert_code(2);
+        assert_eq!(backup.object_keys(), before, "{command}");
+
+        let lines: Vec<_> =
+            refused.suggested_commands().iter().map(|args| args.join(" ")).collect();
+        assert_eq!(lines, spellings.map(|spelling| format!("{command} {spelling} -o json")));
+        for line in lines {
+            run(&line).assert_ok();
+        }
+    }
+    run("snapshot hold latest --reason audit --expires 0").assert_code(2);
+}
+
+#[test]
+fn ambiguous_period_in_the_file_stops_only_pruning() {
+    let backup = BackupFixture::new();
+    let within = json!({"retention": {"keep_within": 30}});
+    let changes = json!({"stream": {"keep": "30m"}});
+
+    // The file, the spelling that it needs, and the exit code with a rule on the command line.
+    for (mut config, spelling, code) in [(within, "`30d`", 0), (changes, "`30mo`", 2)] {
+        config["repository"] = json!({"url": backup.repository});
+        fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+
+        backup.run(&["prune"]).assert_code(2).assert_stderr(spelling);
+        backup.run(&["prune", "--keep-last", "3"]).assert_code(code);
+        backup.run(&["config", "check", "--offline"]).assert_code(3).assert_stderr(spelling);
+        backup.run(&["repository", "show"]).assert_ok();
     }
 }
 

@@ -94,7 +94,7 @@ fn replica_example() -> Result<String> {
         keep_weekly: Some(8),
         keep_monthly: Some(12),
         keep_yearly: Some(3),
-        keep_within: Some(Span::days(2)),
+        keep_within: Some(Span::days(2).into()),
         max_total_size: Some(Size::mib(500 << 10)),
         time_zone: Some("Europe/Berlin".to_owned()),
     };

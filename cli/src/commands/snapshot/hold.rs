@@ -5,10 +5,11 @@ use etcdr_operations::archive::{self, HoldEntry};
 use etcdr_operations::holds::{Release, Target};
 use etcdr_operations::resolve::{Reference, Source};
 use etcdr_repository::SnapshotName;
+use etcdr_schemas::config::Period;
 use etcdr_schemas::report::HoldReport;
-use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, Hold, NoticeKind};
 
+use crate::commands::rerun::require_clear_period;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
@@ -43,11 +44,11 @@ pub(in crate::commands) struct Args {
     #[arg(long, value_name = "TEXT")]
     by: Option<String>,
 
-    /// Release the hold automatically after this long
+    /// Release the hold automatically after this long, such as 12h, 30d or 6mo
     ///
     /// After a hold expires, it no longer protects the snapshot, and `prune` reports it as expired.
     #[arg(long, value_name = "TIME")]
-    expires: Option<Span>,
+    expires: Option<Period>,
 
     /// Release the hold
     ///
@@ -63,6 +64,7 @@ const MAX_HOLD_REASON_CHARS: usize = 1_000;
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+        require_clear_period("--expires", self.expires.as_ref())?;
         let repository = if self.release {
             global.open_unaliased_repository().await?
         } else {
@@ -144,17 +146,20 @@ impl Args {
             return Err(CliError::usage(what, "Pass --reason TEXT.").into());
         }
 
-        let expires_at = self.expires.map(|span| {
-            let span = Duration::from_std(span.0).ok();
-            span.and_then(|span| now.checked_add_signed(span)).ok_or_else(|| {
-                CliError::usage(
-                    "the --expires duration is too long",
-                    "Omit --expires to hold the snapshot indefinitely.",
-                )
-            })
-        });
-        Ok(target.new_hold(reason, self.by, expires_at.transpose()?, now))
+        let expires_at = self.expires.map(|period| expiry_time(&period, now)).transpose()?;
+        Ok(target.new_hold(reason, self.by, expires_at, now))
     }
+}
+
+/// Returns the end of a hold that is placed `now`.
+fn expiry_time(period: &Period, now: DateTime<Utc>) -> Result<DateTime<Utc>, CliError> {
+    let next = "Omit --expires to hold the snapshot indefinitely.";
+    if period.span().0.is_zero() {
+        return Err(CliError::usage("a hold that expires at once protects nothing", next));
+    }
+    let duration = Duration::from_std(period.span().0).ok();
+    let expires_at = duration.and_then(|duration| now.checked_add_signed(duration));
+    expires_at.ok_or_else(|| CliError::usage("the --expires duration is too long", next))
 }
 
 /// Formats each hold as the arguments that would select it for `--release`.

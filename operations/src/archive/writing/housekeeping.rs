@@ -98,7 +98,7 @@ impl Archiver<'_> {
     ) -> Result<Option<DateTime<Utc>>, RepositoryError> {
         let config = &self.settings.config;
         let now = (self.clock)();
-        let retention = ArchiveRetentionWindow::new(config.stream.keep, now);
+        let retention = ArchiveRetentionWindow::new(config.stream.keep.span(), now);
         if !retention.is_hold_due(held_at) {
             return Ok(held_at);
         }

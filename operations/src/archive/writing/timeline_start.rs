@@ -267,7 +267,7 @@ impl<'a> Archiver<'a> {
         }
         let HistoryRecord { cluster, base, .. } = record;
         let retention =
-            ArchiveRetentionWindow::new(self.settings.config.stream.keep, (self.clock)());
+            ArchiveRetentionWindow::new(self.settings.config.stream.keep.span(), (self.clock)());
         if let Err(error) = retention.hold_snapshot(repository, cluster, *base, self.agent).await {
             tracing::warn!(%error, snapshot = %base, "cannot place a hold on the base snapshot");
         }

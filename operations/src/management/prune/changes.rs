@@ -15,6 +15,11 @@ const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
 /// Deletes the archived changes that are older than `stream.keep`. The process that writes the
 /// archive calls this function. Failures are only logged.
 pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
+    if let Some(period) = settings.config.stream.keep.ambiguity() {
+        let problem = period.to_problem("stream.keep");
+        tracing::warn!(%problem, "cannot delete expired changes");
+        return;
+    }
     if let Err(error) = try_delete_expired_changes(settings, now).await {
         tracing::debug!(%error, "cannot delete expired changes");
     }
@@ -36,7 +41,7 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
     let candidates = inventory.candidates(&proofs, now);
 
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
-    archive::prune(&repository, cluster, known, stream.keep, now, false).await?;
+    archive::prune(&repository, cluster, known, stream.keep.span(), now, false).await?;
 
     // Each run can add a page, and nothing else merges them where snapshots are never pruned.
     let options = SweepOptions { now, age: LOG_PAGE_GRACE_PERIOD, dry_run: false };

@@ -25,7 +25,7 @@ pub async fn archive_retention(
 ) -> Result<Span, RepositoryError> {
     let repository = &repository.with_confirmed_listings();
     let agent_retention = archive::infer_agent_retention(repository, cluster, now).await?;
-    Ok(settings.config.stream.keep.max(agent_retention))
+    Ok(settings.config.stream.keep.span().max(agent_retention))
 }
 
 /// Deletes snapshots, and removes them from the local state so that this host does not report them

@@ -147,7 +147,11 @@ impl Memory {
         });
         let is_configured = settings.config.agent.state_dir.is_some();
         let user_state = if is_configured { None } else { settings.user_state.clone() };
-        Self { state_folder: folder, user_state, archive_retention: settings.config.stream.keep }
+        Self {
+            state_folder: folder,
+            user_state,
+            archive_retention: settings.config.stream.keep.span(),
+        }
     }
 
     /// Returns the directories in which an agent on this host may have spooled changes. A command

@@ -54,7 +54,7 @@ async fn count_segment_reads(world: &TestRepository) -> Vec<usize> {
     let mut reads = Vec::new();
 
     let mut settings = Settings::default();
-    settings.config.stream.keep = Span::seconds(2 * 3600);
+    settings.config.stream.keep = Span::seconds(2 * 3600).into();
     let mut periods = read_backups(&settings, repository, now()).await.unwrap().periods;
     periods.retain(|period| period.kind != PeriodKind::Snapshot);
     let times: Vec<_> = periods.iter().map(|period| (period.from, period.to)).collect();

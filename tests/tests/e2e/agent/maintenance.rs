@@ -54,6 +54,21 @@ fn one_snapshot_satisfies_all_overdue_schedules() {
 }
 
 #[test]
+fn agent_with_an_ambiguous_period_saves_but_does_not_prune() {
+    let mut backup = BackupFixture::new();
+    let cluster = start_cluster(&mut backup);
+    let mut agent = Agent::new(&backup, "prune", cluster.endpoint(), "@every 1s");
+    agent.config["retention"] = json!({"keep_within": 1});
+    agent.config["prune"] = json!({"cron": "@every 2s"});
+    agent.write_config();
+    agent.start(&backup);
+
+    agent.wait_for_log("`1d`");
+    wait_until("five snapshots", || backup.snapshot_ids().len() >= 5, || agent.log());
+    assert!(!agent.log().contains(wording("log.pruned")), "{}", agent.log());
+}
+
+#[test]
 fn retention_policy_is_applied_on_schedule() {
     let mut backup = BackupFixture::new();
     let cluster = start_cluster(&mut backup);
