@@ -1,7 +1,8 @@
 //! Parses time arguments such as `02:41`, `5m` or a date, with an optional UTC offset.
 //!
 //! Without an offset, a time of day or a date alone is in the local time zone. A date with a time
-//! is in UTC, as in etcdr's tables.
+//! could also be copied from etcdr's tables, which are in UTC, so it needs an offset wherever the
+//! two differ.
 
 use chrono::{
     DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc,
@@ -16,7 +17,7 @@ use etcdr_schemas::units::{LocalTimeMapping, Span, Zone};
 use crate::{context, environment, output};
 
 const TIME_FORMAT_HINT: &str = "expected a time such as 02:41, 5m (ago), 2026-11-22, \
-    \"2026-11-22 07:00\" (UTC) or 2026-11-22T07:00:00+01:00";
+    \"2026-11-22 07:00Z\" or 2026-11-22T07:00:00+01:00";
 
 /// Installs the parsers from this module on every snapshot name and time argument of `command` and
 /// its subcommands.
@@ -111,6 +112,11 @@ impl InputTimeZone {
         }
     }
 
+    /// Formats an instant with this zone's offset, as an argument that has one meaning.
+    fn format_exact(&self, instant: DateTime<Utc>) -> String {
+        self.to_local(instant).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+    }
+
     /// Returns the instants at which this zone has the local time `local`. When the UTC offset
     /// changes, a local time can occur twice or not at all.
     fn instants_at(&self, local: NaiveDateTime) -> Vec<DateTime<Utc>> {
@@ -157,24 +163,41 @@ fn resolve_time(
         days.map(past_instants).find(|instants| !instants.is_empty()).unwrap_or_default()
     } else if let Ok(day) = rest.parse::<NaiveDate>() {
         zone.instants_at(day.into())
-    } else if let Some(instant) = names::parse_datetime(rest) {
-        explicit_zone.as_ref().map_or(vec![instant], |zone| zone.instants_at(instant.naive_utc()))
+    } else if let Some(in_utc) = names::parse_datetime(rest) {
+        let instants = zone.instants_at(in_utc.naive_utc());
+        if explicit_zone.is_none() && instants != [in_utc] {
+            return Err(describe_missing_offset(text, zone, &instants, in_utc));
+        }
+        instants
     } else {
         parse_duration_ago(text).and_then(|ago| now.checked_sub_signed(ago)).into_iter().collect()
     };
 
     instants.retain(|instant| (1000..=9999).contains(&instant.year()));
-    let format_exact =
-        |instant| zone.to_local(instant).to_rfc3339_opts(SecondsFormat::AutoSi, true);
     match instants[..] {
         [instant] => Ok(instant),
         [first, second] => Err(format!(
             "{text} is ambiguous because the clocks were set back: use {} or {}",
-            format_exact(first),
-            format_exact(second)
+            zone.format_exact(first),
+            zone.format_exact(second)
         )),
         _ => Err(TIME_FORMAT_HINT.to_owned()),
     }
+}
+
+/// Returns the error for a date with a time, which means `in_utc` or one of the `local` instants.
+fn describe_missing_offset(
+    text: &str,
+    zone: &InputTimeZone,
+    local: &[DateTime<Utc>],
+    in_utc: DateTime<Utc>,
+) -> String {
+    let utc = in_utc.to_rfc3339_opts(SecondsFormat::AutoSi, true);
+    if local.is_empty() {
+        return format!("{text} does not exist in local time: use {utc} for UTC");
+    }
+    let local: Vec<_> = local.iter().map(|instant| zone.format_exact(*instant)).collect();
+    format!("{text} has no time zone: use {} for local time, or {utc} for UTC", local.join(" or "))
 }
 
 fn parse_time_of_day(text: &str) -> Option<NaiveTime> {
@@ -231,8 +254,8 @@ mod tests {
             ("5m", "11-22T07:00", "11-22T06:55:00"),
             ("-1h30m", "11-22T07:00", "11-22T05:30:00"),
             ("2026-11-20", "11-22T07:00", "11-19T23:00:00"),
-            ("2026-11-20 02:41", "11-22T07:00", "11-20T02:41:00"),
-            ("2026-11-20 02:41:10.118", "11-22T07:00", "11-20T02:41:10.118"),
+            ("2026-11-20 02:41Z", "11-22T07:00", "11-20T02:41:00"),
+            ("2026-11-20 02:41:10.118 UTC", "11-22T07:00", "11-20T02:41:10.118"),
             ("2026-11-20 02:41 +0200", "11-22T07:00", "11-20T00:41:00"),
             ("2026-11-20T02:41+02", "11-22T07:00", "11-20T00:41:00"),
             ("2026-11-20 02:41:10-05", "11-22T07:00", "11-20T07:41:10"),
@@ -244,6 +267,33 @@ mod tests {
         ];
         for (text, now, expected) in cases {
             assert_eq!(resolve_in_berlin(text, now).as_deref(), Ok(expected), "{text} at {now}");
+        }
+    }
+
+    #[test]
+    fn date_with_a_time_needs_an_offset_where_local_time_is_not_utc() {
+        // The zone, the argument, and the times in UTC that the suggested forms mean.
+        let cases: [(&str, &str, &[&str]); 7] = [
+            ("UTC", "2026-11-22 07:30", &[]),
+            ("Europe/London", "2026-11-22 07:30", &[]),
+            ("Europe/London", "2026-07-22 07:30", &["06:30", "07:30"]),
+            ("Europe/Berlin", "2026-11-22 07:30", &["06:30", "07:30"]),
+            ("America/New_York", "2026-11-22T07:30:10.5", &["12:30", "07:30"]),
+            ("Europe/Berlin", "2026-10-25 02:30", &["00:30", "01:30", "02:30"]),
+            ("Europe/Berlin", "2026-03-29 02:30", &["02:30"]),
+        ];
+        let now = "2026-12-01T00:00:00Z".parse().unwrap();
+        for (zone, text, expected) in cases {
+            let zone = InputTimeZone::Named(zone.parse().unwrap());
+            let error = resolve_time(text, now, &zone).err().unwrap_or_default();
+            let mut suggested = Vec::new();
+            for word in error.split(' ').skip(1) {
+                if word.starts_with("2026-") {
+                    let instant = resolve_time(word, now, &zone).unwrap();
+                    suggested.push(instant.format("%H:%M").to_string());
+                }
+            }
+            assert_eq!(suggested, expected, "{text}: {error}");
         }
     }
 

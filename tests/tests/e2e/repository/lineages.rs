@@ -324,7 +324,7 @@ fn imported_file_is_ordered_by_its_own_time_and_cluster() {
     let report = backup.run_json(&["snapshot", "show", &undated_id]);
     assert!(report["manifest"]["taken_at"].is_null(), "{report}");
     assert_eq!(snapshot_id_of(&backup, "latest"), saved_id);
-    backup.run(&["snapshot", "import", &copied, "--taken-at", "2199-01-01 00:00"]).assert_code(2);
+    backup.run(&["snapshot", "import", &copied, "--taken-at", "2199-01-01 00:00Z"]).assert_code(2);
 
     // A file from the same cluster is recognized by its members. IDs have a resolution of one
     // second.
