@@ -20,6 +20,7 @@ use crate::options::Global;
 use crate::overrides::ConfigOverrides;
 
 pub(super) use import::import_snapshot_file;
+pub(super) use save::report_saved_snapshot;
 pub(super) use save::{StoringFlags, try_save_snapshot};
 
 #[derive(Debug, Subcommand)]

@@ -3,9 +3,12 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, HoldState, Repository};
 use etcdr_schemas::hold::StreamHold;
-use etcdr_schemas::{ClusterName, Hold, SnapshotId};
+use etcdr_schemas::{
+    ClusterName, HasNotices as _, Hold, NoticeKind, SnapshotId, Subcommand, message,
+};
 
 use crate::archive::{self, FoundMoment, HoldEntry};
+use crate::backup::capture::SaveOutcome;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 
@@ -37,6 +40,35 @@ pub enum Release {
         /// The holds that match: none or several.
         matching: Vec<HoldEntry>,
     },
+}
+
+/// Holds the snapshot that was folded from the point in time `label`, and updates its notices.
+///
+/// The snapshot is dated like that point, so the next prune would usually delete it.
+///
+/// # Errors
+/// Returns the errors of [`archive::hold`].
+pub async fn hold_folded(
+    repository: &Repository,
+    saved: &mut SaveOutcome,
+    label: &str,
+    now: DateTime<Utc>,
+) -> Result<Hold, archive::Error> {
+    let snapshot = saved.manifest.id;
+    let cluster = &saved.manifest.cluster;
+    let target = Target { repository, cluster, snapshot, point_in_time: None };
+    let requested = target.new_hold(format!("folded from {label}"), None, None, now);
+    let hold = archive::hold(repository, cluster, requested).await?;
+
+    let mut notices = saved.notices();
+    // That note advises the hold which now exists.
+    notices.retain(|notice| !notice.is(NoticeKind::ImportTakenAt));
+    notices.push(NoticeKind::HoldFolded.with(message![
+        "the snapshot is held. To let the retention policy delete it, run ",
+        Subcommand::SnapshotHold.command().value(snapshot).args(["--release"])
+    ]));
+    saved.set_notices(notices);
+    Ok(hold)
 }
 
 impl Target<'_> {

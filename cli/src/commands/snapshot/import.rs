@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::capture::SaveOutcome;
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::{OperationKind, files, trust};
@@ -38,7 +39,7 @@ use crate::{context, progress, times};
 /// the previous one.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  etcdr snapshot import backup.db.gz --taken-at \"2026-11-22 07:00\"")]
+  etcdr snapshot import backup.db.gz --taken-at 2026-11-22T07:00Z")]
 pub(in crate::commands) struct Args {
     /// File to import
     ///
@@ -51,7 +52,7 @@ pub(in crate::commands) struct Args {
     /// other formats, such as xz, bzip2 or gpg, yourself.
     file: PathBuf,
 
-    /// When the snapshot was taken. For example 2026-11-22T07:00:00Z, "2026-11-22 07:00" (UTC) or
+    /// When the snapshot was taken. For example 2026-11-22T07:00:00Z, "2026-11-22 08:00+01" or
     /// `unknown` [default: from the file's name or modification time]
     ///
     /// Without this flag, etcdr normally uses the file's modification time. It prints a note with
@@ -113,12 +114,15 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let repository = global.open_repository().await?;
         let label = self.file.display().to_string();
-        import_snapshot_file(global, &repository, &self.file, label, self.taken_at()?, &stop).await
+        let taken_at = self.taken_at()?;
+        let (saved, is_signed) =
+            import_snapshot_file(global, &repository, &self.file, label, taken_at, &stop).await?;
+        report_saved_snapshot(global, saved, is_signed, None)
     }
 }
 
-/// Stores `file` as a snapshot using the command's settings, and prints the result. The snapshot
-/// manifest records `label` as the source.
+/// Stores `file` as a snapshot using the command's settings. The snapshot manifest records `label`
+/// as the source. Also returns whether the manifest is signed.
 pub(in crate::commands) async fn import_snapshot_file(
     global: &Global,
     repository: &Repository,
@@ -126,7 +130,7 @@ pub(in crate::commands) async fn import_snapshot_file(
     label: String,
     taken_at: TakenAt,
     stop: &StopFlag,
-) -> Result<ExitCode> {
+) -> Result<(SaveOutcome, bool)> {
     let signing_key = global.settings.signing_key()?;
     let is_signed = signing_key.is_some();
     let chosen = trust::recipients(&global.settings, repository, context::now()).await?;
@@ -148,5 +152,5 @@ pub(in crate::commands) async fn import_snapshot_file(
 
     saved.add_notices(v2_keys_beside(file));
     add_encryption_key_notices(global, Some(&mut saved), chosen).await;
-    report_saved_snapshot(global, saved, is_signed)
+    Ok((saved, is_signed))
 }

@@ -329,7 +329,7 @@ fn report_saved_snapshots(
             other.manifest.source.member_id.map_or("?".to_owned(), |id| id.to_string())
         ))
     }));
-    report_saved_snapshot(global, first, is_signed)
+    report_saved_snapshot(global, first, is_signed, None)
 }
 
 /// Parses the value of `--rate-limit`, in bytes per second.
@@ -359,10 +359,12 @@ async fn save_snapshot_via_agent(
 }
 
 /// Prints the snapshot ID on stdout, and a summary and notices on stderr. Returns the exit code.
-pub(super) fn report_saved_snapshot(
+/// `held` is the reason for the snapshot's hold, if it has one.
+pub(in crate::commands) fn report_saved_snapshot(
     global: &Global,
     saved: SaveOutcome,
     is_signed: bool,
+    held: Option<String>,
 ) -> Result<ExitCode> {
     let manifest = &saved.manifest;
     if !global.quiet {
@@ -389,7 +391,7 @@ pub(super) fn report_saved_snapshot(
         warnings: Vec::new(),
         notes: Vec::new(),
         notices: Vec::new(),
-        held: None,
+        held,
     }
     .with_notices(notices);
     output::print(global.output, report, |report| report.manifest.id.to_string())?;

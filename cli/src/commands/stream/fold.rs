@@ -1,27 +1,28 @@
 //! `etcdr stream fold`: saves a point in time as a standalone snapshot.
 
 use etcdr_operations::archive::MomentName;
+use etcdr_operations::holds::hold_folded;
 use etcdr_operations::resolve::{Reference, Source};
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, Subcommand, message};
 
-use crate::commands::snapshot::{StoringFlags, import_snapshot_file};
+use crate::commands::snapshot::{StoringFlags, import_snapshot_file, report_saved_snapshot};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
-use crate::scratch;
+use crate::{context, scratch};
 
 /// Save a point in time as a standalone snapshot
 ///
-/// A point in time can be restored only for as long as `stream.keep` allows. A snapshot is kept
-/// according to the retention policy, or indefinitely with `etcdr snapshot hold`. The new snapshot
-/// is built from the preceding snapshot and the archived changes, without contacting etcd.
+/// A point in time can be restored only for as long as `stream.keep` allows. The new snapshot is
+/// held, so it is kept until you run `etcdr snapshot hold ID --release`. It is built from the
+/// preceding snapshot and the archived changes, without contacting etcd.
 ///
 /// The new snapshot's timestamp is the time of the recovery point, not the time when you ran the
-/// command. The snapshot is listed as `imported`, and your retention rules apply to it as usual.
+/// command. The snapshot is listed as `imported`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr stream fold @2026-11-29T02:41:09Z
@@ -74,8 +75,24 @@ impl Args {
         let label = built.found.label();
         let taken_at = built.found.taken_at();
         let path = built.written.path();
-        let import_code =
-            import_snapshot_file(global, &repository, &path, label, taken_at, &stop).await?;
+        let (mut saved, is_signed) =
+            import_snapshot_file(global, &repository, &path, label.clone(), taken_at, &stop)
+                .await?;
+
+        let id = saved.manifest.id;
+        let hold = hold_folded(&repository, &mut saved, &label, context::now()).await;
+        let hold = hold.map_err(|error| CliError {
+            what: format!("cannot hold the new snapshot {id}: {error}"),
+            safe: "The snapshot was saved, but a prune may delete it.".into(),
+            next: message![
+                "Run ",
+                Subcommand::SnapshotHold.command().value(id).args(["--reason", "folded"]),
+                ". If the snapshot is gone, fold the point again."
+            ],
+            code: ExitCode::Failed,
+        })?;
+
+        let import_code = report_saved_snapshot(global, saved, is_signed, Some(hold.reason))?;
         Ok(if import_code == ExitCode::Done { code } else { import_code })
     }
 }

@@ -56,6 +56,30 @@ impl FutureClock {
     }
 }
 
+#[test]
+fn folded_point_survives_pruning_until_it_is_released() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    cluster.put("/a", "evidence");
+    let point = format!("@r{}", cluster.revision());
+    cluster.put("/a", "later");
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+
+    let report = backup.run_json(&["stream", "fold", &point]);
+    assert!(report["held"].is_string(), "{report}");
+    let id = report["manifest"]["id"].as_str().unwrap().to_owned();
+    FutureClock::new(&backup, 1).save(&backup);
+    let survives_prune = || {
+        FutureClock::new(&backup, 1).run(&backup, &["prune", "--keep-last", "1"]).assert_ok();
+        backup.snapshot_ids().contains(&id)
+    };
+
+    assert!(survives_prune());
+    backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
+    assert!(!survives_prune());
+}
+
 /// A function that creates a snapshot that is newer than the changes but cannot be their base.
 type CreateNewerSnapshot = fn(&BackupFixture, &FutureClock);
 
@@ -64,7 +88,8 @@ type CreateNewerSnapshot = fn(&BackupFixture, &FutureClock);
 fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
     let cases: [(&str, CreateNewerSnapshot); 3] = [
         ("folded", |backup, later| {
-            later.run_and_redate(backup, &["stream", "fold", "now"]);
+            let id = later.run_and_redate(backup, &["stream", "fold", "now"]).stdout_text();
+            backup.run(&["snapshot", "hold", id.trim(), "--release"]).assert_ok();
         }),
         ("imported", |backup, later| {
             let file = backup.path("old.db");
