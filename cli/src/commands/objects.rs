@@ -5,12 +5,13 @@ use std::path::Path;
 use etcdr_operations::LocalControlPlane;
 use etcdr_operations::get::{EncryptionConfig, KeyMatches, Values};
 use etcdr_operations::resolve::Keys;
-use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
+use etcdr_restore_engine::kubernetes::{AmbiguousKind, ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
+use super::rerun::CommandLine;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{self, MomentFlags, RecoveryPointLookup};
 use crate::{name_cache, output, scratch};
@@ -19,7 +20,11 @@ use crate::{name_cache, output, scratch};
 #[derive(Debug, Clone, clap::Args)]
 #[group(skip)]
 pub(super) struct ObjectFlags {
-    /// etcd key, or KIND or KIND/NAME as in kubectl [default: all objects in the namespace]
+    /// etcd key, or KIND, KIND/NAME or KIND NAME... as in kubectl [default: all objects in the
+    /// namespace]
+    ///
+    /// If no argument has a slash, the first is the kind and the others are names. Separate several
+    /// kinds with commas, as in `secrets,configmaps`. A name that is also a kind needs `KIND/NAME`.
     ///
     /// If your argument exactly matches an etcd key and you pass neither `-n` nor `-A`, etcdr uses
     /// that key. You can also refer to a custom resource by its singular name or short name. etcdr
@@ -73,16 +78,14 @@ impl ObjectFlags {
             ));
         }
 
-        let mut objects = Vec::new();
-        for word in words.iter().filter(|_| key_count == 0).flat_map(|word| word.split(',')) {
-            match ObjectName::parse(word) {
-                None if only_objects => {
-                    let what = format!("invalid object name: {word}");
-                    return Err(CliError::usage(what, "Specify objects as KIND or KIND/NAME."));
-                }
-                object => objects.extend(object),
+        let objects = match ObjectName::parse_arguments(words) {
+            Some(objects) if key_count == 0 => objects,
+            None if only_objects => {
+                let what = format!("invalid object name in: {}", words.join(" "));
+                return Err(CliError::usage(what, "Specify objects as KIND or KIND/NAME."));
             }
-        }
+            _ => Vec::new(),
+        };
 
         Ok(Selector {
             keys: words.iter().filter(|_| !only_objects).map(|key| key.clone().into()).collect(),
@@ -91,6 +94,28 @@ impl ObjectFlags {
             namespace: namespace.clone(),
             all_namespaces: *all_namespaces,
         })
+    }
+
+    /// Adds a command for each meaning to the error for a name that is also a kind. Returns
+    /// other errors unchanged.
+    pub(super) fn explain_ambiguous_name(&self, failure: Failure) -> Failure {
+        let Some(etcdr_operations::Error::Ambiguous(AmbiguousKind::NameIsKind {
+            as_names,
+            as_kinds,
+            ..
+        })) = failure.downcast_ref()
+        else {
+            return failure;
+        };
+
+        let command = |words| CommandLine::current().with_last_arguments(self.objects.len(), words);
+        let next = message![
+            "For the name, run ",
+            command(as_names).into_command(),
+            ". For all objects of that type, run ",
+            command(as_kinds).into_command()
+        ];
+        CliError::usage(failure.to_string(), next).into()
     }
 }
 

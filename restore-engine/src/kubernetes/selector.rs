@@ -32,26 +32,68 @@ pub struct ObjectName {
     /// The resolved resource type. For a custom type, this is `None` until its definition is found.
     kind: Option<ObjectKind>,
     name: Option<String>,
+    /// Whether the name was a word of its own, as in `secret db`.
+    has_separate_name: bool,
 }
 
-/// The error for a resource type name that matches several CustomResourceDefinitions.
+/// The error for a word whose meaning depends on a choice that only the user can make.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("resource type {typed} is ambiguous: it could be {}", .kinds.join(" or "))]
-pub struct AmbiguousKind {
-    typed: String,
-    kinds: Vec<String>,
+pub enum AmbiguousKind {
+    /// A resource type name matches several CustomResourceDefinitions.
+    #[error("resource type {typed} is ambiguous: it could be {}", .kinds.join(" or "))]
+    SeveralDefinitions {
+        /// The name as the user typed it.
+        typed: String,
+        /// The qualified names of the matching types.
+        kinds: Vec<String>,
+    },
+    /// A name in `KIND NAME…` is also a resource type.
+    #[error("{name} could be the name of an object or a resource type")]
+    NameIsKind {
+        /// The first such name.
+        name: String,
+        /// The arguments that select objects with these names.
+        as_names: Vec<String>,
+        /// The arguments that select all objects of these types.
+        as_kinds: Vec<String>,
+    },
 }
 
 impl ObjectName {
+    /// Parses the object arguments of a command line.
+    ///
+    /// As in kubectl, several words without a slash are `KIND[,KIND…] NAME…`. Otherwise, each word
+    /// is a comma-separated list of `KIND` and `KIND/NAME`. Returns `None` if a part is empty.
+    #[must_use]
+    pub fn parse_arguments(words: &[String]) -> Option<Vec<Self>> {
+        let has_slash = words.iter().any(|word| word.contains('/'));
+        if has_slash || words.len() < 2 {
+            return words.iter().flat_map(|word| word.split(',')).map(Self::parse).collect();
+        }
+
+        let (kinds, names) = words.split_first()?;
+        let mut objects = Vec::new();
+        for name in names {
+            for kind in kinds.split(',') {
+                let object = Self::parse(&format!("{kind}/{name}"))?;
+                objects.push(Self { has_separate_name: true, ..object });
+            }
+        }
+        Some(objects)
+    }
+
     /// Parses `KIND` or `KIND/NAME`. Returns `None` if either part is empty.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (typed, name) =
             text.split_once('/').map_or((text, None), |(kind, name)| (kind, Some(name)));
-        let is_valid = !typed.is_empty() && name != Some("");
+        if typed.is_empty() || name == Some("") {
+            return None;
+        }
         let typed = typed.to_lowercase();
         let kind = ObjectKind::built_in().find(|kind| kind.has_name(&typed));
-        is_valid.then(|| Self { kind_as_entered: typed, kind, name: name.map(str::to_owned) })
+        let name = name.map(str::to_owned);
+        Some(Self { kind_as_entered: typed, kind, name, has_separate_name: false })
     }
 
     /// Returns `true` if the resource type is built into every API server.
@@ -65,6 +107,30 @@ impl ObjectName {
             Some(name) => format!("{}/{name}", self.kind_as_entered),
             None => self.kind_as_entered.clone(),
         }
+    }
+
+    /// Returns `true` if the argument `word` is this object, or its separate name.
+    fn was_entered_as(&self, word: &[u8]) -> bool {
+        match &self.name {
+            Some(name) if self.has_separate_name => word == name.as_bytes(),
+            _ => word.eq_ignore_ascii_case(self.to_argument().as_bytes()),
+        }
+    }
+
+    /// Returns the separate name if it is also a built-in or `defined` type, or a list with one.
+    fn name_that_is_a_kind(&self, defined: &[&ObjectKind]) -> Option<&str> {
+        if !self.has_separate_name {
+            return None;
+        }
+        let name = self.name.as_deref()?;
+        for part in name.to_lowercase().split(',') {
+            if ObjectKind::built_in().any(|kind| kind.has_name(part))
+                || defined.iter().any(|kind| kind.has_name(part))
+            {
+                return Some(name);
+            }
+        }
+        None
     }
 
     fn matches(&self, object: &ObjectKey<'_>) -> bool {
@@ -114,6 +180,8 @@ impl Selector {
     pub fn is_single(&self) -> bool {
         match self.objects.as_slice() {
             [] => self.keys.len() == 1 && !self.prefix,
+            // Two words that do not start with a known type are probably two keys.
+            [object] if self.keys.len() > 1 && object.kind.is_none() => false,
             [object] => object.name.is_some() && !self.all_namespaces,
             _ => false,
         }
@@ -136,11 +204,14 @@ impl Selector {
         let mut parts = Vec::new();
         let mut other_keys = self.keys.clone();
         for object in &self.objects {
-            let argument = object.to_argument();
-            let is_same_argument =
-                |key: &mut Vec<u8>| key.eq_ignore_ascii_case(argument.as_bytes());
-            let keys = other_keys.extract_if(.., is_same_argument).collect();
+            let keys = other_keys.extract_if(.., |key| object.was_entered_as(key)).collect();
             parts.push(Self { keys, objects: vec![object.clone()], ..empty.clone() });
+        }
+
+        // The first word of `KIND NAME…` is either a key or the type of all the objects.
+        if self.has_separate_names() && !other_keys.is_empty() {
+            parts.insert(0, Self { keys: other_keys, objects: self.objects.clone(), ..empty });
+            return parts;
         }
 
         // An argument with commas is a list of objects, which the loop above already handled.
@@ -155,23 +226,29 @@ impl Selector {
         self.keys.iter().map(Vec::as_slice).chain(objects.map(str::as_bytes))
     }
 
-    /// Returns `true` if a resource type must be resolved from a CustomResourceDefinition.
+    fn has_separate_names(&self) -> bool {
+        self.objects.iter().any(|object| object.has_separate_name)
+    }
+
+    /// Returns `true` if the meaning of a word depends on the CustomResourceDefinitions.
     #[must_use]
     pub fn needs_definitions(&self) -> bool {
-        self.objects.iter().any(|object| object.kind.is_none())
+        self.has_separate_names() || self.objects.iter().any(|object| object.kind.is_none())
     }
 
     /// Resolves the resource types that are not built in, using the custom types in `defined`.
     ///
     /// # Errors
-    /// Returns [`AmbiguousKind`] if a name matches several definitions.
+    /// Returns [`AmbiguousKind`] if a type matches several definitions, or if a name in
+    /// `KIND NAME…` is also a type.
     pub fn resolve(&mut self, defined: &[&ObjectKind]) -> Result<(), AmbiguousKind> {
+        self.reject_names_that_are_kinds(defined)?;
         for object in self.objects.iter_mut().filter(|object| object.kind.is_none()) {
             let candidates: Vec<_> =
                 defined.iter().filter(|kind| kind.has_name(&object.kind_as_entered)).collect();
             if candidates.len() > 1 {
                 let kinds = candidates.iter().map(|kind| format!("{}.{}", kind.plural, kind.group));
-                return Err(AmbiguousKind {
+                return Err(AmbiguousKind::SeveralDefinitions {
                     typed: object.kind_as_entered.clone(),
                     kinds: kinds.take(8).collect(),
                 });
@@ -179,6 +256,34 @@ impl Selector {
             object.kind = candidates.first().map(|kind| (**kind).clone());
         }
         Ok(())
+    }
+
+    fn reject_names_that_are_kinds(&self, defined: &[&ObjectKind]) -> Result<(), AmbiguousKind> {
+        let mut named_kinds = Vec::new();
+        let mut as_kinds = Vec::new();
+        for object in &self.objects {
+            match object.name_that_is_a_kind(defined) {
+                Some(name) => named_kinds.push(name),
+                None => as_kinds.push(object.to_argument()),
+            }
+        }
+        named_kinds.dedup();
+        let Some(name) = named_kinds.first() else { return Ok(()) };
+
+        // If no name remains, the first word is a list of types too.
+        let mut kinds = Vec::new();
+        if as_kinds.is_empty() {
+            let typed = self.objects.iter().filter(|object| object.name.as_deref() == Some(name));
+            kinds.extend(typed.map(|object| object.kind_as_entered.as_str()));
+        }
+        kinds.extend(&named_kinds);
+        as_kinds.push(kinds.join(","));
+
+        Err(AmbiguousKind::NameIsKind {
+            name: (*name).to_owned(),
+            as_names: self.objects.iter().map(ObjectName::to_argument).collect(),
+            as_kinds,
+        })
     }
 
     /// Returns the first selected key or object, using the plural resource name. Similar keys are
@@ -211,9 +316,19 @@ impl Selector {
         if !self.keys.is_empty() {
             return self.keys.iter().map(|key| key_text(key)).collect();
         }
-        let objects = self.objects.iter().map(ObjectName::to_argument);
-        let namespace = self.namespace.iter().flat_map(|name| ["-n".to_owned(), name.clone()]);
-        objects.chain(namespace).chain(self.all_namespaces.then(|| "-A".to_owned())).collect()
+
+        let mut arguments: Vec<_> = self.objects.iter().map(ObjectName::to_argument).collect();
+        // As separate words, the types after the first would be read as names.
+        if arguments.len() > 1 && self.objects.iter().all(|object| object.name.is_none()) {
+            arguments = vec![arguments.join(",")];
+        }
+        if let Some(namespace) = &self.namespace {
+            arguments.extend(["-n".to_owned(), namespace.clone()]);
+        }
+        if self.all_namespaces {
+            arguments.push("-A".to_owned());
+        }
+        arguments
     }
 }
 
@@ -284,6 +399,68 @@ mod tests {
         assert_eq!((ObjectName::parse("secret/"), ObjectName::parse("/a")), (None, None));
         let raw = |prefix| Selector { keys: vec!["/shop/".into()], prefix, ..Selector::default() };
         assert!(raw(true).matches(b"/shop/a") && !raw(false).matches(b"/shop/a"));
+    }
+
+    /// Parses and resolves object arguments, which could also be keys.
+    fn parse_line(line: &str) -> Result<Selector, AmbiguousKind> {
+        let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        let objects = ObjectName::parse_arguments(&words).unwrap();
+        let keys = words.into_iter().map(String::into_bytes).collect();
+        let mut selector = Selector { keys, objects, ..Selector::default() };
+        selector.resolve(&[&mouse_kind("a.io")])?;
+        Ok(selector)
+    }
+
+    #[test]
+    fn words_without_a_slash_are_a_kind_and_its_names() {
+        let cases = [
+            ("secret", "secret"),
+            ("secret,cm", "secret,cm"),
+            ("secret db", "secret/db"),
+            ("Secret db tls", "secret/db secret/tls"),
+            ("secret,ms db", "secret/db ms/db"),
+            ("secret/db deploy", "secret/db deploy"),
+            ("deploy cm secret/cm", "deploy cm secret/cm"),
+        ];
+        for (line, expected) in cases {
+            let objects = Selector { keys: Vec::new(), ..parse_line(line).unwrap() };
+            assert_eq!(objects.to_string(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn name_that_is_also_a_kind_is_refused_with_both_forms() {
+        let cases = [
+            ("secrets cm", "secrets/cm", "secrets,cm"),
+            ("secrets mice", "secrets/mice", "secrets,mice"),
+            ("secret,cm svc", "secret/svc cm/svc", "secret,cm,svc"),
+            ("secret db svc", "secret/db secret/svc", "secret/db svc"),
+        ];
+        for (line, names, kinds) in cases {
+            let Err(AmbiguousKind::NameIsKind { as_names, as_kinds, .. }) = parse_line(line) else {
+                panic!("{line} is accepted");
+            };
+            assert_eq!([as_names.join(" "), as_kinds.join(" ")], [names, kinds]);
+            assert!(parse_line(names).is_ok() && parse_line(kinds).is_ok(), "{line}");
+        }
+    }
+
+    #[test]
+    fn each_word_is_found_as_a_key_or_as_part_of_an_object() {
+        // The arguments, the only existing key, and the words that are not found.
+        let cases = [
+            ("secret db", "/registry/secrets/default/db", ""),
+            ("secret db tls", "/registry/secrets/default/db", "tls"),
+            ("widgets a", "/registry/b.io/widgets/default/a", ""),
+            ("left right", "left", "right"),
+            ("left right", "right", "left"),
+        ];
+        for (line, key, expected) in cases {
+            let mut parts = parse_line(line).unwrap().split();
+            parts.retain(|part| !part.matches(key.as_bytes()));
+            let missing: Vec<_> = parts.iter().map(Selector::to_string).collect();
+            assert_eq!(missing.join(" "), expected, "{line}");
+        }
     }
 
     #[test]

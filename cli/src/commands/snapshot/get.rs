@@ -78,7 +78,8 @@ impl Args {
         let values = if is_table { Values::Single } else { Values::All };
         let (search, code) =
             objects::search_backup_keyspace(global, &self.from, self.moment, &selector, values)
-                .await?;
+                .await
+                .map_err(|failure| self.objects.explain_ambiguous_name(failure))?;
         name_cache::record_custom_resource_kinds(global, search.custom_kinds());
 
         let Some((key, version)) = search.keys.first_key_value() else {

@@ -100,8 +100,12 @@ impl Args {
             |change: &KeyChange| selector.keys.iter().any(|key| key == change.key.as_bytes());
         let needs_snapshot = report.changes.is_empty() && !selector.prefix
             || selector.needs_definitions() && !report.changes.iter().any(is_selected_key);
-        let snapshot_search =
-            if needs_snapshot { search_latest_snapshot(&finder, selector).await? } else { None };
+        let mut snapshot_search = None;
+        if needs_snapshot {
+            let search = search_latest_snapshot(&finder, selector).await;
+            snapshot_search =
+                search.map_err(|error| self.objects.explain_ambiguous_name(error.into()))?;
+        }
         if let Some(search) = snapshot_search.as_ref().filter(|search| search.selector != *selector)
         {
             query.selector = search.selector.clone();

@@ -58,6 +58,46 @@ fn kubectl_style_names_are_resolved_and_completed() {
     assert_bash_completions(&backup, &id);
 }
 
+#[test]
+fn kind_and_name_select_one_object_and_a_name_that_is_a_kind_is_refused() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = super::start_archiving(&mut backup, |_| ());
+    let definition = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.example.com";
+    let spec = json!({"spec": {"group": "example.com", "names": {"plural": "mice"}}});
+    cluster.put(definition, spec.to_string());
+    backup.save();
+    let keys = ["db", "mice", "tls"].map(|name| format!("/registry/secrets/default/{name}"));
+    keys.iter().for_each(|key| cluster.put(key, "old"));
+    cluster.put("/registry/example.com/mice/default/a", "{}");
+    super::wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+    keys.iter().for_each(|key| cluster.put(key, "new"));
+
+    let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(run("snapshot get now secret db").assert_ok().stdout_text(), "old");
+    let history = run("stream history secret db -o json").assert_ok().json();
+    assert_eq!(history["changes"].as_array().unwrap().len(), 1, "{history}");
+    run("undelete secret db --replace --yes --watch=0s").assert_ok();
+    let values = cluster.ctl(&["get", "/registry/secrets/", "--prefix", "--print-value-only"]);
+    assert_eq!(values.trim(), "old\nnew\nnew");
+
+    let commands = [
+        ("snapshot get now", "keys"),
+        ("stream history", "changes"),
+        ("undelete --replace --warnings-ok", "objects"),
+        ("undelete now --warnings-ok", "objects"),
+    ];
+    for (command, list) in commands {
+        let refused = run(&format!("{command} secret -n default mice -o json")).assert_code(2);
+        let mut counts = Vec::new();
+        for suggested in refused.suggested_commands() {
+            let report = run(&suggested.join(" ")).assert_ok().json();
+            counts.push(report[list].as_array().unwrap().len());
+        }
+        assert_eq!(counts, [1, 4], "{command}");
+    }
+}
+
 /// Checks the bash completions for a repository that contains the snapshot `id`.
 fn assert_bash_completions(backup: &BackupFixture, id: &str) {
     std::fs::write(backup.path("script"), backup.run(&["completions", "bash"]).assert_ok().stdout)
