@@ -7,13 +7,14 @@ use etcdr_operations::LocalControlPlane;
 use etcdr_operations::exit_code;
 use etcdr_operations::get::EncryptionConfig;
 use etcdr_operations::stop::StopFlag;
-use etcdr_operations::undelete::{self, ExtendedOptions, Options, Outcome, Plan, Rejection};
+use etcdr_operations::undelete::{self, Options, Outcome, Plan, Planned, Rejection};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Diagnose as _, ExitCode, SuggestedCommand, message};
+use etcdr_schemas::{Diagnose as _, ExitCode, message};
 use tokio::sync::OnceCell;
 
 use super::objects::{self, ObjectFlags};
+use super::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{EtcdFlags, Global};
@@ -34,6 +35,8 @@ mod source;
 mod transfer;
 mod undo;
 
+const OTHER_CLUSTER_FLAG: &str = "--allow-other-cluster";
+
 /// Restore deleted objects or keys into a running cluster
 ///
 /// Without --yes, it only shows what would happen to each object. Kubernetes objects keep their
@@ -48,8 +51,10 @@ mod undo;
 /// - 1: The recovery point has none of the objects; the receipt cannot be stored; or etcd rejected
 ///   a write.
 ///
+/// - 2: A name is ambiguous, or the target is unrelated to the backup.
+///
 /// - 3: Nothing is missing; an object is blocked, was deleted again or has a warning; a name was
-///   not found; or the target is a different cluster.
+///   not found; or the target may be a different cluster.
 ///
 /// - 11: Kubernetes is still deleting the namespace or the CRD.
 ///
@@ -127,13 +132,27 @@ pub(super) struct Args {
     /// - The Endpoints of a Service with a selector, and the EndpointSlices that Kubernetes
     ///   manages.
     ///
-    /// - Events, Leases, IPAddresses and VolumeAttachments.
+    /// - Events, Leases, IPAddresses and VolumeAttachments. Events have an etcd lease, so they also
+    ///   need `--skip-leased=false`.
     #[arg(long)]
     all_kinds: bool,
 
     /// Skip keys that had a lease, such as locks, unless they are named individually
-    #[arg(long, conflicts_with_all = ["to", "undo"])]
+    ///
+    /// Leases cannot be restored. With `--skip-leased=false`, such keys never expire, and a
+    /// restored lock stays held until you delete its key.
+    #[arg(long, value_name = "BOOL", conflicts_with_all = ["to", "undo"])]
+    #[arg(action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = true, default_missing_value = "true", hide_possible_values = true)]
     skip_leased: bool,
+
+    /// Write into a cluster that is unrelated to the backup
+    ///
+    /// A cluster is unrelated if its `kube-system` namespace has another UID, or if its history
+    /// lacks the oldest key that etcdr has sampled from the backup. That includes an etcd that
+    /// restarted without its data. A restore or rollback of the source does not need this flag.
+    #[arg(long, conflicts_with_all = ["to", "undo"])]
+    allow_other_cluster: bool,
 
     /// Assume that kube-controller-manager has restarted since the deletion. If it has not, its
     /// garbage collector may delete restored objects again
@@ -248,15 +267,29 @@ impl Args {
         stop: &StopFlag,
     ) -> Result<bool> {
         let TargetEtcdConnection { client, initial_status: status, .. } = etcd;
-        let options = Options { replace: self.replace, force: self.force };
-        let request = undelete::Request { objects, client, status, options, encryption };
-        let planned = request.plan_with(self.extended_options(), output::print_notice).await?;
-        let (plan, mut report) = planned.map_err(undelete_rejected_error)?;
+        let request = undelete::Request {
+            objects,
+            client,
+            status,
+            options: self.options(),
+            is_preview: !self.yes,
+            now: context::now(),
+            encryption,
+        };
+        let planned = request.plan(output::print_notice).await?;
+        let Planned { plan, preview: mut report, has_doubtful_target } =
+            planned.map_err(|rejection| {
+                undelete_rejected_error(rejection, &objects.from, repeatable_command.as_ref())
+            })?;
 
         let mut completion = Ok(());
         if !self.yes {
-            report.pinned_command =
-                repeatable_command.clone().map(|command| with_yes_flag(command).to_string());
+            if let Some(mut command) = repeatable_command.clone() {
+                if report.target.as_ref().is_some_and(|target| target.unrelated) {
+                    command = command.with_flag(OTHER_CLUSTER_FLAG);
+                }
+                report.pinned_command = Some(command.with_flag("--yes").into_command().to_string());
+            }
         } else if plan.lost.is_empty() {
             report.back = Some(0);
             report.revision_before = Some(status.revision);
@@ -272,7 +305,7 @@ impl Args {
             completion = ensure_all_writes_finished(&plan, outcome, stop).and(watch_result);
         }
 
-        let has_warnings = plan.lost.is_empty() || report.has_warnings();
+        let has_warnings = has_doubtful_target || plan.lost.is_empty() || report.has_warnings();
         let layout = Layout::new(global.wide);
         let render_text =
             |report: &_| render::restore_report(report, layout, self.transfer.reads_stdin());
@@ -285,12 +318,14 @@ impl Args {
         Ok(has_warnings)
     }
 
-    fn extended_options(&self) -> ExtendedOptions {
-        let mut extended = ExtendedOptions::default();
-        extended.now = Some(context::now());
-        extended.skip_leased = self.skip_leased;
-        extended.assume_restarted = self.assume_restarted;
-        extended
+    const fn options(&self) -> Options {
+        Options {
+            replace: self.replace,
+            force: self.force,
+            restore_leased: !self.skip_leased,
+            assume_restarted: self.assume_restarted,
+            allow_other_cluster: self.allow_other_cluster,
+        }
     }
 
     /// Returns `true` if the receipt goes to stdout (`--receipt -`).
@@ -326,17 +361,30 @@ impl Args {
     }
 }
 
-/// Adds `--yes` to a command, before any `--` separator.
-fn with_yes_flag(mut command: SuggestedCommand) -> SuggestedCommand {
-    let end_of_flags = command.args.iter().position(|word| word == "--");
-    command.args.insert(end_of_flags.unwrap_or(command.args.len()), "--yes".to_owned());
-    command
-}
-
-/// Returns the error for a request that the preflight checks rejected.
-fn undelete_rejected_error(rejection: Rejection) -> CliError {
+/// Returns the error for a request that the preflight checks rejected. `from` is its recovery
+/// point, and `pinned` the command line that names it. An export has no such command line.
+fn undelete_rejected_error(
+    rejection: Rejection,
+    from: &str,
+    pinned: Option<&CommandLine>,
+) -> CliError {
     let safe = "Nothing was changed.".into();
     match rejection {
+        Rejection::UnrelatedCluster(target) => {
+            let what = format!(
+                "cannot write to {}: that cluster is not the one that {from} was taken from, and \
+                 was not restored from it",
+                target.endpoint
+            );
+            let command = pinned.cloned().unwrap_or_else(CommandLine::current);
+            let next = message![
+                "Check --endpoints and --cluster, and the kubectl context of a pipe. To copy the \
+                 objects into this other cluster, run ",
+                command.with_flag(OTHER_CLUSTER_FLAG).into_command(),
+                if pinned.is_some() { "" } else { " with the same input" }
+            ];
+            CliError::usage(what, next)
+        }
         Rejection::ForceWithoutNames => CliError::usage(
             "--force applies only to objects that you specify by name",
             "Specify each object as KIND/NAME, or by its key.",

@@ -36,11 +36,11 @@ mod undo;
 mod write;
 
 pub use identity::SourceIdentity;
-pub use options::{ExtendedOptions, Options};
+pub use options::Options;
 pub use plan::{PendingWrite, Plan};
 pub use point::{ChosenPoint, choose_point_for};
 pub use receipt::{UndoTools, group_by_kind};
-pub use request::{Rejection, Request};
+pub use request::{Planned, Rejection, Request};
 pub use reversal::{Reversal, WrongCluster};
 pub use source::read_objects;
 pub use undo::{UndoOptions, undo};

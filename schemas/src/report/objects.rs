@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::undelete::{ClusterRelation, ObjectVerdict, UndeleteTarget, UndoEntry};
+use super::undelete::{ObjectVerdict, UndeleteTarget, UndoEntry};
 use crate::Revision;
 
 /// The effect of a restore, compared with the newest state in the repository.
@@ -123,13 +123,10 @@ pub struct UndeleteReport {
 }
 
 impl UndeleteReport {
-    /// Returns `true` if a requested name was not found, an object has a warning, or the target
-    /// cluster is unrelated to the backup.
+    /// Returns `true` if a requested name was not found, or an object has a warning.
     #[must_use]
     pub fn has_warnings(&self) -> bool {
-        !self.not_found.is_empty()
-            || self.objects.iter().any(ObjectVerdict::has_warnings)
-            || self.target.as_ref().is_some_and(|target| target.relation == ClusterRelation::Other)
+        !self.not_found.is_empty() || self.objects.iter().any(ObjectVerdict::has_warnings)
     }
 }
 

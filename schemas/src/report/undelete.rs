@@ -14,6 +14,10 @@ pub struct UndeleteTarget {
     pub cluster_id: ClusterId,
     /// The target's relationship to the cluster that was backed up.
     pub relation: ClusterRelation,
+    /// Whether the relation `other` is proved: the target has another `kube-system` UID, or its
+    /// history lacks the backup's oldest sampled key. Writing needs `--allow-other-cluster`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unrelated: bool,
 }
 
 /// The relationship between a live cluster and the cluster that was backed up.
@@ -26,8 +30,9 @@ pub enum ClusterRelation {
     /// The target shares data with the backup, but was restored or rolled back, or the backup has
     /// no cluster ID.
     SameData,
-    /// The target shares no data with the backup, and has another ID, another `kube-system` UID, a
-    /// lower revision or different records. etcdr prints a warning.
+    /// No data shared with the backup was found, and the target has another ID, another
+    /// `kube-system` UID, a lower revision or different records. Without `--allow-other-cluster`,
+    /// etcdr refuses to write if the target is proved unrelated, and otherwise prints a warning.
     Other,
     /// The backup has no cluster ID, and no record could be compared.
     Unknown,
@@ -187,10 +192,8 @@ pub enum ReasonCode {
     RunsAgain,
     /// etcdr blocks an APIService, or a webhook that fails closed, whose Service is missing.
     BackendMissing,
-    /// The key had an etcd lease, which is not restored. The key never expires. This is a warning
-    /// if `--prefix` selected a key that is not a Kubernetes object. `--skip-leased` skips such
-    /// keys. For a key that you name individually, and for a Kubernetes object such as an Event,
-    /// `lease_dropped` is a note.
+    /// The key had an etcd lease, which cannot be restored, so the key would never expire. etcdr
+    /// skips it, unless you name it individually or pass `--skip-leased=false`.
     LeaseDropped,
     /// A rule could not be evaluated, for example because the object is encrypted by a KMS plugin
     /// or stored as CBOR. etcdr blocks such a PV or Job, and restores other objects with a warning.

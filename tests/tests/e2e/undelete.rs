@@ -1,6 +1,7 @@
 //! `etcdr undelete` restores deleted objects exactly, and changes nothing else. The tests with a
 //! real API server are in `tests/kube`.
 
+mod other_cluster;
 mod recovery_point;
 mod safety;
 mod stale_state;
@@ -301,7 +302,8 @@ fn receipt_of_partial_undelete_lists_results_and_undo_commands() {
     backup.use_cluster(&small);
     put(&small, "/changed", "two\nlines");
 
-    let args = ["undelete", "latest", "/", "--prefix", "--yes", "--replace"];
+    let args =
+        ["undelete", "latest", "/", "--prefix", "--yes", "--replace", "--allow-other-cluster"];
     let revision = small.revision();
     let output = backup
         .run(&args)

@@ -9,6 +9,7 @@ use etcdr_schemas::report::undelete::{
     ClusterRelation, ObjectVerdict, UndeleteTarget, Verdict, WriteResult,
 };
 
+use super::OTHER_CLUSTER_FLAG;
 use super::layout::Layout;
 
 /// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
@@ -94,11 +95,13 @@ pub(super) fn format_object_count(count: usize) -> String {
     format!("{count} object{}", if count == 1 { "" } else { "s" })
 }
 
-fn describe_target(UndeleteTarget { endpoint, cluster_id, relation }: &UndeleteTarget) -> String {
+fn describe_target(target: &UndeleteTarget) -> String {
+    let UndeleteTarget { endpoint, cluster_id, relation, unrelated } = target;
     let relation = match relation {
         ClusterRelation::Source => "the source of the backup",
         ClusterRelation::SameData => "the source of the backup, or a restore of it",
-        ClusterRelation::Other => "NOT the source of the backup",
+        ClusterRelation::Other if *unrelated => "NOT the source of the backup",
+        ClusterRelation::Other => "possibly NOT the source of the backup",
         _ => "cannot determine whether it is the source of the backup",
     };
     format!("Target: {endpoint}, etcd cluster {cluster_id} ({relation})")
@@ -205,8 +208,15 @@ fn render_next_step(report: &UndeleteReport) -> Option<String> {
     if report.back.is_some() || !report.objects.iter().any(|object| object.verdict.is_write()) {
         return report.receipt.as_ref().map(|path| format!("Receipt: {path}"));
     }
+    let is_unrelated = report.target.as_ref().is_some_and(|target| target.unrelated);
     Some(match &report.pinned_command {
+        Some(command) if is_unrelated => {
+            format!("Nothing was changed. To write into this other cluster, run:\n  {command}")
+        }
         Some(command) => format!("Nothing was changed. Run:\n  {command}"),
+        None if is_unrelated => {
+            format!("Nothing was changed. Add --yes {OTHER_CLUSTER_FLAG} to proceed.")
+        }
         None => "Nothing was changed. Add --yes to proceed.".to_owned(),
     })
 }

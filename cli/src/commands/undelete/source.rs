@@ -10,10 +10,11 @@ use etcdr_operations::resolve::{DATABASE, Keys, Reference};
 use etcdr_operations::undelete::{self, Objects};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
-use etcdr_schemas::{ExitCode, Subcommand, SuggestedCommand};
+use etcdr_schemas::ExitCode;
 
 use super::Args;
 use crate::commands::objects;
+use crate::commands::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -29,7 +30,7 @@ pub(super) struct ObjectsToRestore {
     /// The exit code if nothing else goes wrong.
     pub(super) exit_code: ExitCode,
     /// The user's command line with a fixed recovery point, so that a rerun selects the same data.
-    pub(super) repeatable_command: Option<SuggestedCommand>,
+    pub(super) repeatable_command: Option<CommandLine>,
 }
 
 /// Reads the objects that `args` selects from the named or automatically chosen recovery point.
@@ -50,22 +51,23 @@ pub(super) async fn read_objects_to_restore(
         is_backup_source_argument(word, args.objects.key_or_object_names(), has_external_snapshots)
     };
     let named_source = args.source.as_deref().filter(is_source);
-    let selector = match args.source.as_deref() {
-        Some(object) if named_source.is_none() => {
-            args.objects.with_leading_name(object).to_key_selector()?
-        }
-        _ => args.objects.to_key_selector()?,
+    let flags = match args.source.as_deref() {
+        Some(object) if named_source.is_none() => args.objects.with_leading_name(object),
+        _ => args.objects.clone(),
     };
+    let selector = flags.to_key_selector()?;
 
     let (name, has_warning) = match named_source {
         Some(name) => (name.to_owned(), false),
-        None => recovery_point_before_deletion(args, global, &selector, encryption, target).await?,
+        None => recovery_point_before_deletion(args, global, &selector, encryption, target)
+            .await
+            .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
     let (Keys { source, label, cluster_id, .. }, code) =
         objects::open_backup_keyspace(global, &name, args.moment).await?;
 
-    let (mut objects, search) =
-        undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await?;
+    let read = undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await;
+    let (mut objects, search) = read.map_err(|error| flags.explain_ambiguous_name(error.into()))?;
     name_cache::record_custom_resource_kinds(global, search.custom_kinds());
     if objects.all.is_empty() {
         return Err(objects::no_matching_keys_error(&name, &search).into());
@@ -73,9 +75,11 @@ pub(super) async fn read_objects_to_restore(
 
     objects.from = label;
     objects.identity.cluster_id = cluster_id;
-    let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let repeatable_command =
-        command_with_recovery_point(words.collect(), named_source, &objects.from);
+    let mut command = CommandLine::current();
+    if named_source.is_some() {
+        command = command.without_first_argument();
+    }
+    let repeatable_command = Some(command.with_first_argument(&objects.from));
     let exit_code = exit_code::with_warnings(code, has_warning);
     Ok(ObjectsToRestore { objects, exit_code, repeatable_command })
 }
@@ -141,25 +145,6 @@ async fn recovery_point_before_deletion(
     Ok((point.name, has_warning))
 }
 
-/// Rebuilds the command line `words` with `name` as its recovery point, replacing `named_source`.
-fn command_with_recovery_point(
-    mut words: Vec<String>,
-    named_source: Option<&str>,
-    name: &str,
-) -> Option<SuggestedCommand> {
-    let first_argument = words.iter().position(|word| word == "undelete")? + 1;
-    if let Some(named_source) = named_source {
-        // A flag's value may be the same word, so prefer one that does not follow a flag.
-        let positions =
-            || (first_argument..words.len()).filter(|index| words[*index] == named_source);
-        let position = positions().find(|index| !words[index - 1].starts_with('-'));
-        words.remove(position.or_else(|| positions().next())?);
-    }
-
-    words.insert(first_argument, name.to_owned());
-    Some(words.iter().fold(Subcommand::Rerun.command(), SuggestedCommand::value))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -190,22 +175,6 @@ mod tests {
                 is_backup_source_argument(&words[0], &words[1..], false),
                 expected,
                 "{line}"
-            );
-        }
-    }
-
-    #[test]
-    fn the_pinned_command_names_the_revision_first() {
-        let cases = [
-            ("-q undelete cm/a -n shop", None, "etcdr -q undelete @r7 cm/a -n shop"),
-            ("undelete -n now now $x", Some("now"), "etcdr undelete @r7 -n now '$x'"),
-            ("undelete --replace now cm", Some("now"), "etcdr undelete @r7 --replace cm"),
-        ];
-        for (line, named_source, expected) in cases {
-            let words = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(
-                command_with_recovery_point(words, named_source, "@r7").unwrap().to_string(),
-                expected
             );
         }
     }

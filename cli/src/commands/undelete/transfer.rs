@@ -189,7 +189,7 @@ impl ExportDestination {
         let exported = objects.all.iter().filter(|object| !object.is_omitted());
         let mut report = UndeleteReport {
             lost: group_by_kind(exported.map(|object| &*object.key)),
-            pinned_command: repeatable_command.map(|command| command.to_string()),
+            pinned_command: repeatable_command.map(|command| command.into_command().to_string()),
             ..Plan::default().preview(&objects)
         };
         if let Self::File { name, .. } = &self {

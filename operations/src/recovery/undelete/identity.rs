@@ -3,12 +3,16 @@
 //! The etcd cluster ID is weak evidence: a restore can change the ID, and two clusters with the
 //! same peer URLs have the same ID. The data is better evidence, because a restore preserves UIDs
 //! and revisions.
+//!
+//! A lack of shared records proves nothing: a cluster that was restored from an earlier backup may
+//! have none of the sampled ones. It still has the creation of the oldest key in its history.
 
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::PREFIXES;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::lineage::{Evidence, State};
+use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
@@ -123,7 +127,43 @@ impl SourceIdentity {
 
         let records = compare_with_cluster(&samples, client, live.revision).await;
         let relation = classify_cluster_relation(&backup, &live, records);
-        Ok(UndeleteTarget { endpoint: client.endpoint().to_owned(), cluster_id, relation })
+        let mut unrelated = false;
+        if relation == ClusterRelation::Other {
+            unrelated = records.relate(&backup, &live).evidence == Evidence::KubernetesUid
+                || lacks_oldest_key(&samples, records, client, live.revision).await;
+        }
+        let endpoint = client.endpoint().to_owned();
+        Ok(UndeleteTarget { endpoint, cluster_id, relation, unrelated })
+    }
+}
+
+/// Returns `true` if a cluster's history provably lacks the creation of the oldest sampled key. A
+/// failed request proves nothing.
+async fn lacks_oldest_key(
+    samples: &[KeySample],
+    records: RecordEvidence,
+    client: &Client,
+    live_revision: Revision,
+) -> bool {
+    let Some(oldest) = samples.iter().min_by_key(|sample| sample.created) else { return false };
+    let created = oldest.created;
+    if live_revision < created || records.conflict.is_some_and(|conflict| conflict <= created) {
+        return true;
+    }
+
+    let read_creation = async |revision| {
+        let key = oldest.key.clone().into();
+        let request = RangeRequest { key, revision, keys_only: true, ..Default::default() };
+        let record = client.range(request).await?.kvs.pop();
+        Ok(record.map(|record| Revision(record.create_revision)))
+    };
+    match read_creation(created.0).await {
+        Ok(live_created) => live_created != Some(created),
+        // After a compaction, a missing or younger key may merely have been deleted since.
+        Err(etcdr_node::Error::Revision { .. }) => {
+            matches!(read_creation(0).await, Ok(Some(live_created)) if live_created < created)
+        }
+        Err(_) => false,
     }
 }
 

@@ -77,7 +77,7 @@ impl LiveClusterState {
         let mut keys: BTreeSet<_> =
             with_values.flat_map(|candidate| related_keys(candidate, &live.kinds)).collect();
         let due_runs =
-            candidates.iter().filter_map(|candidate| DueRun::find(candidate, inputs.extended.now?));
+            candidates.iter().filter_map(|candidate| DueRun::find(candidate, inputs.now));
         keys.extend(due_runs.map(|run| run.job_key));
         for (resource, directory) in ADDRESS_DIRECTORIES {
             let holders = candidates.iter().filter(|candidate| candidate.is_resource(resource));
@@ -101,7 +101,7 @@ impl LiveClusterState {
             candidate.is_workload_or_custom() || !candidate.content.owners().is_empty()
         });
         if let Some((root, _)) = related_by_ownership.and_then(|candidate| candidate.parsed_key)
-            && !inputs.extended.assume_restarted
+            && !inputs.options.assume_restarted
         {
             let is_relevant = |key: &[u8]| keys.contains(key);
             live.controller_manager =

@@ -12,7 +12,7 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Ve
 use super::candidate::UndeleteCandidate;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
-use super::options::{Options, PreflightInputs};
+use super::options::PreflightInputs;
 use super::preflight::{self, CandidateDecision};
 use super::{Object, schedule};
 use crate::snapshots::get::EncryptionConfig;
@@ -58,20 +58,7 @@ pub struct Plan {
 
 impl Plan {
     /// Reads the related live objects, and gives each object a verdict. Nothing is written.
-    ///
-    /// # Errors
-    /// Fails if a request to etcd fails.
-    pub async fn preflight(
-        client: &Client,
-        objects: &[Object],
-        options: Options,
-        encryption: &EncryptionConfig,
-    ) -> Result<Self, Error> {
-        let inputs = PreflightInputs { options, ..PreflightInputs::default() };
-        Self::preflight_with(client, objects, inputs, encryption).await
-    }
-
-    pub(super) async fn preflight_with(
+    pub(super) async fn preflight(
         client: &Client,
         objects: &[Object],
         inputs: PreflightInputs,

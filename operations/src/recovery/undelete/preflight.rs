@@ -168,7 +168,7 @@ impl<'a> UndeletePreflight<'a> {
             let verdict = if warning { Verdict::Blocked } else { Verdict::Skipped };
             return (verdict, Some(Reason { code: ReasonCode::InternalKey, warning, text }));
         }
-        let leased = leases::skip_reason(candidate).filter(|_| self.inputs.extended.skip_leased);
+        let leased = leases::skip_reason(candidate, self.inputs.options);
         if let Some(reason) = self.skip_reason(candidate).or(leased) {
             return (Verdict::Skipped, Some(reason));
         }

@@ -58,7 +58,7 @@ impl Reversal {
         Ok(Ok(UndeleteReport {
             from: name,
             back: apply.then(|| reverted.count() as u64),
-            target: Some(UndeleteTarget { endpoint, ..target }),
+            target: Some(UndeleteTarget { endpoint, unrelated: false, ..target }),
             objects,
             // Skip the first command, which is the `undelete --undo` that is running.
             undo_commands: receipt.undo_commands.into_iter().skip(1).collect(),

@@ -187,6 +187,7 @@ fn cluster_that_restarted_empty_is_not_the_source() {
         put(&cluster, key, "9");
         let report = backup.run(&["undelete", "latest", "/b", "-o", "json"]).assert_code(3).json();
         assert_eq!(report["target"]["relation"], "other", "{key}");
+        assert_eq!(report["target"]["unrelated"], true, "{key}");
     }
 }
 

@@ -97,7 +97,7 @@ fn reassigned_pod_cidr_blocks_a_node_and_a_due_run_is_a_warning() {
 }
 
 #[test]
-fn leased_keys_are_reported_and_can_be_left_out() {
+fn leased_keys_are_left_out_unless_they_are_requested() {
     let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
     let lease = cluster.ctl_json(&["lease", "grant", "600"])["ID"].as_i64().unwrap();
@@ -111,20 +111,20 @@ fn leased_keys_are_reported_and_can_be_left_out() {
     let piped =
         run_to_exit(&mut backup.command(&["undelete", "--from", "-", "-o", "json"]), &export);
     let run = |flags: &[&str]| backup.run(&[&by_prefix[..], &["-o", "json"], flags].concat());
-    for preview in [run(&[]), piped] {
-        let report = preview.assert_code(3).json();
-        assert_eq!(outcome(&report, "/app/lock"), "create lease_dropped!");
+    for preview in [run(&[]), run(&["--skip-leased"]), piped] {
+        let report = preview.assert_ok().json();
+        assert_eq!(outcome(&report, "/app/lock"), "skipped lease_dropped");
         assert_eq!(outcome(&report, "/app/settings"), "create");
     }
     let named = backup.run_json(&["undelete", "latest", "/app/lock", "--skip-leased"]);
     assert_eq!(outcome(&named, "/app/lock"), "create lease_dropped");
 
-    let report = run(&["--skip-leased", "--yes"]).assert_ok().json();
+    let report = run(&["--yes"]).assert_ok().json();
     assert_eq!(outcome(&report, "/app/lock"), "skipped lease_dropped");
     assert_eq!(["/app/settings", "/app/lock"].map(|key| get_value(&cluster, key)), ["value", ""]);
 
-    let report = run(&["--yes"]).assert_code(3).json();
-    assert_eq!(outcome(&report, "/app/lock"), "create lease_dropped!");
+    let report = run(&["--skip-leased=false", "--yes"]).assert_ok().json();
+    assert_eq!(outcome(&report, "/app/lock"), "create lease_dropped");
     assert_eq!(get_value(&cluster, "/app/lock"), "holder");
 }
 

@@ -75,13 +75,13 @@ type Forest<'a> = BTreeMap<usize, TreeNode<'a>>;
 /// A tree is blocked as a whole, because the controller of a partly restored tree would replace the
 /// missing objects with blank ones.
 pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(usize, Reason)> {
-    if preflight.inputs.extended.assume_restarted {
+    if preflight.inputs.options.assume_restarted {
         return Vec::new();
     }
 
     let forest = build_forest(preflight);
     let controller_manager = &preflight.live.controller_manager;
-    let (blocked, latent) = reasons(controller_manager, preflight.inputs.extended.now);
+    let (blocked, latent) = reasons(controller_manager, preflight.inputs.now);
 
     let mut found = Vec::new();
     for tree in split_into_trees(&forest) {
@@ -107,14 +107,14 @@ pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(u
 }
 
 /// Returns the reason to block a tree, and the note for a latent risk.
-fn reasons(leader: &ControllerManager, now: Option<DateTime<Utc>>) -> (Reason, Reason) {
+fn reasons(leader: &ControllerManager, now: DateTime<Utc>) -> (Reason, Reason) {
     let host = shortened(leader.host.as_deref().unwrap_or("its host"));
     let restart = format!(
         "restart kube-controller-manager on {host} (with kubeadm: \
          `kill $(pidof kube-controller-manager)`)"
     );
     let seconds = leader.takeover_seconds();
-    let remedy = if now.is_some_and(|now| leader.is_awaiting_takeover(now)) {
+    let remedy = if leader.is_awaiting_takeover(now) {
         format!(
             "kube-controller-manager on {host} has stopped renewing its leader Lease. Do not \
              restart it again: a new leader takes over within {seconds} seconds. Then run this \
@@ -285,7 +285,7 @@ mod tests {
             cases.into_iter().chain([(900, 15, true, 30)])
         {
             let leader = ControllerManager { term: Some((at(0), duration)), ..Default::default() };
-            let text = format!("{:?}", reasons(&leader, Some(at(age))).0);
+            let text = format!("{:?}", reasons(&leader, at(age)).0);
             assert_eq!(text.contains("kill"), advises_restart, "{text}");
             assert!(text.contains(&format!(" {seconds} seconds")), "{text}");
         }

@@ -7,19 +7,25 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::recovery::undelete::live::dependency_uids;
-use crate::recovery::undelete::{ExtendedOptions, Object, Options, schedule};
+use crate::recovery::undelete::{Object, Options, schedule};
 use crate::snapshots::get::EncryptionConfig;
 
-const NO_FLAGS: PreflightInputs = inputs(Options { replace: false, force: false }, true);
-const REPLACE: PreflightInputs = inputs(Options { replace: true, force: false }, true);
-const FORCE: PreflightInputs = inputs(Options { replace: true, force: true }, true);
-const NOT_RESTARTED: PreflightInputs = inputs(Options { replace: true, force: true }, false);
+const DEFAULTS: Options = Options {
+    replace: false,
+    force: false,
+    restore_leased: false,
+    assume_restarted: false,
+    allow_other_cluster: false,
+};
+const NO_FLAGS: PreflightInputs = inputs(Options { assume_restarted: true, ..DEFAULTS });
+const REPLACE: PreflightInputs = inputs(Options { replace: true, ..NO_FLAGS.options });
+const FORCE: PreflightInputs = inputs(Options { force: true, ..REPLACE.options });
+const NOT_RESTARTED: PreflightInputs = inputs(Options { assume_restarted: false, ..FORCE.options });
 
 /// Returns the inputs of a preflight at 12:30 UTC on 1970-01-02, which is minute 2190 of the epoch.
-const fn inputs(options: Options, assume_restarted: bool) -> PreflightInputs {
-    let now = chrono::DateTime::from_timestamp(2190 * 60, 0);
-    let extended = ExtendedOptions { now, skip_leased: false, assume_restarted };
-    PreflightInputs { options, extended, newest_revision: None }
+const fn inputs(options: Options) -> PreflightInputs {
+    let now = chrono::DateTime::from_timestamp(2190 * 60, 0).unwrap();
+    PreflightInputs { options, now, newest_revision: None }
 }
 
 /// A builder for a Kubernetes object that is stored under `/registry/`.

@@ -39,8 +39,7 @@ fn check_cron_job(
     subject: CheckedObject<'_>,
     findings: &mut RuleFindings,
 ) {
-    let now = preflight.inputs.extended.now;
-    let due_run = now.and_then(|now| DueRun::find(&preflight.candidates[subject.index], now));
+    let due_run = DueRun::find(&preflight.candidates[subject.index], preflight.inputs.now);
     let Some(run) = due_run.filter(|run| preflight.live_content(&run.job_key).is_none()) else {
         let text = "it is not suspended, so it starts a Job whenever a run is due";
         return findings.note(ReasonCode::RunsAgain, text);
