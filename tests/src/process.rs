@@ -108,29 +108,22 @@ impl CommandOutput {
         )
     }
 
-    /// Asserts that a command with JSON output has refused to choose its data, and returns the
-    /// arguments of each `etcdr` command that it offers instead.
+    /// Returns the arguments of each command that an error in JSON suggests, without their quotes.
     ///
     /// # Panics
-    /// Panics unless the exit code is 21, and stderr ends with an error that offers a command.
+    /// Panics if the last line of stderr is not such an error.
     #[must_use]
     #[track_caller]
-    pub fn offered_commands(self) -> Vec<Vec<String>> {
-        let output = self.assert_code(21);
-        let last_line = output.stderr.lines().last().unwrap_or_default();
-        let error: serde_json::Value = serde_json::from_str(last_line).expect("an error report");
-
+    pub fn suggested_commands(&self) -> Vec<Vec<String>> {
+        let line = self.stderr.lines().last().unwrap_or_default();
+        let error: serde_json::Value = serde_json::from_str(line).expect("an error in JSON");
         let mut commands = Vec::new();
         for part in error["next_parts"].as_array().into_iter().flatten() {
-            let lists = [&part["command"]["subcommand"], &part["command"]["args"]];
-            let words = lists.into_iter().filter_map(serde_json::Value::as_array).flatten();
-            let words = words.filter_map(serde_json::Value::as_str);
-            let words: Vec<_> = words.map(|word| word.trim_matches('\'').to_owned()).collect();
-            if !words.is_empty() {
-                commands.push(words);
-            }
+            let Some(command) = part.get("command") else { continue };
+            let lists = ["subcommand", "args"].map(|field| command[field].as_array());
+            let words = lists.into_iter().flatten().flatten().filter_map(|word| word.as_str());
+            commands.push(words.map(|word| word.trim_matches('\'').to_owned()).collect());
         }
-        assert!(!commands.is_empty(), "{last_line}");
         commands
     }
 

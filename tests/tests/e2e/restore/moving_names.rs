@@ -35,11 +35,11 @@ fn written_value(backup: &BackupFixture, args: &[&str], target: &str) -> String 
 /// Asserts that a command writes nothing, and returns the values that its offered commands write.
 #[track_caller]
 fn offered_values(backup: &BackupFixture, args: &[&str], target: &str) -> Vec<String> {
-    let commands = backup.run(&[args, &["--output", "json"]].concat()).offered_commands();
+    let refusal = backup.run(&[args, &["--output", "json"]].concat()).assert_code(21);
     assert!(!Path::new(target).exists(), "{args:?}");
 
     let mut values = Vec::new();
-    for command in &commands {
+    for command in refusal.suggested_commands() {
         let args: Vec<_> = command.iter().map(String::as_str).collect();
         values.push(written_value(backup, &args, target));
     }
