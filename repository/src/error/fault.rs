@@ -668,8 +668,7 @@ const EXPIRED_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
 const NO_CREDENTIALS_FAULT: StoreFaultInfo = permanent_fault(
     "no storage credentials found",
     "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or the GOOGLE_* or AZURE_* equivalents), or \
-     set repository.credentials_file. etcdr does not read AWS_PROFILE or ~/.aws; to use \
-     credentials from there, export them with `aws configure export-credentials --format env`.",
+     set repository.credentials_file. etcdr does not read AWS_PROFILE or ~/.aws.",
 );
 const IDENTITY_REFUSED_FAULT: StoreFaultInfo = permanent_fault(
     "cannot get credentials from the identity service",

@@ -168,7 +168,7 @@ fn read_new_recipients(request: &Request, current: &Config) -> Result<Vec<String
 
 fn read_storage_files(request: &Request, current: &Config) -> Result<Credentials, Error> {
     let mut storage = match (&request.credentials, &current.repository.credentials_file) {
-        (Some(given), _) => Credentials::read(given, CREDENTIALS_PATH.as_ref())?,
+        (Some(given), _) => Credentials::read_new(given, CREDENTIALS_PATH.as_ref())?,
         (None, Some(it)) => {
             Credentials { files: Vec::new(), ..Credentials::read(it.as_ref(), it.as_ref())? }
         }

@@ -35,6 +35,17 @@ pub(super) const COPIED_FILES: [(&str, &str); 4] = [
     ("GOOGLE_SERVICE_ACCOUNT", "google-account.json"),
     ("GOOGLE_SERVICE_ACCOUNT_PATH", "google-account-path.json"),
 ];
+/// The variables that state when credentials expire, or that hold a token that always does.
+const TEMPORARY_VARIABLES: [&str; 6] = [
+    "AWS_CREDENTIAL_EXPIRATION",
+    "AWS_SESSION_EXPIRATION",
+    "AWS_SESSION_TOKEN",
+    "AWS_TOKEN",
+    "AZURE_STORAGE_TOKEN",
+    "GOOGLE_BEARER_TOKEN",
+];
+/// The variables for a shared access signature, whose `se` parameter is its expiry.
+const SAS_VARIABLES: [&str; 2] = ["AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_SAS_TOKEN"];
 const MAX_COPIED_BYTES: u64 = 1 << 20;
 
 /// Returns the network variables of the installed services, which a later run must use too.
@@ -75,16 +86,32 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
+    /// Like [`Self::read`], for a file that the operator has passed. Nothing renews the copy, so
+    /// credentials that expire are refused.
+    pub(super) fn read_new(source: &Path, destination: &Path) -> Result<Self, Error> {
+        let credentials = Self::read(source, destination)?;
+        for (name, value) in read_variables(source)? {
+            if is_temporary(&name, value.trim()) {
+                let reason = format!(
+                    "the credentials in {} expire ({name}), and nothing would renew them",
+                    source.display()
+                );
+                let next = "Pass --credentials with a key that does not expire. If this host has \
+                            a role or a managed identity, leave the keys out of that file.";
+                return Err(refusal(ExitCode::Usage, reason, next));
+            }
+        }
+        Ok(credentials)
+    }
+
     /// Plans a copy of `source` at `destination`, with copies of its keys and CAs beside it. If
     /// `destination` already equals `source`, the files that it names stay where they are.
     pub(super) fn read(source: &Path, destination: &Path) -> Result<Self, Error> {
         let mut content = read_secret(source)?;
         let is_installed = read_existing(destination)?.as_ref() == Some(&content);
-        let mut settings = Settings::default();
-        settings.config.repository.credentials_file = Some(source.display().to_string());
 
         let mut credentials = Self::default();
-        for (name, value) in settings.storage_variables()? {
+        for (name, value) in read_variables(source)? {
             let value = value.trim();
             let copy = COPIED_FILES.iter().find(|(variable, _)| *variable == name);
             // A variable of another storage backend can name a file that this host lacks.
@@ -107,6 +134,19 @@ impl Credentials {
         credentials.files.push(PlannedFile::new(destination, FileKind::Secret, content));
         Ok(credentials)
     }
+}
+
+fn read_variables(file: &Path) -> Result<BTreeMap<String, String>, Error> {
+    let mut settings = Settings::default();
+    settings.config.repository.credentials_file = Some(file.display().to_string());
+    settings.storage_variables()
+}
+
+fn is_temporary(name: &str, value: &str) -> bool {
+    if SAS_VARIABLES.contains(&name) {
+        return value.split(['?', '&']).any(|parameter| parameter.starts_with("se="));
+    }
+    TEMPORARY_VARIABLES.contains(&name) && !value.is_empty()
 }
 
 /// Reads a file that is to be copied to this host, which must not hold a decryption key.

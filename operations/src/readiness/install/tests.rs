@@ -241,3 +241,25 @@ fn keys_that_credentials_name_are_copied_and_tokens_stay_in_place() {
     }
     assert_eq!(replace_path("[/a, /a.b, /b/a]", "/a", "/c"), "[/c, /a.b, /b/a]");
 }
+
+#[test]
+fn new_credentials_that_expire_are_refused_and_installed_ones_are_kept() {
+    let root = tempfile::tempdir().unwrap();
+    let [source, destination] = ["source", "store.env"].map(|name| root.path().join(name));
+    for (text, is_refused) in [
+        ("AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=hunter2", false),
+        ("AWS_ACCESS_KEY_ID=a\nAWS_SESSION_TOKEN=", false),
+        ("export AWS_CREDENTIAL_EXPIRATION=2099-01-01T00:00:00+00:00", true),
+        ("[default]\naws_session_token = hunter2", true),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE=/run/token", false),
+        ("AZURE_STORAGE_SAS_TOKEN=?se=2099-01-01&sig=hunter2", true),
+        ("AZURE_STORAGE_SAS_TOKEN=si=policy&ses=scope&sig=hunter2", false),
+        ("GOOGLE_BEARER_TOKEN=hunter2", true),
+    ] {
+        fs::write(&source, text).unwrap();
+        let error = Credentials::read_new(&source, &destination).err();
+        assert_eq!(error.is_some(), is_refused, "{text}");
+        assert!(!format!("{error:?}").contains("hunter2"), "{text}");
+        assert!(Credentials::read(&source, &source).is_ok(), "{text}");
+    }
+}

@@ -209,8 +209,8 @@ impl<'a> CredentialsParser<'a> {
         let name = name.to_ascii_uppercase();
         if in_profile && UNSUPPORTED_AWS_PROFILE_KEYS.contains(&name.as_str()) {
             return Err(self.error(format!(
-                "{name} is not supported; run `aws configure export-credentials --format env` to \
-                 get the resulting credentials"
+                "{name} is not supported; use an access key, or the role of this host or service \
+                 account"
             )));
         }
 

@@ -210,7 +210,7 @@ fn select_sources(task: Task, request: &Request) -> Vec<Source> {
 
 fn read_source(Source { name, path, .. }: &Source, copy: &Path) -> Result<Vec<PlannedFile>, Error> {
     let content = match *name {
-        CREDENTIALS => return Ok(Credentials::read(path, copy)?.files),
+        CREDENTIALS => return Ok(Credentials::read_new(path, copy)?.files),
         "drill.key" if !path.exists() => {
             let next = "Add it to your keys with `etcdr keygen --dir DIR --drill-key`.";
             return Err(refusal(ExitCode::Key, format!("{} is missing", path.display()), next));
