@@ -16,9 +16,9 @@ data:
     cluster: orders
     repository:
       url: s3://backups/etcd
-      # Replace with your public key from `etcdr keygen`. This list overrides the repository's own.
+      # Replace with the public key that you passed to `etcdr init`. Saves fail until you do.
       recipients:
-        - age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
+        - age1-replace-with-your-recipient
     retention:
       keep_hourly: 48
       keep_daily: 14

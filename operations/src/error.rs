@@ -16,6 +16,7 @@ use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
 
 use self::recover::RecoverError;
+use self::restore::RestoreRefusal;
 use crate::archive::MomentName;
 use crate::backup::ancestor::LivingAncestor;
 use crate::readiness::install::InstallError;
@@ -25,6 +26,7 @@ use crate::support::wait::POD_START_STOP_TIMEOUT;
 
 mod diagnosis;
 pub(crate) mod recover;
+pub(crate) mod restore;
 
 pub use diagnosis::OperationKind;
 
@@ -125,6 +127,18 @@ pub enum Error {
         /// The size of the snapshot in bytes, or `u64::MAX` if it is unknown.
         total: u64,
     },
+    /// The configured recipients share none with the repository, and no snapshot has used them.
+    #[error(
+        "refusing to encrypt to {}: no key of the repository could decrypt the backups, because \
+         its recipients are {}",
+        configured.join(", "), listed.join(", ")
+    )]
+    UnlistedRecipients {
+        /// The recipients from the configuration or the command line.
+        configured: Vec<String>,
+        /// The recipients in `etcdr.json`.
+        listed: Vec<String>,
+    },
     /// No etcd endpoint was specified.
     #[error("no etcd endpoint specified")]
     NoEndpoint,
@@ -161,6 +175,11 @@ pub enum Error {
         /// The limit, in bytes.
         most: usize,
     },
+
+    // Restoring.
+    /// The result of a restore would be harmful.
+    #[error("refusing to restore: {0}")]
+    Restore(RestoreRefusal),
 
     // Exporting.
     /// The output file already exists.

@@ -103,7 +103,9 @@ pub use platform::LocalControlPlane;
 pub use platform::kubeadm::host as kubeadm;
 pub use platform::systemd::units as systemd;
 pub use readiness::{doctor, drill, install};
-pub use recovery::{maintenance, member, reclaim, recover, restore, salvage, undelete};
+pub use recovery::{
+    maintenance, member, old_cluster, reclaim, recover, restore, salvage, undelete,
+};
 pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
 pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
 pub use support::{schedule, stop, this_host, webhook};

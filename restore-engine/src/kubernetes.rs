@@ -25,7 +25,9 @@ mod value;
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
 pub use compare::{PLAIN_KEYS, compare};
 pub use key_rules::{PREFIXES, is_internal};
-pub(crate) use key_rules::{api_server_lease_prefixes, is_api_server_lease_key};
+pub(crate) use key_rules::{
+    api_server_lease_prefixes, is_api_server_lease_key, is_api_server_record,
+};
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use manifest::to_manifest;
 pub use metadata::Metadata;

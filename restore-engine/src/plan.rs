@@ -143,6 +143,12 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns the metadata of the source.
+    #[must_use]
+    pub const fn source(&self) -> &RestoreSource {
+        &self.source
+    }
+
     /// Gives the restored files and their data directory to this user and group.
     pub const fn set_owner(&mut self, uid: u32, gid: u32) {
         self.owner = Some(FileOwner { uid, gid });

@@ -16,12 +16,14 @@ use scanner::ImageFactsSink;
 
 mod contents;
 pub(crate) mod intake;
+mod kubernetes;
 pub(crate) mod leaves;
 mod pages;
 mod records;
 mod scanner;
 
 pub use intake::{ExpectedChecksum, FileFormat, HashVerifier};
+pub use kubernetes::has_kubernetes_data;
 pub use scanner::{ScannedSnapshot, SnapshotScanner};
 
 // The source of a restore.

@@ -280,7 +280,8 @@ pub struct RepositoryConfig {
     /// When etcdr saves a snapshot, it takes the recipients from the first of these sources that is
     /// available:
     ///
-    /// - The `--recipient` flag or the `repository.recipients` setting.
+    /// - The `--recipient` flag or the `repository.recipients` setting. If they share no recipient
+    ///   with the repository or an earlier snapshot, the save fails with exit code 12.
     ///
     /// - The repository's `etcdr.json`, if it is signed with a trusted key. etcdr skips this source
     ///   if the host has already recorded a newer recipient list, or if the repository ID has

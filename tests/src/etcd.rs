@@ -163,7 +163,8 @@ impl Cluster {
         cluster
     }
 
-    fn spawn_member(&mut self, index: usize) {
+    /// Starts a member without waiting for the cluster to become ready.
+    pub fn spawn_member(&mut self, index: usize) {
         crate::clock::leave_second_of_last_save();
 
         let member = &self.members[index];

@@ -262,7 +262,7 @@ impl Args {
             });
         }
 
-        let trusted = trust::recipients(target, to, context::now()).await?;
+        let trusted = trust::assess_recipients(target, to, context::now()).await?.record()?;
         let (mut report, failure) = request.run(trusted.recipients.as_ref(), &context::now).await?;
         report.add_notices(trusted.notices_at(NoticeLevel::Warning));
         report.add_notices(

@@ -73,7 +73,7 @@ impl Command {
 async fn list_recipients(global: &Global) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let now = context::now();
-    let chosen = trust::recipients(&global.settings, &repository, now).await?;
+    let chosen = trust::assess_recipients(&global.settings, &repository, now).await?.record()?;
     let current =
         chosen.recipients.map(|recipients| recipients.texts().to_vec()).unwrap_or_default();
 

@@ -138,7 +138,7 @@ async fn print_repository_state(
 ) -> Result<ExitCode> {
     let settings = &global.settings;
     let assessment = trust::assess_recipients(settings, repository, now).await?;
-    let chosen = trust::preview_recipients(settings, repository, now).await?;
+    let chosen = assessment.preview()?;
     let listing = repository.list(&global.cluster).await?;
     let missing =
         Memory::from_settings(settings).missing(repository, &global.cluster, &listing, now).await?;

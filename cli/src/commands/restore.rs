@@ -3,6 +3,7 @@
 mod command;
 mod content;
 pub(super) mod etcdutl_compat;
+mod refusal;
 mod render;
 mod replay;
 mod targets;
@@ -19,7 +20,7 @@ use etcdr_operations::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
-use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, Revision, TargetVersion};
+use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, TargetVersion};
 use tokio::time::Instant;
 
 use super::comparison;
@@ -203,6 +204,15 @@ pub(super) struct Args {
     #[arg(long)]
     replace: bool,
 
+    /// Restore even if the old cluster is still serving, or the target contains a data directory
+    ///
+    /// If a restored member takes the peer address of an old member, etcdr first asks the other old
+    /// members for three seconds, with the configured or saved certificates. If one still serves
+    /// the old cluster, the restore would create a second cluster, so it exits with code 21. A dry
+    /// run only reports that. If no member can be asked, the restore proceeds.
+    #[arg(long)]
+    force: bool,
+
     /// Give the restored files and their directory to this user and group [default: the owner of
     /// the old files]
     #[arg(long, value_name = "UID:GID", value_parser = parse_owner)]
@@ -241,6 +251,10 @@ pub(super) struct Args {
     /// with code 0, even if it has warnings or was already carried out.
     #[arg(skip)]
     like_etcdutl: bool,
+
+    /// Whether the source alone determines the bump, instead of `bump_revision`.
+    #[arg(skip)]
+    has_fixed_bump: bool,
 }
 
 /// The engine checks a stream of bytes, and does not know the file that it comes from.
@@ -309,6 +323,9 @@ impl Args {
                 )
                 .await;
             let Err(failure) = result else { return result };
+            if refusal::is_refusal(&failure) {
+                return Err(failure);
+            }
 
             if let Reference::Name(failed) = reference {
                 source.name = failed;
@@ -337,7 +354,8 @@ impl Args {
         let name = pinned_source_name(&opened.source().label, built.as_ref());
         let command = command::restore_command_for_other_host(self.file.as_deref(), &name, global)?
             + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?
-            + &self.owner.map(|(uid, gid)| format!(" --owner {uid}:{gid}")).unwrap_or_default();
+            + &self.owner.map(|(uid, gid)| format!(" --owner {uid}:{gid}")).unwrap_or_default()
+            + if self.force { " --force" } else { "" };
         let members = self.targets.resolve_membership(&opened.source().members, self.replace)?;
         opened.add_notices(members.inferred_values_notice.clone());
 
@@ -349,14 +367,18 @@ impl Args {
             highest_replaced,
         );
         opened.add_notices(low_revision_warning);
-        opened.add_notices(restore::nested_data_warnings(&members.targets));
 
-        let options = self.build_restore_options(
-            command,
-            self.revision_history_to_keep(built.is_some()),
-            members,
-            highest_replaced,
-        )?;
+        let mut bump = self.bump_revision;
+        if self.has_fixed_bump {
+            bump = opened.fixed_bump().await?;
+        } else if !self.like_etcdutl
+            && let Bump::Auto { highest_seen, .. } = &mut bump
+        {
+            *highest_seen = highest_replaced.max(restore::highest_in_receipts(&members.targets));
+        }
+
+        let history = self.revision_history_to_keep(built.is_some());
+        let options = self.build_restore_options(command, history, members, bump)?;
         let mut planned = opened.plan(options)?;
         if let Some((uid, gid)) = self.owner {
             planned.plan_mut().set_owner(uid, gid);
@@ -381,7 +403,7 @@ impl Args {
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
         let earlier_notices = [repository_notices, fallback_notices].concat();
-        let (planned, built) = self.plan_restore(global, reference, earlier_notices).await?;
+        let (mut planned, built) = self.plan_restore(global, reference, earlier_notices).await?;
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
@@ -398,6 +420,9 @@ impl Args {
             output::print(global.output, planned.into_report(), render_text)?;
             return Ok(ExitCode::Done);
         }
+
+        let notices = refusal::check(self, &planned, global).await?;
+        planned.plan_mut().report.add_notices(notices);
 
         if self.dry_run {
             let preflight = planned.preflight();
@@ -528,12 +553,8 @@ impl Args {
         command: String,
         history: History,
         RestoreMembership { cluster, targets, .. }: RestoreMembership,
-        highest_replaced: Option<Revision>,
+        bump: Bump,
     ) -> Result<RestoreOptions> {
-        let mut bump = self.bump_revision;
-        if let Bump::Auto { highest_seen, .. } = &mut bump {
-            *highest_seen = highest_replaced;
-        }
         Ok(RestoreOptions {
             target_version: self.target_version,
             bump,

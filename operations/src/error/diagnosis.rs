@@ -9,7 +9,9 @@ use etcdr_schemas::ExitCode::{
 };
 use etcdr_schemas::message::quote;
 use etcdr_schemas::report::{FileState, Severity};
-use etcdr_schemas::{Diagnose, Diagnosis, Message, Revision, Subcommand, message};
+use etcdr_schemas::{
+    Diagnose, Diagnosis, Message, Revision, Subcommand, SuggestedCommand, message,
+};
 
 use super::Error;
 use crate::archive::MomentName;
@@ -178,6 +180,17 @@ impl Diagnose for Error {
                 "Set capture.spool to buffer the snapshot on local disk. Alternatively, increase \
                  capture.rate_limit or capture.max_hold, or use a faster storage backend.",
             ),
+            Self::UnlistedRecipients { configured, .. } => permanent_diagnosis(
+                Key,
+                SNAPSHOT_NOT_SAVED,
+                message![
+                    "Set repository.recipients or --recipient to your own public key. If you have \
+                     the decryption key of the configured one, add that recipient with ",
+                    configured.iter().fold(Subcommand::KeyAdd.command(), SuggestedCommand::value),
+                    "."
+                ],
+            ),
+            Self::Restore(refusal) => refusal.diagnosis(),
             Self::NoEndpoint => permanent_diagnosis(
                 Usage,
                 SNAPSHOT_NOT_SAVED,

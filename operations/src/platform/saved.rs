@@ -1,15 +1,18 @@
 //! The host files of a snapshot, and the lookup of a path among them.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{FileContent, HostFile};
+use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::manifest::Member;
 
 use super::SavedFiles;
 use super::pki::is_authority;
 use super::server_token::{Token, is_k3s_or_rke2_token};
+use crate::Error;
 
 /// The files that describe a host.
 pub(crate) enum HostView<'a> {
@@ -92,6 +95,25 @@ pub(crate) fn find_saved_tls_files(
 ) -> Option<[HostFile; 3]> {
     let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
     Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
+}
+
+/// Writes the result of [`find_saved_tls_files`] to temporary files, and makes `connect` use them.
+/// The files exist until the returned handles are dropped.
+pub(crate) fn use_saved_tls_files(
+    connect: &mut ConnectOptions,
+    files: &[HostFile; 3],
+    new_file: &dyn Fn() -> Result<OutFile, Error>,
+) -> Result<Vec<OutFile>, Error> {
+    let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
+    let mut handles = Vec::new();
+    for (path, file) in paths.into_iter().zip(files) {
+        let mut handle = new_file()?;
+        handle.write_all(regular_file_content(file).unwrap_or_default())?;
+        handle.flush()?;
+        *path = Some(handle.current_path());
+        handles.push(handle);
+    }
+    Ok(handles)
 }
 
 #[cfg(test)]

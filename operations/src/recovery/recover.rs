@@ -59,6 +59,7 @@ pub use host::static_pods::receipt;
 pub(crate) use probe::addresses::{Overlap, PeerAddresses};
 pub use probe::backups::skip_unresponsive_primary;
 pub(crate) use probe::facts::was_restored_after_revision;
+pub(crate) use probe::members::{MemberState, MemberStatus, query_member_state};
 pub use request::{Action, JoinOptions, LeaseChoice, Mode};
 pub use verdict::{Situation, Verdict};
 

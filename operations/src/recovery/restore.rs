@@ -10,19 +10,21 @@
 //! in a repository or a file, and keeps the engine's blocking work off the async threads.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::HighestRevision;
-use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
+use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{self, Bump, Plan, RestoreOptions, RestoreRequest, Target};
 use etcdr_restore_engine::restore as engine;
 use etcdr_restore_engine::restore::{SourceBytes, TargetNotices};
-use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
+use etcdr_restore_engine::stream::{
+    ExpectedChecksum, HashVerifier, RestoreSource, has_kubernetes_data,
+};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
@@ -37,6 +39,7 @@ pub use crate::Error;
 use crate::archive::accounts::stale_accounts_warning;
 use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
 use crate::backup::capture::v2_store::v2_keys_warning;
+pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
 use crate::setup::trust::memory::Memory;
 pub use crate::snapshots::resolve::BuildOptions;
 use crate::snapshots::resolve::{StoredSnapshot, base_snapshot_warnings};
@@ -47,9 +50,9 @@ use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use export::export_with_bumped_revision;
 pub use file::{open_fetched, open_file, open_file_with};
-pub use nested::nested_data_warnings;
+pub use nested::check_no_nested_data;
 pub use replay::open_with_replay;
-pub use revision::low_revision_warning;
+pub use revision::{check_fixed_bump, highest_in_receipts, low_revision_warning};
 pub use source::{Fallback, Restorable, open, open_source};
 
 mod export;
@@ -79,6 +82,8 @@ pub struct OpenedSource {
     /// The version of a local source when it was opened.
     stamp: Option<FileStamp>,
     written_records: Option<Arc<engine::WrittenRecords>>,
+    /// The path of a local source and the keys that decrypt it, for reading it again.
+    local_file: Option<(PathBuf, Identities)>,
 }
 
 /// A restore that has been planned and is ready to run.
@@ -337,6 +342,7 @@ impl OpenedSource {
             temporary_file: None,
             stamp: None,
             written_records: None,
+            local_file: None,
         }
     }
 
@@ -344,6 +350,20 @@ impl OpenedSource {
     #[must_use]
     pub const fn source(&self) -> &RestoreSource {
         &self.source
+    }
+
+    /// Returns the bump for a restore of a local file that each member's host runs separately.
+    ///
+    /// All hosts must choose the same bump, so it depends only on the file. Kubernetes needs one,
+    /// because its clients resume their watches.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub async fn fixed_bump(&self) -> Result<Bump, Error> {
+        let Some((path, identities)) = &self.local_file else { return Ok(Bump::None) };
+        let chunks = unpack::open_with(path, identities)?;
+        let is_kubernetes = spawn_blocking(move || has_kubernetes_data(chunks)).await??;
+        Ok(if is_kubernetes { Bump::AUTO } else { Bump::None })
     }
 
     /// Returns the database file, if it was written for this restore.
@@ -390,6 +410,7 @@ impl OpenedSource {
             temporary_file,
             stamp,
             written_records,
+            local_file: _,
         } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
@@ -424,6 +445,11 @@ impl PlannedRestore {
     #[must_use]
     pub const fn report(&self) -> &RestorePlan {
         &self.plan.report
+    }
+
+    /// Returns the metadata of the source.
+    pub(crate) const fn source(&self) -> &RestoreSource {
+        self.plan.source()
     }
 
     /// Returns the plan, so that its owner and its receipt can be set.

@@ -25,6 +25,7 @@ mod holds;
 pub mod memory;
 pub mod recipients;
 mod removed;
+mod unlisted;
 
 pub use endorsement::{check_before_signing, record_former_id};
 
@@ -52,16 +53,16 @@ etcdr_schemas::has_notices!(RecipientChoice { warning: Warning, note: Note });
 ///
 /// # Errors
 /// Fails if a recipient is invalid. Returns [`etcdr_repository::Error::UntrustedRecipients`] if
-/// there is no trustworthy recipient list.
+/// there is no trustworthy recipient list, and [`Error::UnlistedRecipients`] if the configured
+/// recipients are new and share none with the repository.
 pub async fn recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<RecipientChoice, Error> {
     let assessment = assess_recipients(settings, repository, now).await?;
-    let write_result = assessment.write_pinned_recipients();
-    assessment.seen.store();
-    assessment.into_choice(Some(write_result))
+    assessment.check_configured_recipients(settings, repository).await?;
+    assessment.record()
 }
 
 /// Returns the recipients from the configuration or the local state, without accessing the
@@ -95,7 +96,9 @@ pub async fn preview_recipients(
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<RecipientChoice, Error> {
-    assess_recipients(settings, repository, now).await?.into_choice(None)
+    let assessment = assess_recipients(settings, repository, now).await?;
+    assessment.check_configured_recipients(settings, repository).await?;
+    assessment.preview()
 }
 
 /// The evidence about a repository's recipients, and the decision based on it.
@@ -121,7 +124,7 @@ pub struct RecipientAssessment {
 /// anything.
 ///
 /// # Errors
-/// Returns the same errors as [`recipients()`].
+/// Fails if a recipient is invalid, or if there is no trustworthy recipient list.
 pub async fn assess_recipients(
     settings: &Settings,
     repository: &Repository,
@@ -266,6 +269,42 @@ fn listed_recipients(repository: &Repository) -> ListedRecipients {
 }
 
 impl RecipientAssessment {
+    /// Returns the chosen recipients, and records them in the local state. A command that saves new
+    /// data uses [`recipients()`] instead.
+    ///
+    /// # Errors
+    /// Fails if a recipient is invalid.
+    pub fn record(&self) -> Result<RecipientChoice, Error> {
+        let write_result = self.write_pinned_recipients();
+        self.seen.store();
+        self.to_choice(Some(&write_result))
+    }
+
+    /// Returns the chosen recipients, without recording them.
+    ///
+    /// # Errors
+    /// Fails if a recipient is invalid.
+    pub fn preview(&self) -> Result<RecipientChoice, Error> {
+        self.to_choice(None)
+    }
+
+    /// Checks that the repository knows one of the configured recipients. One that this host has
+    /// seen in an earlier list only causes a warning.
+    async fn check_configured_recipients(
+        &self,
+        settings: &Settings,
+        repository: &Repository,
+    ) -> Result<(), Error> {
+        let Some(configured) = &self.configured_recipients else { return Ok(()) };
+        if self.seen.warning().is_some() {
+            return Ok(());
+        }
+        let cluster = &settings.config.cluster;
+        let check =
+            unlisted::check(repository, cluster, configured.texts(), &self.listed.recipients);
+        Box::pin(check).await
+    }
+
     /// Writes the decision's pin to the local state, if there is a new pin and a state directory.
     fn write_pinned_recipients(&self) -> io::Result<()> {
         let (Some(folder), Some(pin)) = (&self.state_folder, &self.decision.pin) else {
@@ -276,8 +315,8 @@ impl RecipientAssessment {
 
     /// Converts the decision to recipients and notices. `write_result` is the result of
     /// [`Self::write_pinned_recipients`], or `None` if no write was attempted.
-    fn into_choice(self, write_result: Option<io::Result<()>>) -> Result<RecipientChoice, Error> {
-        let Self { listed, decision, configured_recipients: configured, .. } = &self;
+    fn to_choice(&self, write_result: Option<&io::Result<()>>) -> Result<RecipientChoice, Error> {
+        let Self { listed, decision, configured_recipients: configured, .. } = self;
         let is_unencrypted =
             decision.recipients == listed.recipients && listed.recipients.is_empty();
         let recipients = match (configured, decision.recipients.as_slice()) {
@@ -286,7 +325,7 @@ impl RecipientAssessment {
             (None, list) => Some(Recipients::parse(list)?),
         };
 
-        let note = self.local_state_note(write_result.as_ref(), is_unencrypted);
+        let note = self.local_state_note(write_result, is_unencrypted);
         let warning = decision.change.as_ref().map(|change| self.change_warning(change));
         let warning =
             warning.or_else(|| self.first_use_warning.clone()).or_else(|| self.seen.warning());

@@ -41,6 +41,15 @@ pub(crate) struct RestoreKeyRule {
 /// count.
 pub(crate) const COMPACT_REV_KEY: &str = "compact_rev_key";
 
+/// Returns `true` if only an API server writes such a record, under any `--etcd-prefix`. A prefix
+/// proves nothing, because service registries use `/registry/` too.
+pub(crate) fn is_api_server_record(key: &[u8], value: &[u8]) -> bool {
+    value.starts_with(b"k8s\0")
+        || value.starts_with(b"k8s:enc:")
+        || key.ends_with(b"/namespaces/kube-system")
+        || key == COMPACT_REV_KEY.as_bytes()
+}
+
 const CUSTOM_RESOURCES: &str = "staging/src/k8s.io/apiextensions-apiserver/pkg/apiserver";
 
 const fn key_rule(

@@ -27,6 +27,8 @@ pub struct OldMember {
     pub revision: Revision,
     /// The member's name and URLs, or `None` if they cannot be read.
     pub member: Option<FormerMember>,
+    /// All members that the database lists.
+    pub members: Vec<FormerMember>,
     /// The member's cluster ID, or `None` if the WAL cannot be read.
     pub cluster_id: Option<ClusterId>,
 }
@@ -46,7 +48,7 @@ pub fn old_member(data_dir: &Path, wal_dir: Option<&Path>) -> Option<OldMember> 
         let record = db.get(&bucket, id.to_string().as_bytes()).ok()??;
         serde_json::from_slice(&record).ok()
     });
-    Some(OldMember { revision, member, cluster_id })
+    Some(OldMember { revision, member, members: facts::read_former_members(&db), cluster_id })
 }
 
 /// Returns `true` if a database is readable but has no bucket for keys, like those that

@@ -346,6 +346,8 @@ notice_kinds! {
     RestoreNospaceAlarm = "restore.nospace_alarm", Warning;
     /// The source could not be compared with the newest state.
     RestoreNotCompared = "restore.not_compared", Note;
+    /// The old cluster may still be serving: a member cannot be asked, or this is a dry run.
+    RestoreOldCluster = "restore.old_cluster", Note;
     /// The old WAL is in another directory, and etcd could replay it.
     RestoreOldWalElsewhere = "restore.old_wal_elsewhere", Warning;
     /// The old WAL was not found, and etcd could replay it.

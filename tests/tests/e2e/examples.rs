@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::process::command;
 use serde_json::Value;
+
+const RECIPIENT_PLACEHOLDER: &str = "age1-replace-with-your-recipient";
 
 fn example_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name)
@@ -53,7 +55,26 @@ fn configurations_are_valid() {
     ] {
         let documents = yaml_documents(name);
         let config = documents.iter().find_map(|document| document["data"]["etcdr.yaml"].as_str());
-        assert_valid_config(&backup, config.expect("a ConfigMap with etcdr.yaml"));
+        let config = config.expect("a ConfigMap with etcdr.yaml");
+        assert_valid_config(&backup, &config.replace(RECIPIENT_PLACEHOLDER, &backup.recipient()));
+    }
+}
+
+/// Backups that are encrypted to a forgotten placeholder could never be restored.
+#[test]
+fn no_placeholder_is_a_valid_recipient() {
+    let mut placeholders = Vec::new();
+    for directory in [".", "../docs", "../charts"].map(example_path) {
+        for file in files_under(&directory) {
+            let text = std::fs::read_to_string(directory.join(file)).unwrap_or_default();
+            let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+            placeholders.extend(words.filter(|word| word.starts_with("age1")).map(str::to_owned));
+        }
+    }
+
+    assert!(placeholders.iter().any(|word| word == RECIPIENT_PLACEHOLDER));
+    for word in placeholders {
+        assert!(etcdr_repository::Recipients::parse(&[&word]).is_err(), "{word}");
     }
 }
 

@@ -5,6 +5,7 @@ mod from_files;
 mod malformed_snapshots;
 mod preflight;
 mod rebuild;
+mod refusals;
 mod round_trip;
 mod suspect_snapshots;
 mod untested_versions;

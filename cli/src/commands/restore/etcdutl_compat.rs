@@ -22,16 +22,20 @@ use crate::resolve::MomentFlags;
 
 /// Restore a snapshot file, like `etcdutl snapshot restore`
 ///
-/// Has the same flags and defaults as etcdutl, so that separate runs produce the members of one
-/// cluster. Restore all members with etcdr, because a member restored with etcdutl does not belong
-/// to the same cluster.
+/// Has the same flags as etcdutl, and separate runs produce the members of one cluster. Restore all
+/// members with etcdr, because a member restored with etcdutl does not belong to the same cluster.
 ///
-/// `etcdr restore --file FILE` performs the same restore, but it also bumps the revision, generates
-/// a new cluster token, and can restore all members at once.
+/// Unlike etcdutl, it bumps the revision of Kubernetes data by 1,000,000,000 and marks the earlier
+/// revisions as compacted, because resumed watches would otherwise miss writes. If the receipt of
+/// an earlier restore into the directory has a higher revision than the file, that bump may be too
+/// small. The command then exits with code 21, and prints the `etcdr restore` command to use.
 ///
-/// With etcdutl's defaults, the cluster token is `etcd-cluster` and the revision is not bumped. If
-/// you run `restore FILE` a second time, it detects that the restore is already complete and exits
-/// successfully.
+/// `etcdr restore --file FILE` performs the same restore, but it bumps the revision of any data,
+/// generates a new cluster token, checks that the old cluster is stopped, and can restore all
+/// members at once.
+///
+/// If you run `snapshot restore FILE` a second time, it detects that the restore is already
+/// complete and exits successfully.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot restore backup.db --data-dir /var/lib/etcd --name a \\
@@ -69,9 +73,10 @@ pub(in crate::commands) struct Args {
     #[arg(long)]
     skip_hash_check: bool,
 
-    /// Bump the revision by N, so that clients never see it go backward
-    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_revision_bump)]
-    bump_revision: Bump,
+    /// Bump the revision by N, so that clients never see it go backward [default: 1000000000 with
+    /// --mark-compacted for Kubernetes data, otherwise 0]
+    #[arg(long, value_name = "N", value_parser = parse_revision_bump)]
+    bump_revision: Option<Bump>,
 
     /// Mark all revisions before the bumped one as compacted
     #[arg(long)]
@@ -134,11 +139,13 @@ impl From<Args> for RestoreArgs {
             content: ContentFlags::default(),
             replay: ReplayFlags::NO_REPLAY,
             skip_hash_check: args.skip_hash_check,
-            bump_revision: args.bump_revision,
+            bump_revision: args.bump_revision.unwrap_or(Bump::None),
+            has_fixed_bump: args.bump_revision.is_none(),
             mark_compacted: args.mark_compacted,
             target_version: None,
             dry_run: false,
             replace: false,
+            force: false,
             owner: None,
             fallback: false,
             moment: MomentFlags::default(),

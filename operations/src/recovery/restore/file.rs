@@ -67,6 +67,7 @@ async fn open_labeled_file(
     let chunks: SnapshotChunks = Box::new(unpack::open_with(&path, &identities)?);
     Ok(OpenedSource {
         stamp: Some(stamp),
+        local_file: Some((path, identities)),
         ..OpenedSource::new(source, SourceBytes::Chunks(chunks))
     })
 }

@@ -1,12 +1,11 @@
-//! Notices a restore into the directory above etcd's data directory, such as a container's volume.
+//! Detects a restore into the directory above etcd's data directory, such as a container's volume.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use etcdr_restore_engine::plan::Target;
-use etcdr_schemas::message::quote;
-use etcdr_schemas::{Message, Notice, NoticeKind, message};
+use etcdr_schemas::report::RestorePlan;
 
+use crate::error::restore::RestoreRefusal;
 use crate::snapshots::resolve::DATABASE;
 
 /// The names that images and packages give a data directory. etcd's own default is `NAME.etcd`.
@@ -14,23 +13,20 @@ use crate::snapshots::resolve::DATABASE;
 const DATA_DIR_NAMES: [&str; 3] = ["data", "default", "etcd"];
 const MAX_ENTRIES: usize = 1000;
 
-/// Returns a warning for each target that has no member, but contains a data directory.
-#[must_use]
-pub fn nested_data_warnings(targets: &[Target]) -> Vec<Notice> {
-    let warn = |Target { data_dir, .. }: &Target| {
-        let nested = find_nested_data_dir(data_dir)?;
-        Some(NoticeKind::RestoreNestedData.with(message![
-            format!(
-                "{} is not an etcd data directory, but {} is. If etcd uses that one, it keeps \
-                 serving its old data. To replace that data, pass ",
-                data_dir.display(),
-                nested.display()
-            ),
-            Message::code(format!("--data-dir {}", quote(&nested.to_string_lossy()))),
-            "."
-        ]))
-    };
-    targets.iter().filter_map(warn).collect()
+/// Checks that no target without a member contains a data directory. etcd would keep serving the
+/// old data from there.
+///
+/// # Errors
+/// Returns [`RestoreRefusal::NestedData`] for the first such target.
+pub fn check_no_nested_data(plan: &RestorePlan) -> Result<(), RestoreRefusal> {
+    for member in &plan.members {
+        if let Some(target) = &member.data_dir
+            && let Some(nested) = find_nested_data_dir(target.as_ref())
+        {
+            return Err(RestoreRefusal::NestedData { target: target.into(), nested });
+        }
+    }
+    Ok(())
 }
 
 /// A directory that cannot be read fails the restore later.

@@ -279,7 +279,7 @@ fn check_recipients(fixture: &ConfigFixture) {
     let recipient = fixture.backup.path("second/recipient.txt");
     let encryption_with =
         |patch: Value| save_manifest(fixture, patch)["image"]["codec"]["encryption"].clone();
-    let patch = json!({"repository": {"recipients": [recipient]}});
+    let patch = json!({"repository": {"recipients": [recipient, fixture.backup.recipient()]}});
     assert_ne!(encryption_with(patch), encryption_with(json!({})));
 
     let new_url = format!("file://{}", fixture.backup.path("fresh"));

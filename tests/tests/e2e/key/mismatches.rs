@@ -257,3 +257,29 @@ fn configured_recipient_is_reported_only_if_it_was_removed_from_the_repository()
     }
     save_to([&replacement, &unlisted]).assert_ok();
 }
+
+#[test]
+fn recipient_that_the_repository_does_not_list_is_refused_unless_it_is_in_use() {
+    let mut backup = BackupFixture::new();
+    let _cluster = one_member_cluster(&mut backup);
+    let (_, unlisted) = generate_key_pair(&backup, "other");
+    let save = || {
+        // A Job without a volume has no local state.
+        let mut command = backup.command(&["snapshot", "save", "--warnings-ok", "-o", "json"]);
+        command.env_remove("HOME").env("ETCDR_RECIPIENT", &unlisted);
+        run_to_exit(&mut command, &[])
+    };
+    backup.save();
+    let objects = backup.object_keys();
+
+    let report: Value = serde_json::from_str(&save().assert_code(12).stderr).unwrap();
+    assert_eq!(backup.object_keys(), objects);
+    let command = &report["next_parts"][1]["command"];
+    assert_eq!((&command["code"], &command["args"]), (&json!("key.add"), &json!([unlisted])));
+    backup.run(&["key", "add", &unlisted]).assert_ok();
+    save().assert_ok();
+
+    backup.run(&["key", "remove", &unlisted]).assert_ok();
+    backup.save();
+    save().assert_ok();
+}

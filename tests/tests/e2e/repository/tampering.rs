@@ -532,7 +532,9 @@ fn key_commands_test_identities_and_count_snapshots() {
     let file = &SourceSnapshot::for_version(newest()).file;
     let recipient = backup.path("others/recipient.txt");
     let import = ["snapshot", "import", &file.display().to_string(), "--recipient", &recipient];
+    backup.run(&["key", "add", &recipient]).assert_ok();
     backup.run(&import).assert_ok();
+    backup.run(&["key", "remove", &recipient]).assert_ok();
     let listed = backup.run_json(&["key", "list"]);
     let usage = |entry: &Value| (entry["current"] == true, entry["snapshots"].as_u64().unwrap());
     let mut counts: Vec<_> = listed["recipients"].as_array().unwrap().iter().map(usage).collect();

@@ -44,6 +44,7 @@ fn piped_key_works_in_commands_that_use_it_several_times() {
 fn data_that_its_listed_recipient_cannot_decrypt_is_corrupt() {
     let backup = BackupFixture::new();
     let other_recipient = BackupFixture::without_repository().recipient();
+    backup.run(&["key", "add", &other_recipient]).assert_ok();
     let id = import_snapshot(&backup, &["--recipient", &other_recipient]);
     let commands = [
         "verify latest",

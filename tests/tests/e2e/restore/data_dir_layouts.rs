@@ -41,18 +41,6 @@ fn restore_over_member(
     backup.run(&[&args[..], &["--initial-cluster", &cluster, "--replace"], extra_args].concat())
 }
 
-#[test]
-fn restore_above_the_data_directory_warns() {
-    let backup = BackupFixture::without_repository();
-    let mut member = create_stopped_member(&backup, None);
-    std::fs::create_dir(backup.path("volume")).unwrap();
-    std::fs::rename(&member.data_dir, backup.path("volume/data")).unwrap();
-
-    member.data_dir = backup.path("volume").into();
-    let advice = format!("--data-dir {}", backup.path("volume/data"));
-    restore_over_member(&backup, &member, &[]).assert_code(3).assert_stderr(&advice);
-}
-
 /// With the old WAL left in place, etcd would replay it on the restored database and silently mix
 /// the keys of both.
 #[test]

@@ -1,6 +1,5 @@
 //! Finds the credentials with which a recovery connects to etcd.
 
-use std::io::Write as _;
 use std::path::Path;
 
 use etcdr_node::ConnectOptions;
@@ -8,7 +7,7 @@ use etcdr_restore_engine::outfile::OutFile;
 
 use super::facts::RecoveryFacts;
 use crate::Error;
-use crate::platform::saved::{find_saved_tls_files, regular_file_content};
+use crate::platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use crate::recovery::recover::context::Context;
 
 /// Returns the options for connecting to this host's member.
@@ -30,21 +29,17 @@ pub(crate) fn connect_options(
         .as_ref()
         .and(facts.backups.host_files.as_ref())
         .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
-    let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
+    let paths = [&connect.cacert, &connect.cert, &connect.key];
     let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists))
         && facts.host_health.other_installation.is_none();
     let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
-    let replacements =
-        saved.or(of_member.as_ref()).filter(|_| !has_credentials).into_iter().flatten();
-
-    let mut handles = Vec::new();
-    for (path, file) in paths.into_iter().zip(replacements) {
-        let mut handle =
-            (context.new_file)(None).or_else(|_| (context.new_file)(facts.spare_dir.as_deref()))?;
-        handle.write_all(regular_file_content(file).unwrap_or_default())?;
-        handle.flush()?;
-        *path = Some(handle.current_path());
-        handles.push(handle);
+    let Some(files) = saved.or(of_member.as_ref()) else { return Ok((connect, Vec::new())) };
+    if has_credentials {
+        return Ok((connect, Vec::new()));
     }
+
+    let new_file =
+        || (context.new_file)(None).or_else(|_| (context.new_file)(facts.spare_dir.as_deref()));
+    let handles = use_saved_tls_files(&mut connect, files, &new_file)?;
     Ok((connect, handles))
 }

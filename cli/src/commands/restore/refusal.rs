@@ -1,0 +1,81 @@
+//! Runs the checks that can refuse a restore, and adds the commands that override a refusal.
+
+use etcdr_operations::old_cluster;
+use etcdr_operations::restore::{self, Error, PlannedRestore, RestoreRefusal};
+use etcdr_schemas::{Message, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
+
+use super::Args;
+use crate::failure::{Failure, Result};
+use crate::options::Global;
+use crate::{context, scratch};
+
+/// Checks that the planned restore does no harm, and returns the notices of the checks. A dry run
+/// only reports a refusal, because it usually precedes stopping the cluster.
+pub(super) async fn check(
+    args: &Args,
+    planned: &PlannedRestore,
+    global: &Global,
+) -> Result<Vec<Notice>> {
+    let plan = planned.report();
+    let mut notices = Vec::new();
+    if args.has_fixed_bump && plan.bump.is_some() {
+        restore::check_fixed_bump(plan, args.skip_hash_check).map_err(Error::Restore)?;
+    }
+    if args.force {
+        return Ok(notices);
+    }
+
+    if let Err(refusal) = restore::check_no_nested_data(plan) {
+        if !args.dry_run && !args.like_etcdutl {
+            return Err(with_override_commands(refusal, args));
+        }
+        notices.push(NoticeKind::RestoreNestedData.with(format!(
+            "{refusal}. If etcd uses that directory, it keeps serving its old data."
+        )));
+    }
+    // Scripts for etcdutl restore every member into a new directory before they stop etcd.
+    if args.like_etcdutl {
+        return Ok(notices);
+    }
+
+    let new_file = &scratch::create_file_in_temp_dir;
+    let checked = old_cluster::check_stopped(planned, &global.settings, new_file, context::now());
+    match Box::pin(checked).await {
+        Ok(note) => notices.extend(note),
+        Err(refusal) if args.dry_run => notices.push(
+            NoticeKind::RestoreOldCluster
+                .with(format!("The restore would be refused now, because {refusal}.")),
+        ),
+        Err(refusal) => return Err(with_override_commands(refusal, args)),
+    }
+    Ok(notices)
+}
+
+/// Returns `true` if the failure is a refusal, which another source or repository would not fix.
+pub(super) fn is_refusal(failure: &Failure) -> bool {
+    matches!(failure.downcast_ref(), Some(Error::Restore(_)))
+}
+
+fn with_override_commands(refusal: RestoreRefusal, args: &Args) -> Failure {
+    let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+    let rerun = words.fold(Subcommand::Rerun.command(), SuggestedCommand::value);
+
+    let mut advice = Message::default();
+    if let RestoreRefusal::NestedData { nested, .. } = &refusal
+        && args.targets.data_dir.is_some()
+    {
+        let mut command = rerun.clone();
+        command.remove_flag("--data-dir");
+        command.args.retain(|word| {
+            word != "--replace" && !word.trim_start_matches('\'').starts_with("--data-dir=")
+        });
+        let command = command.args(["--replace", "--data-dir"]).value(nested.display());
+        advice = message![" If so, run ", command, "."];
+    }
+    let advice = message![advice, " To restore anyway, run ", rerun.args(["--force"]), "."];
+
+    let mut failure = Failure::from(Error::Restore(refusal));
+    let advice = failure.diagnosis.advice().then(advice);
+    failure.diagnosis = failure.diagnosis.with_advice(advice);
+    failure
+}
