@@ -2,6 +2,7 @@
 
 mod agent;
 mod audit;
+mod choice;
 mod comparison;
 mod complete;
 mod completions;

@@ -25,7 +25,6 @@ mod progress;
 #[cfg(test)]
 mod reference;
 mod replicas;
-mod rerun;
 mod resolve;
 mod restart;
 mod scratch;

@@ -80,7 +80,8 @@ pub struct AgentConfig {
     /// status of all etcd members and ranks them. Up-to-date members rank first, then members
     /// without errors, and then followers. The agent of the highest-ranked member tries to acquire
     /// the lock for the run immediately. The second agent waits for one takeover period
-    /// (`agent.takeover`, one minute by default), the third waits for two periods, and so on.
+    /// (`agent.takeover`, one minute by default), the third waits for two periods, and so on. A
+    /// member without a leader also ranks after the members that its agent cannot reach.
     ///
     /// After a takeover, the first agent can no longer commit its snapshot.
     pub takeover: Span,

@@ -6,6 +6,7 @@ mod malformed_snapshots;
 mod moving_names;
 mod preflight;
 mod rebuild;
+mod refusals;
 mod round_trip;
 mod suspect_snapshots;
 mod untested_versions;

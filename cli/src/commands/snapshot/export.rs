@@ -16,13 +16,14 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
 
+use crate::commands::choice::confirm_choice;
 use crate::context::{self, run_blocking};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{MomentFlags, RecoveryPointLookup};
 use crate::scratch;
-use crate::{output, replicas, rerun, resolve};
+use crate::{output, replicas, resolve};
 
 /// Export a backup as a plain etcd snapshot file
 ///
@@ -151,7 +152,7 @@ impl Args {
         let found = lookup.look_up_and_build(&reference, &create_file).await?;
         let mut choice = Choice::new(self.name.clone());
         choice.add_lookup(&found).await;
-        rerun::confirm_choice(&choice, None, "export")?;
+        confirm_choice(&choice, None, "export")?;
 
         let resolved = lookup.report_lookup(&reference, found).await?;
         let code = resolved.exit_code();
