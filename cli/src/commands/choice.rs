@@ -25,25 +25,25 @@ fn ambiguity_error(ambiguity: &Ambiguity, action: &str) -> CliError {
     let Ambiguity { name, chosen, alternatives, .. } = ambiguity;
 
     let mut causes = Vec::new();
-    let mut next = Message::from("Choose the data:");
+    let mut next = Message::default();
     for Alternative { point, kind } in alternatives {
         let (cause, label) = describe(kind);
         if !causes.contains(&cause) {
             causes.push(cause);
         }
 
-        next = next.then(format!("\n- {label}, at revision {}: ", point.revision));
+        next = next.then(format!("For {label} (revision {}), run ", point.revision));
         if *kind == AlternativeKind::Spooled {
             next = message![next, Subcommand::StreamUpload, ", and then "];
         }
-        next = next.then(command_for(point, chosen));
+        next = message![next, command_for(point, chosen), ". "];
     }
-    let own = format!("\n- what `{name}` resolves to, at revision {}: ", chosen.revision);
+    let own = format!("For what `{name}` resolves to (revision {}), run ", chosen.revision);
 
     CliError {
         what: format!("cannot {action} `{name}`: {}", causes.join("; ")),
         safe: "Nothing was changed.".into(),
-        next: message![next, own, command_for(chosen, chosen)],
+        next: message![next, own, command_for(chosen, chosen), "."],
         code: ExitCode::NotCovered,
     }
 }

@@ -51,7 +51,7 @@ use targets::{RestoreMembership, TargetFlags};
 ///
 /// When you restore the first member, etcdr prints the complete command for each of the other
 /// members (the `member_commands` field of the restore plan). These commands refer to the data
-/// by a pinned name instead of `now`, and use absolute paths for the repository and any other files.
+/// by a pinned name instead of `now`, and use absolute paths for the repository and other files.
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("where").args(["data_dir", "all_members"]).required(true))]
 #[command(group = ArgGroup::new("what").args(["snapshot", "file"]).required(true))]

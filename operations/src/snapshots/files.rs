@@ -33,6 +33,7 @@ use crate::setup::settings::Settings;
 use dating::DatedFile;
 use skipped::UnrecognizedFile;
 
+mod by_name;
 mod choice;
 mod dating;
 mod failed_paths;

@@ -443,7 +443,7 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
 fn statefulset_guide_deletes_no_volume_after_a_warning() {
     let page = "docs/how-to/back-up-statefulset.md";
     let section = shell_blocks(page, &["Restore after all volumes are lost"]);
-    let (_, block) = section.split_once("POINT=now\n").unwrap();
+    let (_, block) = section.split_once(".pinned_name)\n").unwrap();
     let (block, _) = block.split_once("  done\n").unwrap();
 
     let mut backup = BackupFixture::new();

@@ -166,20 +166,11 @@ impl Args {
                 Box::pin(bumped).await.map(|(exported, revision)| (exported, Some(revision)))?
             }
             Source::Snapshot(open, StoredSnapshot { id, .. }) => {
-                let repository = &open.repository;
-                let cluster = &global.cluster;
-                let identities = global.load_identities()?;
-                let result = export::snapshot(
-                    repository,
-                    cluster,
-                    id,
-                    &identities,
-                    destination,
-                    progress,
-                    &stop,
-                )
-                .await;
-                match result {
+                let (repository, cluster) = (&open.repository, &global.cluster);
+                let keys = global.load_identities()?;
+                let export =
+                    export::snapshot(repository, cluster, id, &keys, destination, progress, &stop);
+                match export.await {
                     Ok(exported) => (exported, None),
                     Err(error) => {
                         let (global, error) = (&resolved.global, error.into());

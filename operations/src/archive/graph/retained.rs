@@ -25,6 +25,7 @@ use super::base_snapshots::Candidates;
 use super::coverage::{RevisionSpan, contiguous_ranges};
 use super::ends::archived_timelines;
 use super::forks::Fork;
+use super::timeline_end::find_timeline_end;
 use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
 use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects};
@@ -117,7 +118,10 @@ impl<'a> RetainedPlans<'a> {
         let lineages =
             Lineages::with_timelines(snapshots.candidates, &snapshots.inventory.states, &archived);
         let timelines = Timeline::load_all(cache, None)?.into_iter().zip(&archived);
-        let timelines = timelines.map(|it| TimelineBases::new(it, snapshots, &lineages)).collect();
+        let timelines = UncachedObjects::collect_all(timelines.map(|(timeline, archived)| {
+            let watched_until = find_timeline_end(cache, timeline.id)?.map(|end| end.until);
+            Ok(TimelineBases::new(timeline, archived, watched_until, snapshots, &lineages))
+        }))?;
 
         let mut plans = Self { cache, snapshots, archived, lineages, timelines };
         plans.protect_ends()?;
@@ -387,8 +391,11 @@ impl TimelineBases {
         }
     }
 
+    /// `watched_until` is the last time at which an agent knew the timeline to be complete.
     fn new(
-        (timeline, archived): (Timeline, &ArchivedTimeline),
+        timeline: Timeline,
+        archived: &ArchivedTimeline,
+        watched_until: Option<DateTime<Utc>>,
         KnownSnapshots { inventory, candidates }: KnownSnapshots<'_>,
         lineages: &Lineages,
     ) -> Self {
@@ -413,7 +420,8 @@ impl TimelineBases {
         let is_end_unproved = archived.last_change.is_some() && !has_end;
         let is_overlapped = is_end_unproved
             && timeline.continuation_snapshot.is_some_and(|next| next.revision() < end);
-        let contradicted_by = find_contradiction(&timeline, archived, states(), is_end_unproved);
+        let unproved_until = watched_until.filter(|_| is_end_unproved);
+        let contradicted_by = find_contradiction(&timeline, archived, states(), unproved_until);
 
         let findings =
             Findings { earlier: inventory.states.get(&archived.base), ..Findings::default() };
@@ -463,11 +471,13 @@ impl TimelineBases {
 }
 
 /// Returns the last of `snapshots` that shows that other data existed beside a timeline.
+///
+/// `unproved_until` is the time up to which the timeline was watched, if no snapshot has its end.
 fn find_contradiction<'a>(
     timeline: &Timeline,
     archived: &ArchivedTimeline,
     snapshots: impl Iterator<Item = &'a State>,
-    is_end_unproved: bool,
+    unproved_until: Option<DateTime<Utc>>,
 ) -> Option<SnapshotId> {
     // An agent may have gone on after the next timeline started.
     let ended_at = archived.last_change.map(|change| change.at);
@@ -478,11 +488,11 @@ fn find_contradiction<'a>(
         let Some((id, _)) = state.snapshot else { continue };
         let is_in_window = timeline.is_in_window(&id);
         let lacks_changes = archived.answer(state, Lacks).is_some() && (overlaps || is_in_window);
-        // Its save could not compare the end, so it may be from the other side of a split.
-        let was_ahead = is_end_unproved
-            && is_in_window
-            && state.timeline_checks.iter().any(|check| check.history == timeline.id)
-            && id.revision() > archived.end();
+        // The watched member never reached this revision, so another side of a split did.
+        let was_ahead = is_in_window
+            && state.cluster_id == Some(timeline.id.cluster_id)
+            && id.revision() > archived.end()
+            && Some(id.time()) < unproved_until;
         if lacks_changes || was_ahead {
             last = Some(id);
         }

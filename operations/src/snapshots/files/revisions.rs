@@ -24,93 +24,90 @@ use crate::support::skipped::SkippedData;
 /// The maximum number of files that are downloaded or unpacked only to read their revisions.
 const MAX_FETCHED_FILES: usize = 32;
 
-impl Fetcher<'_> {
-    /// Returns `last_dated`, or a file that is proved to have more of the same history. A higher
-    /// revision without that proof is reported as a dispute.
-    pub(super) async fn prefer_newest_data(
-        &self,
-        files: &ClusterFiles,
-        mut last_dated: FetchedFile,
-    ) -> FetchedFile {
-        let others = files.to_compare_with(&last_dated.file);
-        if others.is_empty() {
-            return last_dated;
-        }
-        // The code that reads a corrupt file reports it.
-        let Ok(own_revision) = read_revision(last_dated.path()).await else { return last_dated };
+/// Returns `last_dated`, or a file that is proved to have more of the same history. A higher
+/// revision without that proof is reported as a dispute.
+pub(super) async fn prefer_newest_data(
+    fetcher: &Fetcher<'_>,
+    files: &ClusterFiles,
+    mut last_dated: FetchedFile,
+) -> FetchedFile {
+    let others = files.to_compare_with(&last_dated.file);
+    if others.is_empty() {
+        return last_dated;
+    }
+    // The code that reads a corrupt file reports it.
+    let Ok(own_revision) = read_revision(last_dated.path()).await else { return last_dated };
 
-        let highest = self.fetch_highest(&others, own_revision, &mut last_dated.skipped).await;
-        let Some((mut higher, revision)) = highest else { return last_dated };
+    let highest = fetch_highest(fetcher, &others, own_revision, &mut last_dated.skipped).await;
+    let Some((mut higher, revision)) = highest else { return last_dated };
 
-        let is_continued = continues(higher.path(), last_dated.path()).await.unwrap_or(false);
-        let lineage = LineagePlace { id: LineageId::starting_at(higher.file.facts.id), number: 0 };
-        let lineage = is_continued.then_some(lineage);
-        let own = to_candidate(&last_dated.file, own_revision, lineage);
-        let other = to_candidate(&higher.file, revision, lineage);
+    let is_continued = continues(higher.path(), last_dated.path()).await.unwrap_or(false);
+    let lineage = LineagePlace { id: LineageId::starting_at(higher.file.facts.id), number: 0 };
+    let lineage = is_continued.then_some(lineage);
+    let own = to_candidate(&last_dated.file, own_revision, lineage);
+    let other = to_candidate(&higher.file, revision, lineage);
 
-        let own_name = last_dated.file.facts.name.clone();
-        let other_name = higher.file.facts.name.clone();
-        let comparison = format!(
-            "{own_name} has the latest date and revision {own_revision}, but {other_name} has \
+    let own_name = last_dated.file.facts.name.clone();
+    let other_name = higher.file.facts.name.clone();
+    let comparison = format!(
+        "{own_name} has the latest date and revision {own_revision}, but {other_name} has \
              revision {revision}"
-        );
-        if other.is_proved_newer_than(&own) {
-            let mut notices = last_dated.notices();
-            notices.retain(|notice| !notice.is(NoticeKind::ExternalTimeConflict));
-            notices
-                .push(NoticeKind::ExternalResolved.with(format!("{comparison}, and continues it")));
-            higher.skipped = last_dated.skipped;
-            return higher.with_notices(notices);
+    );
+    if other.is_proved_newer_than(&own) {
+        let mut notices = last_dated.notices();
+        notices.retain(|notice| !notice.is(NoticeKind::ExternalTimeConflict));
+        notices.push(NoticeKind::ExternalResolved.with(format!("{comparison}, and continues it")));
+        higher.skipped = last_dated.skipped;
+        return higher.with_notices(notices);
+    }
+
+    let point = PinnedPoint::new(&other_name, revision);
+    let rival = Alternative { point, kind: AlternativeKind::Disputed };
+    last_dated.dispute = Some((PinnedPoint::new(&own_name, own_revision), rival));
+    last_dated.with_notices([NoticeKind::SnapshotOrderUnknown.with(format!(
+        "{comparison}. Either the dates are wrong, or the cluster was restored or lost data"
+    ))])
+}
+
+/// Returns the one of `files` with the highest revision, if that exceeds `revision`.
+async fn fetch_highest(
+    fetcher: &Fetcher<'_>,
+    files: &[&FoundFile],
+    mut revision: Revision,
+    skipped: &mut Vec<SkippedData>,
+) -> Option<(FetchedFile, Revision)> {
+    let mut highest = None;
+    let mut fetched_count = 0;
+    for file in files {
+        fetched_count += usize::from(!file.is_readable_in_place());
+        if fetched_count > MAX_FETCHED_FILES {
+            let error = "too many files have no date to compare all of their revisions";
+            let fix = "Pass the name of a file, or copy the files with their times.";
+            skipped.push(SkippedData::unreadable(&file.facts.name, error, fix));
+            break;
         }
 
-        let point = PinnedPoint::new(&other_name, revision);
-        let rival = Alternative { point, kind: AlternativeKind::Disputed };
-        last_dated.dispute = Some((PinnedPoint::new(&own_name, own_revision), rival));
-        last_dated.with_notices([NoticeKind::SnapshotOrderUnknown.with(format!(
-            "{comparison}. Either the dates are wrong, or the cluster was restored or lost data"
-        ))])
-    }
-
-    /// Returns the one of `files` with the highest revision, if that exceeds `revision`.
-    async fn fetch_highest(
-        &self,
-        files: &[&FoundFile],
-        mut revision: Revision,
-        skipped: &mut Vec<SkippedData>,
-    ) -> Option<(FetchedFile, Revision)> {
-        let mut highest = None;
-        let mut fetched_count = 0;
-        for file in files {
-            fetched_count += usize::from(!file.is_readable_in_place());
-            if fetched_count > MAX_FETCHED_FILES {
-                let error = "too many files have no date to compare all of their revisions";
-                let fix = "Pass the name of a file, or copy the files with their times.";
-                skipped.push(SkippedData::unreadable(&file.facts.name, error, fix));
-                break;
+        match fetch_with_revision(fetcher, file).await {
+            Ok((fetched, found)) if found > revision => {
+                (highest, revision) = (Some(fetched), found);
             }
-
-            match self.fetch_with_revision(file).await {
-                Ok((fetched, found)) if found > revision => {
-                    (highest, revision) = (Some(fetched), found);
-                }
-                // A file with a reliable, earlier date is no newer for being unreadable.
-                Err(error) if file.has_only_modification_time() && !is_damage(&error) => {
-                    skipped.push(SkippedData::from_error(&file.facts.name, &error));
-                }
-                _ => {}
+            // A file with a reliable, earlier date is no newer for being unreadable.
+            Err(error) if file.has_only_modification_time() && !is_damage(&error) => {
+                skipped.push(SkippedData::from_error(&file.facts.name, &error));
             }
+            _ => {}
         }
-        Some((highest?, revision))
     }
+    Some((highest?, revision))
+}
 
-    async fn fetch_with_revision(
-        &self,
-        file: &FoundFile,
-    ) -> Result<(FetchedFile, Revision), Error> {
-        let fetched = self.fetch(file).await?;
-        let revision = read_revision(fetched.path()).await?;
-        Ok((fetched, revision))
-    }
+async fn fetch_with_revision(
+    fetcher: &Fetcher<'_>,
+    file: &FoundFile,
+) -> Result<(FetchedFile, Revision), Error> {
+    let fetched = fetcher.fetch(file).await?;
+    let revision = read_revision(fetched.path()).await?;
+    Ok((fetched, revision))
 }
 
 impl ClusterFiles {
