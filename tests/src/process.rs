@@ -9,6 +9,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::wording::wording;
+
 /// The maximum time to wait for a process to exit.
 pub const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same for a process that needs up to a minute of CPU time while other tests share the CPU.
@@ -125,6 +127,21 @@ impl CommandOutput {
             commands.push(words.map(|word| word.trim_matches('\'').to_owned()).collect());
         }
         commands
+    }
+
+    /// Returns the names that a refused restore offers with `--output json`. The last one is what the
+    /// typed name resolves to. Empty for any other result.
+    #[must_use]
+    pub fn offered_names(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        if self.code == 21 && self.stderr.contains(wording("restore.choice")) {
+            for command in self.suggested_commands() {
+                if command[0] == "restore" {
+                    names.push(command[1].clone());
+                }
+            }
+        }
+        names
     }
 
     /// Parses stdout as JSON.

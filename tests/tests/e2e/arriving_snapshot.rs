@@ -85,7 +85,8 @@ fn fallback_blames_only_the_snapshot_that_it_has_read() {
         }
     }
 
-    for report in snapshots.reports("restore latest --fallback --name m --data-dir DIR/data") {
+    let line = "restore latest --snapshot-only --fallback --name m --data-dir DIR/data";
+    for report in snapshots.reports(line) {
         let text = report.to_string();
         assert!(text.contains(&format!("{corrupt} is corrupt; restoring {first}")), "{text}");
         assert!(!text.contains(&format!("{last} is corrupt")), "{text}");

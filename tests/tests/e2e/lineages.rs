@@ -22,7 +22,7 @@ use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use serde_json::Value;
 
-use crate::{one_member_cluster, one_member_layout, restore};
+use crate::{offered_names, one_member_cluster, one_member_layout, restore};
 use history::History;
 
 /// Plans a restore of `name`, and returns the exit code and the codes of the notices.
@@ -84,8 +84,7 @@ fn last_snapshot_before_a_break_is_kept_and_named(version: &EtcdVersion) {
             assert!(status["clusters"][0]["problems"].to_string().contains(&last), "{status:#}");
         }
 
-        let (code, notices) = plan_restore(&backup, "latest", 0);
-        assert!(code == 3 && notices.contains(&"revision.went_back".into()), "{notices:?}");
+        assert_eq!(offered_names(&backup, "latest"), [last.as_str(), &newest], "{context}");
         assert_eq!(plan_restore(&backup, &last, 0).0, 0, "{context}");
         if writes > 0 {
             // An ID is unambiguous, and the alarm clears after a day.
@@ -186,7 +185,7 @@ fn fork_keeps_the_last_snapshot_of_both_sides(version: &EtcdVersion) {
     for (id, log) in &last {
         one.assert_restores(&backup, id, log);
     }
-    assert_eq!(plan_restore(&backup, "latest", 0).0, 3);
+    assert_eq!(offered_names(&backup, "latest"), [last[0].0.as_str(), &last[1].0]);
 }
 test_each_version!(fork_keeps_the_last_snapshot_of_both_sides);
 

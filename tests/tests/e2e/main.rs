@@ -98,6 +98,18 @@ fn try_restore(
     backup.run(&[&["restore"], source, &common_args, extra_args].concat())
 }
 
+/// Asserts that a restore of `name` is refused, and returns the pinned names that it offers. The
+/// last one is what `name` resolves to.
+#[track_caller]
+fn offered_names(backup: &BackupFixture, name: &str) -> Vec<String> {
+    let dir = backup.path("refused");
+    let refusal = backup.run(&["restore", name, "--data-dir", &dir, "--output", "json"]);
+    assert!(!Path::new(&dir).exists(), "{refusal:?}");
+    let names = refusal.assert_code(21).offered_names();
+    assert!(names.len() > 1, "{name}: {names:?}");
+    names
+}
+
 /// Starts an etcd cluster on the restored data directories of `members`.
 fn boot_restored(version: &EtcdVersion, members: Vec<TestMember>) -> Cluster {
     Cluster::from_members(version, members, ClusterSettings::default())

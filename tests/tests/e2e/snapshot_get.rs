@@ -100,8 +100,9 @@ fn get_returns_exact_bytes_of_deleted_keys() {
 
     // A restore of `latest` reports that the change archive has later changes.
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0", "--dry-run", "-o", "json"];
+    backup.run(&[&["restore", "latest"], &flags[..]].concat()).assert_code(21);
     backup
-        .run(&[&["restore", "latest"], &flags[..]].concat())
+        .run(&[&["restore", "latest", "--snapshot-only"], &flags[..]].concat())
         .assert_ok()
         .assert_notice("restore.later_changes");
 }

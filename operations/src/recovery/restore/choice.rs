@@ -114,19 +114,19 @@ impl Choice {
     /// # Errors
     /// Fails if the name is a moving one, and other restorable data may be the right choice.
     pub fn confirm(&self, replayed: Option<Revision>) -> Result<(), Box<Ambiguity>> {
-        let Some(chosen) = self.chosen.clone() else { return Ok(()) };
+        let Some(mut chosen) = self.chosen.clone() else { return Ok(()) };
         if !self.means_newest() && self.name.time().is_none() {
             return Ok(());
         }
 
-        let reached = replayed.unwrap_or(chosen.revision);
+        chosen.revision = replayed.unwrap_or(chosen.revision);
         let mut alternatives: Vec<Alternative> = Vec::new();
         for alternative in &self.alternatives {
             let counts = match alternative.kind {
                 // A time says on which side of a break it lies.
                 AlternativeKind::Lost(_) => self.means_newest(),
                 AlternativeKind::Newer | AlternativeKind::Spooled => {
-                    alternative.point.revision > reached
+                    alternative.point.revision > chosen.revision
                 }
                 AlternativeKind::Disputed => true,
             };

@@ -13,7 +13,7 @@ use crate::measure::{Sample, Samples, measure, read_peak_memory_kib};
 const SEGMENTS: usize = 30 * SEGMENTS_PER_DAY;
 const PRUNE: &str = "prune --keep-last=1000";
 const COMMANDS: [&str; 9] = [
-    "restore latest --data-dir=latest",
+    "restore latest --snapshot-only --data-dir=latest",
     "restore now --data-dir=now",
     "snapshot list",
     "verify latest",

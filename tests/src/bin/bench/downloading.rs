@@ -75,7 +75,7 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
 
     let mut rclone = Samples::new("rclone copyto");
     let mut etcdutl = Samples::new("etcdutl snapshot restore");
-    let mut latest = Restores::new("restore latest");
+    let mut latest = Restores::new("restore latest --snapshot-only");
     let mut now = Restores::new(RESTORE_NOW);
     let mut baseline =
         Restores { samples: Samples::new("now, baseline"), ..Restores::new(RESTORE_NOW) };

@@ -160,7 +160,11 @@ async fn time_puts_through_etcd(
     changes: u64,
 ) -> anyhow::Result<f64> {
     let mut restore = repo.etcdr(settings);
-    measure(restore.args(["restore", "latest", "--name", "m", "--data-dir"]).arg(target))?;
+    measure(
+        restore
+            .args(["restore", "latest", "--snapshot-only", "--name", "m", "--data-dir"])
+            .arg(target),
+    )?;
 
     let binary = EtcdBinary::locate(Some(&settings.etcd), None).await?;
     let cluster = start_etcd(&binary, target).await?;

@@ -9,12 +9,12 @@ use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::gateway::Gateway;
-use etcdr_tests::process;
+use etcdr_tests::process::{self, CommandOutput};
 use etcdr_tests::trees::{move_tree, replace_with_copy};
 use etcdr_tests::versions::EtcdVersion;
 use serde_json::json;
 
-use crate::{boot_restored, restore, try_restore};
+use crate::{boot_restored, try_restore};
 
 /// One put or deletion of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -223,7 +223,8 @@ impl History {
     /// Restores `name` with etcdr. The caller sets the log to that of the restored data.
     pub(super) fn restore_with_etcdr(&mut self, backup: &BackupFixture, name: &str) {
         self.wipe();
-        restore(backup, &[name], std::slice::from_ref(&self.member), &[]);
+        let output = restore_as_resolved(backup, name, std::slice::from_ref(&self.member));
+        assert!([0, 3].contains(&output.code), "{output:?}");
         self.boot(&[]);
     }
 
@@ -240,6 +241,19 @@ impl History {
     }
 }
 
+/// Restores what `name` resolves to, under its pinned name if etcdr offers a choice.
+fn restore_as_resolved(
+    backup: &BackupFixture,
+    name: &str,
+    members: &[TestMember],
+) -> CommandOutput {
+    let output = try_restore(backup, &[name], members, &[]);
+    match output.offered_names().pop() {
+        Some(pinned) => try_restore(backup, &[&pinned], members, &[]),
+        None => output,
+    }
+}
+
 /// Restores `name`, and returns the keys that etcd then serves, or the error that etcdr printed.
 pub(super) fn restored_keys(
     version: &EtcdVersion,
@@ -248,7 +262,7 @@ pub(super) fn restored_keys(
 ) -> Result<BTreeMap<String, u64>, String> {
     let dir = tempfile::tempdir_in(backup.dir()).unwrap();
     let members = vec![TestMember::new("m0", dir.path().join("m0"))];
-    let output = try_restore(backup, &[name], &members, &[]);
+    let output = restore_as_resolved(backup, name, &members);
     if ![0, 3].contains(&output.code) {
         return Err(format!("{}{}", output.stdout_text(), output.stderr));
     }

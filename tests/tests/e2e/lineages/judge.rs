@@ -120,7 +120,7 @@ impl<'a> Judge<'a> {
         let dir = backup.path("planned");
         let commands = [
             &["restore", "now", "--data-dir", &dir, "--dry-run"][..],
-            &["restore", "latest", "--data-dir", &dir, "--dry-run"],
+            &["restore", "latest", "--snapshot-only", "--data-dir", &dir, "--dry-run"],
             &["audit", "--no-report", "--level", "manifest"],
             &["status", "--all-clusters"],
         ];
@@ -128,7 +128,14 @@ impl<'a> Judge<'a> {
         for command in commands {
             let output = backup.run(&[command, &["--output", "json"]].concat());
             assert_ne!(output.code, 2, "{}", output.stderr);
-            collect_alarms(&output.json(), &mut alarms);
+            let offered = output.offered_names();
+            let Some((_, others)) = offered.split_last() else {
+                collect_alarms(&output.json(), &mut alarms);
+                continue;
+            };
+            for name in others {
+                alarms.push(format!("`{}` is refused for {name}", command[1]));
+            }
         }
         statuses.iter().for_each(|status| collect_alarms(&status["warnings"], &mut alarms));
 

@@ -189,7 +189,8 @@ mod whole {
         run_isolated_within(TIMEOUT, || {
             let scene = Scene::new();
             sweep_restore(&scene, "now", scene.archived, 1);
-            sweep_restore(&scene, "latest --rebuild", scene.newest_snapshot().revision().0, 1);
+            let rebuilt = "latest --snapshot-only --rebuild";
+            sweep_restore(&scene, rebuilt, scene.newest_snapshot().revision().0, 1);
         });
     }
 

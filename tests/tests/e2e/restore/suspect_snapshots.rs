@@ -1,12 +1,11 @@
-//! Snapshots whose objects are intact but whose contents may be outdated or inconsistent. Restore
-//! and verify print a warning and continue.
+//! Snapshots whose objects are intact but whose contents may be outdated or inconsistent.
 
 use etcdr_schemas::{Revision, SnapshotId};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::wording::{wording, wording_with};
 use serde_json::{Value, json};
 
-use crate::{one_member_cluster, one_member_layout, try_restore};
+use crate::{offered_names, one_member_cluster, one_member_layout, restore, try_restore};
 
 /// Creates a fixture with one snapshot, whose etcd cluster is no longer running.
 fn fixture_with_saved_snapshot() -> BackupFixture {
@@ -61,7 +60,7 @@ fn suspect_snapshot_is_restored_with_a_warning() {
 /// An earlier snapshot of the same etcd cluster has a higher revision, as happens when a member's
 /// disk is replaced with an old one.
 #[test]
-fn snapshot_after_a_revision_regression_is_restored_with_a_warning() {
+fn snapshot_after_a_revision_regression_is_restored_only_by_its_id() {
     let backup = fixture_with_saved_snapshot();
     let (key, mut earlier) = read_manifest(&backup);
     let id = earlier["id"].as_str().unwrap().to_owned();
@@ -73,7 +72,10 @@ fn snapshot_after_a_revision_regression_is_restored_with_a_warning() {
     earlier["image"].as_object_mut().unwrap().remove("pieces");
     write_manifest(&backup, &key.replace(&id, &earlier_id), &earlier);
 
-    assert_warning(&backup, wording("snapshot.revision-regression"));
+    let verify = backup.run(&["verify", "latest", "--level", "object"]);
+    verify.assert_code(3).assert_stderr(wording("snapshot.revision-regression"));
+    assert_eq!(offered_names(&backup, "latest"), [earlier_id.as_str(), &id]);
+    restore(&backup, &[&id], &one_member_layout(&backup), &[]);
 
     let listed = backup.run_json(&["snapshot", "list"]);
     assert_eq!(listed["snapshots"][0]["went_back_from"], earlier_id.as_str(), "{listed}");

@@ -102,7 +102,7 @@ fn refuse(rules: &'static [(&str, &str, u16, &str)]) -> Option<Refusal> {
 fn faults_of_the_archive_do_not_block_snapshots() {
     let aged = AgedRepository::start();
     let all = [
-        &["restore", "latest", "--data-dir=d"][..],
+        &["restore", "latest", "--snapshot-only", "--data-dir=d"][..],
         &["snapshot", "list"],
         &["verify", "latest"],
         &["snapshot", "save"],

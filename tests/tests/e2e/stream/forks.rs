@@ -119,13 +119,15 @@ fn spool_of_a_lost_side_is_named_and_can_be_restored() {
         split.agent.start(&split.backup);
         let SplitBrain { backup, agent, .. } = &split;
         wait_until("an empty spool", || spooled_files(backup).is_empty(), || agent.log());
-        assert_eq!(split.restored_hash("now", "now"), split.west_hash);
+        let offered = crate::offered_names(backup, "now");
+        assert_eq!(split.restored_hash(&offered[1], "now"), split.west_hash);
 
         let name = format!(
             "@r{revision}@{}",
             backup.run_json(&["stream", "status"])["parts"][0]["history"].as_str().unwrap()
         )
         .replace("-0000", "-50000");
+        assert_eq!(offered[0], name);
         agent.wait_for_status("the fork", |status| status["warnings"].to_string().contains(&name));
         assert!(split.recover().contains(&name), "{}", split.recover());
         assert_eq!(split.restored_hash(&name, "east"), east_hash);

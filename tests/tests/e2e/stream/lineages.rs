@@ -20,7 +20,7 @@ use super::{
     archiving_agent, durable_revision, mark_point_in_time, pinned_name, restore_exact,
     segment_keys, start_archiving, wait_for_archive,
 };
-use crate::reported_hash_kv;
+use crate::{offered_names, reported_hash_kv};
 
 const WENT_BACK: &str = "revision.went_back";
 
@@ -92,7 +92,8 @@ fn command_for_other_members_restores_the_same_side_of_a_reset() {
     let dir = backup.path("member");
     let peers = "a=http://127.0.0.1:1,b=http://127.0.0.1:2,c=http://127.0.0.1:3";
     let flags = ["--data-dir", &dir, "--name", "a", "--initial-cluster", peers];
-    for (name, keys) in [(before.as_str(), 6), ("now", 10)] {
+    let offered = offered_names(&backup, "now");
+    for (name, keys) in [(before.as_str(), 6), (&offered[0], 7), (&offered[1], 10)] {
         let first = backup.run_json(&[&["restore", name], &flags[..]].concat());
         assert_eq!(first["live_keys"], keys, "{name}");
         remove_tree(&dir).unwrap();
@@ -160,11 +161,11 @@ fn overtaken_reset_is_reported_and_its_last_changes_are_kept() {
     agents[0].kill();
 
     let dir = backup.path("none");
-    let mut other_side = String::new();
-    for name in ["now", &after, &format!("@r{last}")] {
+    let other_side = offered_names(&backup, "now").remove(0);
+    assert!(other_side.starts_with(&format!("@r{lost}@")), "{other_side}");
+    for name in [&after, &format!("@r{last}")] {
         let output = backup.run(&dry_run(name, &dir)).assert_code(3).assert_notice(WENT_BACK);
-        other_side = suggested_names(&output, WENT_BACK).remove(0);
-        assert!(other_side.starts_with(&format!("@r{lost}@")), "{name}: {other_side}");
+        assert_eq!(suggested_names(&output, WENT_BACK)[0], other_side, "{name}");
     }
     let later = FutureClock::new(&backup, 2).run(&backup, &dry_run("now", &dir));
     later.assert_ok().assert_notice("lineage.break");
@@ -213,8 +214,7 @@ fn bumped_restore_with_the_same_cluster_id_is_reported() {
     });
     resume_archiving(&backup, &cluster, &mut agents);
 
-    let output = backup.run(&dry_run("now", &backup.path("none"))).assert_code(3);
-    let other_side = suggested_names(&output, WENT_BACK).remove(0);
+    let other_side = offered_names(&backup, "now").remove(0);
     assert_eq!(reported_hash_kv(&restore_exact(&backup, &other_side, "lost")), lost_hash);
 }
 
@@ -261,8 +261,8 @@ fn timeline_without_changes_is_not_continued_after_a_reset() {
     (0..4).for_each(|_| drop(cluster.ctl(&["lease", "grant", "600"])));
     let last = resume_archiving(&backup, &cluster, &mut agents);
 
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
-    backup.run(&dry_run("now", &backup.path("none"))).assert_code(3).assert_notice(WENT_BACK);
+    let now = offered_names(&backup, "now").pop().unwrap();
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, &now, "now")), cluster.hash_kv(last)[0]);
 }
 
 #[test]
@@ -278,8 +278,7 @@ fn reset_from_before_the_first_timeline_is_reported() {
     let last = resume_archiving(&backup, &cluster, &mut agents);
 
     let dir = backup.path("none");
-    let report = backup.run(&dry_run("now", &dir)).assert_code(3).json();
-    assert!(notice_text(&report, WENT_BACK).contains(&lost), "{report:#}");
+    assert_eq!(offered_names(&backup, "now"), [lost, pinned_name(&backup, last)]);
     backup.run(&dry_run(&pinned_name(&backup, last), &dir)).assert_ok();
 }
 

@@ -162,7 +162,8 @@ fn now_resolves_to_new_cluster_despite_fast_clock_of_lost_cluster() {
     cluster.ctl(&["put", "/new", "1"]);
     let last = wait_for_archive(&cluster, &agents);
 
-    let receipt = restore_exact(&backup, "now", "now");
+    let now = crate::offered_names(&backup, "now").pop().unwrap();
+    let receipt = restore_exact(&backup, &now, "now");
     assert_eq!(receipt["plan"]["revision"], last);
     assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(last)[0]);
 }
@@ -330,9 +331,8 @@ fn an_empty_cluster_does_not_hide_the_lost_one() {
 
     let flags = ["--data-dir", &backup.path("d"), "--name", "m0"];
     let restore = |name: &str| backup.run(&[&["restore", name, "--dry-run"], &flags[..]].concat());
-    let output = restore("now").assert_code(3).assert_stderr(wording("pitr.unrelated-cluster"));
-    let words = output.stderr.split(|char: char| char.is_whitespace() || char == '`');
-    let lost_source = words.clone().find(|word| word.starts_with("@r")).unwrap().to_owned();
+    backup.run(&["verify", "now"]).assert_code(3).assert_stderr(wording("pitr.unrelated-cluster"));
+    let lost_source = crate::offered_names(&backup, "now").remove(0);
     let receipt = restore_exact(&backup, &lost_source, "lost");
     assert_eq!(reported_hash_kv(&receipt), live_hash, "{lost_source}");
 

@@ -18,7 +18,7 @@ use super::{
     archiving_agent, durable_revision, mark_point_in_time, restore_exact, restore_with_etcdutl,
     start_archiving, wait_for_archive,
 };
-use crate::reported_hash_kv;
+use crate::{offered_names, reported_hash_kv};
 
 /// A function that rolls a cluster back to a copy of its data directory or to a snapshot file.
 type RollBack = fn(Cluster, &Path, &str) -> Cluster;
@@ -277,7 +277,8 @@ fn new_timeline_avoids_names_used_in_configured_replica() {
         reported_hash_kv(&backup.run_json(&[&args[..], &flags[..]].concat()))
     };
     let lost_time = time_of_lost_revision(&backup, lost_revision);
-    for (name, hash) in [("now", cluster.hash_kv(last_revision)[0]), (&lost_time, lost_hash)] {
+    let now = offered_names(&backup, "now").pop().unwrap();
+    for (name, hash) in [(&now, cluster.hash_kv(last_revision)[0]), (&lost_time, lost_hash)] {
         assert_eq!(restored_hash(name), hash, "{name}");
         assert_eq!(reported_hash_kv(&restore_exact(&backup, name, &format!("first-{name}"))), hash);
     }
@@ -300,14 +301,9 @@ fn empty_cluster_with_same_id_does_not_hide_lost_cluster() {
     agents[0].kill();
     restart_agent(&mut agents[0], &backup, &cluster);
 
-    let dir = backup.path("none");
-    let now = ["restore", "now", "--data-dir", &dir, "--name", "m0"];
-    let output = backup.run(&now).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, &suggested_time(&output), "lost")), hash);
-
-    let other = backup.path("other");
-    let latest = ["restore", "latest", "--data-dir", &other, "--name", "m0", "--dry-run"];
-    backup.run(&latest).assert_code(3).assert_stderr(&suggested_time(&output));
+    let lost_name = offered_names(&backup, "now").remove(0);
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, &lost_name, "lost")), hash);
+    assert_eq!(offered_names(&backup, "latest")[0], lost_name);
     backup.run(&["verify", "now"]).assert_code(3).assert_stderr(wording("pitr.rolled-back"));
     assert_eq!(
         reported_hash_kv(&restore_exact(

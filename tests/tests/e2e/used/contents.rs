@@ -25,7 +25,8 @@ fn restored_state(backup: &BackupFixture, version: &EtcdVersion, source: &[&str]
 #[test]
 fn restored_snapshot_has_all_saved_data() {
     let (backup, _bucket) = ARCHIVE.serve();
-    ARCHIVE.latest.assert_same(&restored_state(&backup, versions::newest(), &["latest"]));
+    let source = ["latest", "--snapshot-only"];
+    ARCHIVE.latest.assert_same(&restored_state(&backup, versions::newest(), &source));
 }
 
 #[test]

@@ -137,6 +137,7 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
             let stored = ARCHIVE.repository.bytes_up_to(ARCHIVE.state(last_read).revision);
             let max_bytes = max_downloaded_bytes(stored, name, access, disk);
             let line = line.replace("NAME", name);
+            let line = line.replace("restore latest", "restore latest --snapshot-only");
             let (bytes, error) = run_command(&backup, &line, disk, max_bytes);
 
             let ratio = bytes as f64 / stored as f64;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use etcdr_schemas::SnapshotId;
 use etcdr_tests::backup::files_under;
 use etcdr_tests::process::{CommandOutput, run_to_exit};
+use etcdr_tests::wording::wording;
 use serde_json::Value;
 
 use self::Expected::{Archived, BeforeDeletion, Everything, NewestSnapshot};
@@ -26,7 +27,7 @@ pub(super) const RESTORES: &[Case] = &[
     case(Kind::Restore, "now", Archived, BACKUPS),
     case(Kind::Restore, "$TIME", BeforeDeletion, BACKUPS),
     case(Kind::Restore, "$PINNED", BeforeDeletion, BACKUPS),
-    case(Kind::Restore, "latest", NewestSnapshot, SNAPSHOTS),
+    case(Kind::Restore, "latest --snapshot-only", NewestSnapshot, SNAPSHOTS),
     case(Kind::Restore, "$SNAPSHOT", NewestSnapshot, SNAPSHOTS),
     case(Kind::Restore, "latest --replay $PWD/etcd", Everything, &[Wal, Snapshot, Listing]),
     case(Kind::Restore, "--file $PWD/etcd", Everything, MEMBER),
@@ -56,9 +57,10 @@ pub(super) const STORAGES: &[Case] = &[
     case(Kind::Restore, "now", Archived, BACKUPS).on(Storage::Bucket),
     case(Kind::Diagnose, "--data-dir $PWD/new", Archived, BACKUPS).on(Storage::Bucket),
     case(Kind::Restore, "now", Archived, BACKUPS).on(Storage::LaggingReplica),
-    case(Kind::Restore, "latest", NewestSnapshot, SNAPSHOTS).on(Storage::LaggingReplica),
+    case(Kind::Restore, "latest --snapshot-only", NewestSnapshot, SNAPSHOTS)
+        .on(Storage::LaggingReplica),
     case(Kind::Diagnose, "--data-dir $PWD/new", Archived, BACKUPS).on(Storage::LaggingReplica),
-    Case { code: 3, ..case(Kind::Restore, "now", BeforeDeletion, SPOOLED).on(Storage::Spool) },
+    Case { code: 21, ..case(Kind::Restore, "now", BeforeDeletion, SPOOLED).on(Storage::Spool) },
     case(Kind::Upload, "stream upload", Archived, &[Spool]).on(Storage::Spool),
     case(Kind::Prune, "prune --keep-last 2 --grace 0s", Archived, REPOSITORY).on(Storage::Staged),
 ];
@@ -145,7 +147,7 @@ pub(super) struct Run {
     pub(super) output: CommandOutput,
     /// The JSON output, or null.
     pub(super) report: Value,
-    /// The revision of the data that the command has produced, kept or reported.
+    /// The revision of the data that the command has produced, kept, reported or offered.
     pub(super) revision: Option<i64>,
     pub(super) opened: BTreeSet<PathBuf>,
     /// The keys of the objects that the command has deleted from the repository.
@@ -249,6 +251,10 @@ impl Case {
                 let cluster = scene.restored_cluster.as_ref()?;
                 let deleted = cluster.ctl(&["del", DELETED_KEY, "--prev-kv"]);
                 deleted.trim().rsplit_once("value-")?.1.parse().ok()
+            }
+            Kind::Restore if !output.offered_names().is_empty() => {
+                let (_, resolved) = output.stderr.rsplit_once(wording("restore.choice"))?;
+                resolved.trim_start().split(')').next()?.parse().ok()
             }
             _ if !has_succeeded => None,
             Kind::Restore => Some(scene.revision_in("out/m")),

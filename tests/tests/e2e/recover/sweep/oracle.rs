@@ -67,7 +67,7 @@ impl Trial<'_> {
         require(run.deleted.is_subset(&baseline.deleted), "it deletes more", run)?;
         let is_protected = run.protected.is_superset(&baseline.protected);
         require(is_protected || code != 0, "the replica is silently less protected", run)?;
-        require(baseline.output.code != 3 || code != 0, "the fault hides a warning", run)?;
+        require(baseline.output.code == 0 || code != 0, "the fault hides a warning", run)?;
 
         let is_unaffected = is_same && (code == baseline.output.code || code == 3 && is_named);
         require(is_unaffected || case.needs(target.role), "an unneeded file has an effect", run)?;
@@ -77,7 +77,9 @@ impl Trial<'_> {
 
         let is_corrupt = matches!(fault, Fault::Truncated | Fault::FlippedBit);
         let is_older = !is_same && run.revision.is_some() && !is_corrupt;
-        let is_listed = run.report["unevaluated"].to_string().contains(&name);
+        // A refusal has no report, and prints the same warnings.
+        let is_offered = !run.output.offered_names().is_empty();
+        let is_listed = run.report["unevaluated"].to_string().contains(&name) || is_offered;
         match case.kind {
             Kind::Recover | Kind::Join => require(!is_older, "it gives up data unasked", run),
             Kind::Restore | Kind::Diagnose => {
