@@ -129,8 +129,8 @@ impl CommandOutput {
         commands
     }
 
-    /// Returns the names that a refused restore offers with `--output json`. The last one is what the
-    /// typed name resolves to. Empty for any other result.
+    /// Returns the names that a refused restore offers with `--output json`. The last one is what
+    /// the typed name resolves to. Empty for any other result.
     #[must_use]
     pub fn offered_names(&self) -> Vec<String> {
         let mut names = Vec::new();

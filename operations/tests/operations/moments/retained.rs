@@ -83,8 +83,9 @@ async fn changes_expire_only_behind_a_snapshot_that_has_them() {
             "the same, and the archive trailed each snapshot",
             reverted(&own),
             &[(25, Contains, 22), (30, Contains, 28)],
-            &[26, 31],
-            &[25, 30, 60],
+            // Only the next save proves the base, so a restore may have to compare its records.
+            ALL,
+            &[20, 25, 30, 60],
         ),
         ("the same, without answers", reverted(&own), &[], ALL, &[20, 30, 60]),
         ("a split", reverted(&other_side), &[(45, Lacks, 35)], ALL, &[20, 60]),

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
@@ -117,7 +117,7 @@ fn copy_of_an_old_file_displaces_nothing() {
     backup.save();
 
     wait_for_next_second();
-    File::open(file).unwrap().set_modified(SystemTime::now()).unwrap();
+    fs::write(file, fs::read(file).unwrap()).unwrap();
     backup.run(&["snapshot", "import", file]).assert_ok();
     backup.run(&["prune", "--keep-last", "1", "--max-total-size", "1KiB"]).assert_ok();
 
@@ -152,13 +152,14 @@ fn wrong_clock_hides_no_snapshot_of_a_lineage() {
 /// Saves a file for each value, and then dates them in reverse order, as a copy may.
 fn save_files_and_reset_their_times(cluster: &Cluster, dir: &str, values: &[&str]) {
     fs::create_dir_all(dir).unwrap();
+    let started = fs::metadata(dir).unwrap().modified().unwrap();
     for (age, value) in (1..).zip(values) {
         for _ in 0..20 {
             cluster.put("/k", value);
         }
         let file = format!("{dir}/etcd-{value}.db");
         cluster.ctl(&["snapshot", "save", &file]);
-        let copied_at = SystemTime::now() - Duration::from_secs(3600 + age);
+        let copied_at = started - Duration::from_secs(3600 + age);
         File::open(&file).unwrap().set_modified(copied_at).unwrap();
 
         if *value == "compacted" {

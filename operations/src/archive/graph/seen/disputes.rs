@@ -1,6 +1,7 @@
 //! Finds a snapshot whose date and revision disagree about whether it is newer than a choice.
 
 use chrono::SubsecRound as _;
+use etcdr_repository::lineages::evidence::Placement;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Candidate, SnapshotTime, VerificationStatus};
 use etcdr_schemas::{NoticeKind, SnapshotId};
@@ -108,5 +109,5 @@ fn is_on_the_way_to(
         return Ok(false);
     };
     let placement = separate_cache_misses(timeline.place_by_records(cache, id, id.revision()))?;
-    Ok(placement.is_ok_and(|placement| placement.is_proved()))
+    Ok(placement.is_ok_and(Placement::is_proved))
 }
