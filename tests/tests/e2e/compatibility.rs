@@ -249,7 +249,12 @@ fn every_recovery_point_of_an_earlier_version_verifies_and_the_newest_restores()
 
         let (newest, hash) = archived.recovery_points.last().unwrap();
         let extra_args = ["--bump-revision", "0", "--public-key", &public_key];
-        let receipt = restore(&backup, &[newest], &one_member_layout(&backup), &extra_args);
+        let mut name = (*newest).to_owned();
+        if archived.dir_name == WITH_LINEAGES.dir_name {
+            // Its cluster is still behind the one that it has replaced.
+            name = crate::offered_names(&backup, newest).pop().unwrap();
+        }
+        let receipt = restore(&backup, &[&name], &one_member_layout(&backup), &extra_args);
         assert_eq!(reported_hash_kv(&receipt).0, u64::from(*hash), "{}", archived.dir_name);
 
         let cluster = boot_restored(versions::newest(), one_member_layout(&backup));

@@ -158,6 +158,12 @@ pub(crate) fn restore_exact(backup: &BackupFixture, source: &str, target_name: &
     backup.run_json(&[&["restore", source, "--data-dir", &dir], &flags[..]].concat())
 }
 
+/// Asserts that a loss alarm refuses `name`, and restores what it resolves to by its pinned name.
+#[track_caller]
+fn restore_despite_alarm(backup: &BackupFixture, name: &str, target_name: &str) -> Value {
+    restore_exact(backup, &crate::offered_names(backup, name).pop().unwrap(), target_name)
+}
+
 /// Returns the pinned name of `revision` in the newest timeline.
 #[track_caller]
 pub(crate) fn pinned_name(backup: &BackupFixture, revision: i64) -> String {

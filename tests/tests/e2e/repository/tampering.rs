@@ -579,7 +579,7 @@ fn deletion_of_archived_changes_is_reported_by_every_command() {
     let commands: [(&[&str], i32); 10] = [
         (&restore_args("now"), 21),
         (&restore_args(&revision), 21),
-        (&restore_args("latest"), 3),
+        (&["restore", "latest", "--snapshot-only", "--dry-run", "--data-dir", &dir], 3),
         (&["snapshot", "get", "now", "/leased"], 21),
         (&["snapshot", "export", &revision, &file], 21),
         (&["verify", "now"], 21),

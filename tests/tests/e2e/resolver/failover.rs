@@ -120,8 +120,17 @@ fn later_snapshot_with_a_lower_revision_is_reported_and_not_chosen() {
     wait_for_next_second();
     failover.save("second");
 
-    failover.check(&READ_COMMANDS[..2], "latest", 5, 3);
-    assert!(failover.restore_notice_codes("now").contains(&"replica.not_used".to_owned()));
+    failover.check(&READ_COMMANDS[1..2], "latest", 5, 3);
+    failover.backup.run(&["verify", "now"]).assert_code(3).assert_stderr("--repository second");
+    for name in ["latest", "now"] {
+        let offered = crate::offered_names(&failover.backup, name);
+        let plan = |name| ["restore", name, "--data-dir", "restored", "--dry-run"];
+        let revisions: Vec<_> = offered
+            .iter()
+            .map(|name| failover.backup.run_json(&plan(name))["revision"].take())
+            .collect();
+        assert_eq!(revisions, [2, 5], "{name}");
+    }
     failover.backup.run(&["snapshot", "get", "latest", KEY]).assert_code(3);
 }
 

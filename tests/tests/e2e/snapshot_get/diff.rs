@@ -119,7 +119,8 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
         {"kind": "nodes", "vanish": 1, "come_back": 0, "change": 0},
         {"kind": "secrets", "namespace": "shop", "vanish": 0, "come_back": 1, "change": 1},
     ]);
-    for source in [&["latest"][..], &[&point_in_time], &["--file", &file]] {
+    let latest = ["latest", "--snapshot-only"];
+    for source in [&latest[..], &[&point_in_time], &["--file", &file]] {
         assert_eq!(changes_by_kind(source), expected, "{source:?}");
     }
     assert_eq!(changes_by_kind(&["now"]), json!([]));
@@ -128,7 +129,7 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
         json!([expected[0]])
     );
 
-    let output = backup.run(&[&dry_run[..], &["latest"]].concat()).assert_ok();
+    let output = backup.run(&[&dry_run[..], &latest].concat()).assert_ok();
     assert!(
         output.stdout_text().contains(&wording_with("restore.comparison", &[&1, &1, &1])),
         "{output:?}"

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 
 use super::retention::FutureClock;
 use super::{
-    archiving_agent, durable_revision, mark_point_in_time, pinned_name, restore_exact,
-    segment_keys, start_archiving, wait_for_archive,
+    archiving_agent, durable_revision, mark_point_in_time, pinned_name, restore_despite_alarm,
+    restore_exact, segment_keys, start_archiving, wait_for_archive,
 };
 use crate::{offered_names, reported_hash_kv};
 
@@ -261,8 +261,10 @@ fn timeline_without_changes_is_not_continued_after_a_reset() {
     (0..4).for_each(|_| drop(cluster.ctl(&["lease", "grant", "600"])));
     let last = resume_archiving(&backup, &cluster, &mut agents);
 
-    let now = offered_names(&backup, "now").pop().unwrap();
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, &now, "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 #[test]
@@ -361,5 +363,8 @@ fn two_agents_start_one_timeline_after_a_reset() {
     let last = wait_for_archive(&cluster, &agents);
 
     assert_eq!(timeline_count(&backup), 2, "{}", agents[1].log());
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }

@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::{
-    archiving_agent, durable_revision, restore_exact, restore_with_etcdutl, segment_keys,
-    start_archiving, wait_for_archive, wait_for_next_flush, write_changes,
+    archiving_agent, durable_revision, restore_despite_alarm, restore_exact, restore_with_etcdutl,
+    segment_keys, start_archiving, wait_for_archive, wait_for_next_flush, write_changes,
 };
 use crate::reported_hash_kv;
 
@@ -269,7 +269,10 @@ fn restored_cluster_does_not_continue_spooled_timeline() {
     put(&cluster, "last");
     let last = wait_for_archive(&cluster, &agents);
     assert_eq!(timeline_count(&backup), 2, "{}", agents[0].log());
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 /// A freshly started agent has not yet detected the cluster's compact revision.

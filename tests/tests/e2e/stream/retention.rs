@@ -162,8 +162,7 @@ fn now_resolves_to_new_cluster_despite_fast_clock_of_lost_cluster() {
     cluster.ctl(&["put", "/new", "1"]);
     let last = wait_for_archive(&cluster, &agents);
 
-    let now = crate::offered_names(&backup, "now").pop().unwrap();
-    let receipt = restore_exact(&backup, &now, "now");
+    let receipt = super::restore_despite_alarm(&backup, "now", "now");
     assert_eq!(receipt["plan"]["revision"], last);
     assert_eq!(reported_hash_kv(&receipt), cluster.hash_kv(last)[0]);
 }

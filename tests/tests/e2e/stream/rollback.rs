@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use super::retention::FutureClock;
 use super::{
-    archiving_agent, durable_revision, mark_point_in_time, restore_exact, restore_with_etcdutl,
-    start_archiving, wait_for_archive,
+    archiving_agent, durable_revision, mark_point_in_time, restore_despite_alarm, restore_exact,
+    restore_with_etcdutl, start_archiving, wait_for_archive,
 };
 use crate::{offered_names, reported_hash_kv};
 
@@ -153,7 +153,10 @@ fn rollback_is_detected_despite_identical_heartbeats() {
     restart_agent(&mut agents[0], &backup, &cluster);
     heartbeat(&cluster);
     let last = wait_for_archive(&cluster, &agents);
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 /// A repeated deployment ends with the same value at the same revision.
@@ -186,7 +189,10 @@ fn disk_rollback_is_detected_despite_identical_last_change() {
     restart_agent(&mut agents[0], &backup, &cluster);
     put(&cluster, "later", 1);
     let last = wait_for_archive(&cluster, &agents);
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 /// A site that lost its cluster and its primary repository. The cluster has been restored, and its
@@ -520,10 +526,10 @@ fn original_cluster_is_restorable_after_restore_is_undone() {
     let last = wait_for_archive(&cluster, &agents);
     let live_hash = cluster.hash_kv(last)[0];
 
-    // The other cluster ran at the same address, so it is gone, and `now` is not ambiguous.
+    // The other cluster ran at the same address, so it is gone, and its writes are lost.
     let name = format!("now@{}", old_cluster_id.as_str().unwrap());
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "at once")), live_hash);
-    assert_eq!(reported_hash_kv(&restore_exact(&backup, &name, "by its id")), live_hash);
+    assert_eq!(reported_hash_kv(&restore_despite_alarm(&backup, "now", "at once")), live_hash);
+    assert_eq!(reported_hash_kv(&restore_despite_alarm(&backup, &name, "by its id")), live_hash);
 
     let listed = backup.run_json(&["snapshot", "list"])["snapshots"].clone();
     let is_from_other_cluster = |snapshot: &&Value| snapshot["cluster_id"] != old_cluster_id;
