@@ -123,12 +123,12 @@ fn later_snapshot_with_a_lower_revision_is_reported_and_not_chosen() {
     failover.check(&READ_COMMANDS[1..2], "latest", 5, 3);
     failover.backup.run(&["verify", "now"]).assert_code(3).assert_stderr("--repository second");
     for name in ["latest", "now"] {
-        let offered = crate::offered_names(&failover.backup, name);
-        let plan = |name| ["restore", name, "--data-dir", "restored", "--dry-run"];
-        let revisions: Vec<_> = offered
-            .iter()
-            .map(|name| failover.backup.run_json(&plan(name))["revision"].take())
-            .collect();
+        let plan = ["restore", name, "--data-dir", "restored", "--dry-run", "-o", "json"];
+        let mut revisions = Vec::new();
+        for command in failover.backup.run(&plan).assert_code(21).suggested_commands() {
+            let args: Vec<_> = command.iter().map(String::as_str).collect();
+            revisions.push(failover.backup.run(&args).json()["revision"].take());
+        }
         assert_eq!(revisions, [2, 5], "{name}");
     }
     failover.backup.run(&["snapshot", "get", "latest", KEY]).assert_code(3);
