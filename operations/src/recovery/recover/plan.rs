@@ -87,6 +87,8 @@ pub(crate) enum SourceChoiceReason {
     Split,
     /// Data was lost more than once, and no backup has all of it.
     SeveralLostEnds,
+    /// The dates and the revisions disagree about which backup is newer.
+    OrderUnknown,
     /// Several live clusters share the cluster name, and any of them may be this host's.
     SeveralLiveClusters,
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
@@ -583,6 +585,10 @@ fn source_choice_reason(
         (
             LiveCluster::need_choice(&facts.backups.live_clusters),
             SourceChoiceReason::SeveralLiveClusters,
+        ),
+        (
+            has_source && !keeps_own_side && !facts.backups.disputed.is_empty(),
+            SourceChoiceReason::OrderUnknown,
         ),
         (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
         (

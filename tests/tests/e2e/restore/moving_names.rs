@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
-use etcdr_tests::etcd::Cluster;
+use etcdr_tests::etcd::{Cluster, free_port};
 use etcdr_tests::process::run_to_exit;
 use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions;
@@ -54,6 +54,23 @@ fn assert_offers(backup: &BackupFixture, name: &str, expected: &[&str]) {
     for args in [["restore", name, "--data-dir", target], ["snapshot", "export", name, target]] {
         assert_eq!(offered_values(backup, &args, target), expected, "{args:?}");
     }
+}
+
+/// Returns the values in the backups that `recover` names, on a host without etcd.
+fn values_that_recover_offers(backup: &BackupFixture) -> Vec<String> {
+    let none = backup.path("none");
+    let mut recover =
+        backup.command(&["recover", "--manifests", &none, "--data-dir", &none, "-o", "json"]);
+    recover.env("ETCDCTL_ENDPOINTS", format!("http://127.0.0.1:{}", free_port()));
+    let report = run_to_exit(&mut recover, &[]).json();
+
+    let mut values = Vec::new();
+    for step in report["instructions"].as_array().unwrap() {
+        let command = step["commands"][0].as_str().unwrap_or_default();
+        let name = command.split(' ').skip_while(|word| *word != "--to").nth(1);
+        values.extend(name.map(|name| value_in(backup, name)));
+    }
+    values
 }
 
 #[track_caller]
@@ -109,7 +126,7 @@ fn latest_is_restored_without_the_archived_changes_only_on_request() {
 #[test]
 fn copy_of_an_old_file_displaces_nothing() {
     let mut backup = BackupFixture::new();
-    let cluster = one_member_cluster(&mut backup);
+    let mut cluster = one_member_cluster(&mut backup);
     let file = &backup.path("old.db");
     cluster.put("/k", "old");
     cluster.ctl(&["snapshot", "save", file]);
@@ -124,7 +141,10 @@ fn copy_of_an_old_file_displaces_nothing() {
     assert_eq!(value_in(&backup, "latest"), "new");
     backup.run(&["snapshot", "get", "now", "/k"]).assert_code(3);
     assert_offers(&backup, "now", &["old", "new"]);
+    cluster.kill();
+    assert_eq!(values_that_recover_offers(&backup), ["new", "old"]);
 
+    cluster.start_member(0);
     cluster.put("/k", "newer");
     wait_for_next_second();
     backup.save();

@@ -78,7 +78,7 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
         }
         backup.use_cluster(&cluster);
         let saved_id = backup.save();
-        let receipt = restore_exact(&backup, "now", "saved");
+        let receipt = restore_despite_alarm(&backup, "now", "saved");
         assert_eq!(receipt["plan"]["source"], saved_id.as_str(), "{method}: {receipt:#}");
         assert_eq!(
             reported_hash_kv(&restore_exact(&backup, &earlier_time, "then")),
@@ -103,7 +103,7 @@ fn data_from_before_and_after_rollback_is_never_mixed() {
         put(&cluster, "new", 1);
         let last = wait_for_archive(&cluster, &agents);
         assert!(last < lost_revision);
-        let receipt = restore_exact(&backup, "now", "now");
+        let receipt = restore_despite_alarm(&backup, "now", "now");
         let diagnostics = || backup.run(&["timeline"]).stdout_text() + &agents[0].log();
         let live_hash = cluster.hash_kv(last)[0];
         assert_eq!(

@@ -21,6 +21,9 @@ impl Case<'_> {
             SourceChoiceReason::SeveralLostEnds => {
                 "The cluster lost data more than once, and no backup has all of it."
             }
+            SourceChoiceReason::OrderUnknown => {
+                "The dates and the revisions disagree about which backup is newer."
+            }
             SourceChoiceReason::SeveralLiveClusters => {
                 "Several live clusters share this cluster name."
             }
@@ -51,10 +54,11 @@ impl Case<'_> {
         let empty = Some(Revision::FIRST);
         let local = facts.database.iter().filter(|_| facts.local_restorable_revision() > empty);
         let backups = facts.backups.offered_recovery_points().into_iter();
-        let backups = backups.filter(|point| point.revision != empty);
+        let backups = backups.filter(|point| point.revision != empty).map(|point| point.name);
+        let backups = backups.chain(facts.backups.disputed.clone());
         let actions = local
             .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
-            .chain(backups.filter_map(|point| point.name.parse().ok()).map(Action::RestoreBackup));
+            .chain(backups.filter_map(|name| name.parse().ok()).map(Action::RestoreBackup));
         let mut choices: Vec<_> = actions.map(|it| self.option("Or:", it, request.force)).collect();
         if let Some(first) = choices.first_mut() {
             first.why = format!("{reason} Choose a source. These commands only show a preview:");

@@ -1,6 +1,6 @@
 //! Reads the recovery points and the saved host files from the repository.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::path::PathBuf;
 
@@ -39,6 +39,7 @@ use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
 use crate::snapshots::resolve::{Locate, Reference, Source};
+use crate::support::alternative::{Alternative, AlternativeKind};
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
@@ -64,6 +65,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) recovery_points: Vec<RecoverMoment>,
     /// The last recovery points before the other losses whose alarms are active.
     pub(crate) other_lost_ends: Vec<RecoverMoment>,
+    /// The backups whose date and revision disagree about whether they are newer than the newest.
+    pub(crate) disputed: BTreeSet<String>,
     /// The etcd clusters that are being backed up under the cluster name, if there are several.
     pub(crate) live_clusters: Vec<LiveCluster>,
     /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
@@ -193,10 +196,9 @@ impl AvailableBackups {
             return Ok(());
         }
         let resolver = context.resolver(context.settings);
-        let found = resolver
-            .look_up(&Reference::Name(SnapshotName::latest()), Locate)
-            .await
-            .record_in(&mut self.skipped);
+        let lookup = resolver.look_up(&Reference::Name(SnapshotName::latest()), Locate).await;
+        self.add_disputed(&lookup.left_behind().alternatives());
+        let found = lookup.record_in(&mut self.skipped);
         context.report_warnings(&found.notices);
         let Source::External(file) = found.result? else { return Ok(()) };
 
@@ -247,6 +249,7 @@ impl AvailableBackups {
         if archived.is_none() || !self.skipped.is_empty() {
             finder.add_snapshots(&mut seen, &listing, (MomentName::Now, snapshot_id)).await?;
             self.skipped.append(&mut seen.skipped);
+            self.add_disputed(&seen.alternatives);
         }
         let Some(snapshot_id) = snapshot_id else {
             self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
@@ -297,6 +300,14 @@ impl AvailableBackups {
         }
     }
 
+    fn add_disputed(&mut self, alternatives: &[Alternative]) {
+        for Alternative { point, kind } in alternatives {
+            if *kind == AlternativeKind::Disputed {
+                self.disputed.insert(point.name.clone());
+            }
+        }
+    }
+
     /// Returns the last point of the change archive that can be restored, and records what may be
     /// newer.
     async fn find_newest_point(
@@ -308,6 +319,8 @@ impl AvailableBackups {
         let (result, seen) = Box::pin(search).await.into_parts();
         let position = result.iter().flatten().map(Position::from).next().or(seen.readable);
         self.skipped = seen.left_behind(position);
+        self.disputed.clear();
+        self.add_disputed(&seen.alternatives);
         for note in seen.notes {
             if !self.notes.contains(&note.text) {
                 self.notes.push(note.text);
@@ -472,7 +485,10 @@ impl AvailableBackups {
         (last_period, archived): (&TimelinePeriod, Option<Position>),
         newest: SnapshotId,
     ) -> Result<SnapshotId, Error> {
-        let last_snapshot = last_period.snapshots.last().copied().unwrap_or(newest);
+        // The periods are ordered by time, and the snapshots by their data.
+        let is_restorable = |id: &_| listed.periods.iter().any(|it| it.snapshots.contains(id));
+        let mut by_data = listed.snapshots.iter().map(|summary| summary.id);
+        let last_snapshot = by_data.find(is_restorable).unwrap_or(newest);
         let mut position = archived.unwrap_or(last_snapshot.into());
         // The period also shows for how long nothing has changed since.
         if last_period.last == Some(position.revision) {

@@ -154,6 +154,20 @@ fn several_lost_ends_are_all_offered_and_need_a_choice() {
 }
 
 #[test]
+fn disputed_backup_is_offered_as_a_choice() {
+    const OTHER: &str = "20261122T070000Z-r00000000000000000002-1a2b3c4d";
+    let request = request(Action::Recover);
+    let mut facts = facts_with(&[RESET]);
+    let choice = Some(TaskObjection::SourceChoiceRequired(SourceChoiceReason::OrderUnknown));
+    assert_ne!(plan_recovery(&request, &facts).unwrap().objection, choice);
+
+    facts.backups.disputed.insert(OTHER.to_owned());
+    assert_eq!(plan_recovery(&request, &facts).unwrap().objection, choice);
+    let choices = format!("{:?}", instructions(&request, &facts));
+    assert!(choices.contains("--to now") && choices.contains(OTHER), "{choices}");
+}
+
+#[test]
 fn raised_revision_does_not_outrank_writes() {
     let replaced: FactsChange = |f| f.peers[1].state = Serving(restored_cluster_status(3));
     let join = "cp1: etcdr recover --join https://cp3:2379 --rollback --yes";
