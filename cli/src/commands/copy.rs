@@ -238,8 +238,11 @@ impl Args {
 
         let mut ids = Vec::new();
         for name in &self.names {
-            let file = files.find(name)?;
-            output::print_notices(&files.choice_notices(name, file), global.quiet);
+            let mut ordered = files.clone();
+            let disorder = from.fetcher().order_for_name(&mut ordered, name).await;
+            let file = ordered.find(name)?;
+            output::print_notices(&ordered.choice_notices(name, file), global.quiet);
+            output::print_notices(disorder.as_slice(), global.quiet);
             ids.push(file.facts.id);
         }
 

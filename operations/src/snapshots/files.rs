@@ -41,15 +41,16 @@ mod fetch;
 mod freshness;
 mod identify;
 mod names;
+mod revision_cache;
 mod revisions;
 mod series;
 mod skipped;
 mod stamps;
 
 pub use fetch::{FetchedFile, Fetcher};
-pub(crate) use freshness::{
-    FileFetchBudget, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, configured_target_age,
-};
+pub(crate) use freshness::{FreshnessCheck, configured_target_age};
+pub(crate) use revision_cache::{FileFetchBudget, MAX_COMPARISON_TOTAL_BYTES};
+pub(crate) use revisions::DataOrder;
 
 /// The maximum number of a cluster's files to examine, starting with the newest.
 pub const MAX_FILES: usize = 10_000;

@@ -3,11 +3,12 @@
 use etcdr_operations::list::{self, Listed};
 use etcdr_operations::trust::memory::Memory;
 use etcdr_operations::{clusters, verify};
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary, WithBreaks,
 };
-use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel};
 
 use crate::failure::Result;
 use crate::files::ExternalSnapshots;
@@ -179,12 +180,16 @@ async fn list_external_snapshots(
 ) -> Result<ExitCode> {
     let mut listing = files.list_cluster_files(&global.cluster).await?;
     clusters::mark_files(&global.settings, &mut listing, context::now()).await?;
+    let time_conflict = listing.latest_time_conflict();
+    let disorder = files.fetcher().order_for_name(&mut listing, &SnapshotName::latest()).await;
 
     let unusable = listing.complete().filter_map(|file| file.check().err());
     let mut notes: Vec<_> =
         unusable.map(|error| NoticeKind::ExternalUnusable.with(error.to_string())).collect();
     notes.extend(listing.skipped_notices(context::now()));
-    notes.extend(listing.latest_time_conflict());
+    notes.extend(
+        disorder.map(|notice| Notice { level: NoticeLevel::Note, ..notice }).or(time_conflict),
+    );
     let code =
         if notes.iter().any(Notice::is_warning) { ExitCode::Warnings } else { ExitCode::Done };
 

@@ -340,7 +340,7 @@ async fn verify_external_snapshot(
 ) -> Result<Option<AuditResult>, Error> {
     let fetched = fetcher.fetch(file).await;
     if let (Ok(fetched), Some(freshness)) = (&fetched, freshness) {
-        freshness.cache_revision(fetched).await;
+        freshness.cache.insert(fetched).await;
     }
 
     let (mut findings, passed) = match fetched {

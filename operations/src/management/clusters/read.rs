@@ -25,7 +25,7 @@ use crate::management::data_loss::Backups;
 use crate::management::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
-    ClusterFiles, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
+    ClusterFiles, DataOrder, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
 };
 use crate::support::fan_out::fan_out;
@@ -186,7 +186,9 @@ async fn read_external_snapshots(
     let mut listing =
         files.fetcher.repository.examine_files(&status.cluster, MAX_RECENT_FILES).await?;
     checks.apply_to_files(&mut listing);
+    // A job that uploads an old file shows only in the order of the dates.
     check_freshness(files, &listing, status).await;
+    DataOrder::apply(files.fetcher, &mut listing, 1, files.download_budget).await;
 
     status.snapshots = listing.complete().count() as u64 + listing.older;
     status.bytes = listing.bytes;

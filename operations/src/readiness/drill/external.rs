@@ -120,7 +120,7 @@ impl ScenarioRunner<'_> {
             let now = (self.caller.clock)();
             let max_age = configured_target_age(self.settings);
             let mut check = FreshnessCheck::new(fetcher, cluster_files);
-            check.cache_revision(fetched).await;
+            check.cache.insert(fetched).await;
             let mut staleness = check
                 .run(cluster_files, max_age, &FileFetchBudget::new(1, MAX_COMPARISON_TOTAL_BYTES))
                 .await;

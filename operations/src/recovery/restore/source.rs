@@ -16,7 +16,10 @@ use super::{
 use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
 use crate::setup::settings::Settings;
-use crate::snapshots::files::{Fetcher, FileRepository, MAX_FILES};
+use crate::snapshots::files::{
+    DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES, MAX_FILES,
+    MAX_RECENT_FILES,
+};
 use crate::snapshots::resolve::{
     BuildOptions, Query, Resolver, Source, Stored, base_snapshot_warnings,
 };
@@ -151,9 +154,12 @@ impl Fallback {
             let mut snapshots =
                 repository.examine_files(&repository.cluster(cluster).await?, MAX_FILES).await?;
             let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
-            Fetcher { repository, settings, scratch, progress }
-                .mark_incomplete(&mut snapshots)
-                .await;
+            let fetcher = Fetcher { repository, settings, scratch, progress };
+            fetcher.mark_incomplete(&mut snapshots).await;
+            if self.name.time().is_none() {
+                let budget = FileFetchBudget::new(0, MAX_COMPARISON_TOTAL_BYTES);
+                DataOrder::apply(fetcher, &mut snapshots, MAX_RECENT_FILES, &budget).await;
+            }
             let id = snapshots.find(&self.name)?.facts.id;
             return self.fall_back_from_snapshot(
                 id,

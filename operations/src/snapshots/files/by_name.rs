@@ -2,10 +2,11 @@
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::FileState;
-use etcdr_schemas::{ClusterName, HasNotices as _};
+use etcdr_schemas::{ClusterName, HasNotices as _, NoticeKind};
 
 use super::identify::classify_truncated_file;
-use super::revisions::prefer_newest_data;
+use super::revision_cache::FileFetchBudget;
+use super::revisions::{DataOrder, MAX_FETCHED_FILES, places_to_order};
 use super::{ClusterFiles, Error, FetchedFile, Fetcher, FoundFile, MAX_FILES, MAX_RECENT_FILES};
 
 impl Fetcher<'_> {
@@ -45,26 +46,38 @@ impl Fetcher<'_> {
         }
 
         loop {
-            let file = cluster_files.find(name)?.clone();
+            let mut ordered = cluster_files.clone();
+            // Two more than the limit, for the files whose records are compared.
+            let budget = FileFetchBudget::new(MAX_FETCHED_FILES + 2, 0);
+            let places = places_to_order(name);
+            let mut order = DataOrder::apply(*self, &mut ordered, places, &budget).await;
+
+            let file = ordered.find(name)?;
             file.check()?;
-            match self.fetch(&file).await {
-                Err(Error::UnusableFile {
-                    state: state @ FileState::Incomplete, reason, ..
-                }) => {
-                    let entries = cluster_files
-                        .files
-                        .iter_mut()
-                        .filter(|entry| entry.facts.id == file.facts.id);
-                    entries.for_each(|entry| entry.mark_unusable(state, reason.clone()));
-                }
-                fetched => {
-                    let fetched = fetched?.with_notices(cluster_files.choice_notices(name, &file));
-                    if !name.is_latest() && !name.is_now() {
-                        return Ok(fetched);
+            let fetched = match order.fetched.take() {
+                Some(fetched) if fetched.file.facts.id == file.facts.id => Ok(fetched),
+                _ => self.fetch(file).await,
+            };
+            if let Err(Error::UnusableFile { state: FileState::Incomplete, reason, .. }) = &fetched
+            {
+                for entry in &mut cluster_files.files {
+                    if entry.facts.id == file.facts.id {
+                        entry.mark_unusable(FileState::Incomplete, reason.clone());
                     }
-                    return Ok(Box::pin(prefer_newest_data(self, cluster_files, fetched)).await);
                 }
+                continue;
             }
+
+            let mut notices = ordered.choice_notices(name, file);
+            if cluster_files.find(name)?.facts.id != file.facts.id {
+                notices.retain(|notice| !notice.is(NoticeKind::ExternalTimeConflict));
+            }
+            notices.extend(order.notice);
+            let mut fetched = fetched?.with_notices(notices);
+            if name.before_latest() == 0 {
+                (fetched.skipped, fetched.dispute) = (order.skipped, order.dispute);
+            }
+            return Ok(fetched);
         }
     }
 

@@ -1,138 +1,31 @@
 //! Checks that new files contain new data, because a faulty job can upload the same old snapshot
 //! every night.
-//!
-//! Reading a file's revision requires unpacking the file, so this host caches the revisions in its
-//! state directory. `status` can then use the revisions that a drill has read.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::kubernetes::ObjectKey;
-use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::{buckets, facts, lineage, mvcc};
-use etcdr_schemas::lineage::{BreakKind, Evidence, Fingerprint, State, relate};
+use etcdr_schemas::lineage::{BreakKind, Evidence, relate};
 use etcdr_schemas::report::FileState;
-use etcdr_schemas::{MemberId, Notice, NoticeKind, RaftIndex, Revision};
-use serde::{Deserialize, Serialize};
+use etcdr_schemas::{Notice, NoticeKind};
 
+use super::revision_cache::{FileFetchBudget, FileRevision, RevisionCache};
 use super::series::stopped_series_warnings;
-use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile, MAX_RECENT_FILES, names};
+use super::{ClusterFiles, Fetcher, FoundFile, MAX_RECENT_FILES, names};
 use crate::setup::settings::Settings;
-use crate::setup::state;
 
-/// The maximum size of a file or database that is fetched only to compare its revision.
-const MAX_COMPARISON_FILE_BYTES: u64 = 128 << 20;
-/// The maximum number of bytes that one command fetches from one repository only to compare
-/// revisions.
-pub(crate) const MAX_COMPARISON_TOTAL_BYTES: u64 = 512 << 20;
-/// The maximum number of files per cluster whose revisions are cached.
-const MAX_CACHED_REVISIONS: usize = 64;
 /// The minimum time between two snapshots for their revisions to be expected to differ. Kubernetes
 /// renews its leases every few seconds, and members lag by less than this.
 const MIN_COMPARISON_INTERVAL: TimeDelta = TimeDelta::minutes(1);
 
-/// The limit on the files that a freshness check may fetch.
-#[derive(Debug)]
-pub(crate) struct FileFetchBudget {
-    /// The remaining number of files that may be fetched regardless of size or encryption.
-    unconditional_files_left: AtomicU64,
-    /// The remaining number of bytes for further small, unencrypted files.
-    optional_bytes_left: AtomicU64,
-}
-
-impl FileFetchBudget {
-    pub(crate) const fn new(required_files: u64, optional_bytes: u64) -> Self {
-        Self {
-            unconditional_files_left: AtomicU64::new(required_files),
-            optional_bytes_left: AtomicU64::new(optional_bytes),
-        }
-    }
-
-    /// Deducts a file from the budget, and returns `true` if the file may be fetched.
-    fn try_reserve(&self, FoundFile { facts, .. }: &FoundFile) -> bool {
-        let try_take = |remaining: &AtomicU64, amount| {
-            let subtract = |remaining: u64| remaining.checked_sub(amount);
-            remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
-        };
-        let size = facts.db_size.unwrap_or(0).max(facts.size);
-        let is_cheap = size <= MAX_COMPARISON_FILE_BYTES && !facts.form.contains("age");
-        try_take(&self.unconditional_files_left, 1)
-            || is_cheap && try_take(&self.optional_bytes_left, size)
-    }
-}
-
-/// The cached revision of one file, and the metadata that identifies the file and its cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct FileRevision {
-    name: String,
-    size: u64,
-    modified: DateTime<Utc>,
-    taken_at: DateTime<Utc>,
-    revision: Revision,
-    members: Vec<MemberId>,
-    /// Whether the snapshot has leases that a running Kubernetes cluster renews continuously.
-    has_heartbeats: bool,
-    #[serde(default)]
-    raft_index: Option<RaftIndex>,
-    #[serde(default)]
-    compact_revision: Option<Revision>,
-    #[serde(default)]
-    fingerprint: Fingerprint,
-}
-
-impl FileRevision {
-    /// Returns what the file shows about its lineage. Its member may have been lagging.
-    fn state(&self) -> State {
-        let mut state = State::new(None, self.revision, self.raft_index);
-        state.compact_revision = self.compact_revision;
-        state.fingerprint = self.fingerprint.clone();
-        state
-    }
-}
-
 /// A check that the recent files of one cluster contain new data.
 pub(crate) struct FreshnessCheck<'a> {
-    fetcher: Fetcher<'a>,
-    cache_file: Option<PathBuf>,
-    /// The cached revisions, most recently modified file first.
-    cached_revisions: Vec<FileRevision>,
+    pub(crate) cache: RevisionCache<'a>,
 }
 
 impl<'a> FreshnessCheck<'a> {
     /// Creates a check, and loads the cached revisions of the cluster.
     pub(crate) fn new(fetcher: Fetcher<'a>, cluster_files: &ClusterFiles) -> Self {
-        let state_dir = fetcher.settings.state().ok().flatten();
-        let cache_file = state_dir.map(|state_dir| {
-            state_dir.path_of(&format!("revisions/{}.json", cluster_files.cluster))
-        });
-        let cache = cache_file.as_ref().and_then(|file| state::read_json(file).ok().flatten());
-        Self { fetcher, cache_file, cached_revisions: cache.unwrap_or_default() }
-    }
-
-    /// Caches the revision of a file that has already been fetched.
-    pub(crate) async fn cache_revision(&mut self, fetched: &FetchedFile) {
-        if self.cached_revision(&fetched.file).is_some() {
-            return;
-        }
-
-        let path = fetched.path();
-        let file = fetched.file.clone();
-        let read = tokio::task::spawn_blocking(move || read_revision(&path, &file)).await;
-        self.cached_revisions.extend(read.ok().flatten());
-        self.cached_revisions.sort_by_key(|entry| Reverse(entry.modified));
-
-        // Only the cache file is limited. Older entries stay in memory for this check.
-        let newest: Vec<_> = self.cached_revisions.iter().take(MAX_CACHED_REVISIONS).collect();
-        if let Some(Err(error)) =
-            self.cache_file.as_ref().map(|file| state::write_json(file, &newest))
-        {
-            tracing::debug!(%error, "cannot cache the revisions of the files");
-        }
+        Self { cache: RevisionCache::load(fetcher, cluster_files) }
     }
 
     /// Returns warnings for series that have stopped or contain old data, and notes for an idle
@@ -149,7 +42,8 @@ impl<'a> FreshnessCheck<'a> {
             .filter(|file| file.facts.state == FileState::Listed)
             .collect();
         let listed = usable.iter().map(|file| &file.dated_file).chain(&cluster_files.unexamined);
-        let mut notices = stopped_series_warnings(listed, max_age, self.fetcher.repository.now);
+        let mut notices =
+            stopped_series_warnings(listed, max_age, self.cache.fetcher.repository.now);
 
         let Some(newest) = usable.first() else { return notices };
         let mut seen_series = BTreeSet::new();
@@ -197,7 +91,7 @@ impl<'a> FreshnessCheck<'a> {
         let is_overwritten =
             |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
         let mut history: Vec<_> =
-            self.cached_revisions.iter().filter(is_overwritten).cloned().collect();
+            self.cache.entries.iter().filter(is_overwritten).cloned().collect();
 
         for other in earlier.iter().take(MAX_RECENT_FILES) {
             if history.last().is_some_and(|last| last.revision != newest.revision) {
@@ -226,19 +120,14 @@ impl<'a> FreshnessCheck<'a> {
         file: &FoundFile,
         budget: &FileFetchBudget,
     ) -> Option<FileRevision> {
-        if self.cached_revision(file).is_none() && budget.try_reserve(file) {
-            match self.fetcher.fetch(file).await {
-                Ok(fetched) => self.cache_revision(&fetched).await,
+        if self.cache.get(file).is_none() && budget.try_reserve(file) {
+            match self.cache.fetcher.fetch(file).await {
+                Ok(fetched) => self.cache.insert(&fetched).await,
                 Err(error) => tracing::debug!(%error, "cannot read the revision of a file"),
             }
         }
-        let entry = self.cached_revision(file)?.clone();
+        let entry = self.cache.get(file)?.clone();
         Some(FileRevision { taken_at: file.facts.id.time(), ..entry })
-    }
-
-    fn cached_revision(&self, file: &FoundFile) -> Option<&FileRevision> {
-        let key = (&file.facts.name, file.facts.size, file.modified());
-        self.cached_revisions.iter().find(|entry| (&entry.name, entry.size, entry.modified) == key)
     }
 }
 
@@ -317,39 +206,4 @@ fn break_notice(previous: &FileRevision, newest: &FileRevision) -> Option<Notice
         "{kind} before {} was taken; the last file before that is {}",
         newest.name, previous.name
     )))
-}
-
-fn read_revision(path: &Path, file: &FoundFile) -> Option<FileRevision> {
-    let db = Db::open(LocalFile::open(path).ok()?).ok()?;
-    let facts = facts::facts(&db).ok()?;
-
-    let mut has_heartbeats = false;
-    let scanned = db.scan(&db.bucket(buckets::KEY).ok()??, &mut |_, record| {
-        has_heartbeats =
-            mvcc::key_of(record).and_then(ObjectKey::parse).is_some_and(is_heartbeat_lease);
-        Ok(if has_heartbeats { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-    });
-    scanned.ok()?;
-    let state = lineage::measure(&db, &[]).ok()?.state;
-
-    Some(FileRevision {
-        name: file.facts.name.clone(),
-        size: file.facts.size,
-        modified: file.modified(),
-        taken_at: file.facts.id.time(),
-        revision: facts.revision,
-        members: facts.membership.members,
-        has_heartbeats,
-        raft_index: state.raft_index,
-        compact_revision: state.compact_revision,
-        fingerprint: state.fingerprint,
-    })
-}
-
-/// Returns `true` for the leases of kubelets, control plane leader elections and API servers.
-fn is_heartbeat_lease(key: ObjectKey<'_>) -> bool {
-    matches!(
-        (key.resource, key.namespace),
-        ("leases", Some("kube-node-lease" | "kube-system")) | ("masterleases", _)
-    )
 }

@@ -196,7 +196,13 @@ fn external_files_with_reset_times_are_ordered_by_their_data() {
     let dir = &backup.path("proved");
     save_files_and_reset_their_times(&cluster, dir, &["monday", "tuesday", "sunday"]);
     backup.set_env("ETCDR_REPOSITORY", &format!("files+{dir}"));
-    assert_eq!(restored_value(&backup, &["latest"]), "sunday");
+    for (name, value) in [("latest", "sunday"), ("latest~1", "tuesday"), ("latest~2", "monday")] {
+        assert_eq!(restored_value(&backup, &[name]), value, "{name}");
+    }
+    let list = backup.run(&["snapshot", "list", "-o", "json"]).assert_ok().json();
+    assert_eq!(list["files"][0]["name"], "etcd-sunday.db");
+    let status = backup.run(&["status", "--all-clusters", "-o", "json"]).json();
+    assert_eq!(status["clusters"][0]["newest"], "etcd-sunday.db");
 
     let dir = &backup.path("unproved");
     save_files_and_reset_their_times(&cluster, dir, &["first", "compacted", "last"]);
