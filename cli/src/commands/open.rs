@@ -26,7 +26,7 @@ const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Browse a backup in a temporary etcd and API server
 ///
-/// Restores a recovery point into a sandbox and serves it on the loopback interface. Ctrl-C stops
+/// Restores a recovery point into a sandbox and serves it on a private Unix socket. Ctrl-C stops
 /// the servers and removes the sandbox. Leases do not expire while it runs. With --kube-apiserver,
 /// you get read-only access with `kubectl get`, `describe` and `diff`.
 #[derive(Debug, clap::Args)]
@@ -63,8 +63,11 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE", requires = "kube_apiserver")]
     encryption_config: Option<PathBuf>,
 
-    /// Serve etcd on a private Unix socket instead of the loopback interface
-    #[arg(long)]
+    /// Serve etcd on a private Unix socket. With `--socket=false`, it listens on a loopback port,
+    /// where every user of this host can read the data
+    #[arg(long, value_name = "BOOL")]
+    #[arg(action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_value_t = true, default_missing_value = "true", hide_possible_values = true)]
     socket: bool,
 
     /// Directory to create the sandbox in [config: drills.sandbox]
@@ -111,7 +114,7 @@ impl Args {
         output::print_notices(&running.notices(), false);
         if !self.socket && !global.quiet {
             output::print_notice(&NoticeKind::OpenLocalAccess.with(
-                "all users of this host can connect to this etcd; use --socket to prevent that",
+                "all users of this host can connect to this etcd, because of --socket=false",
             ));
         }
         output::print(global.output, running.report.clone(), render_text)?;

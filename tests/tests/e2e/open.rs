@@ -2,7 +2,7 @@
 //! `tests/kube` covers the command with a real API server.
 
 use etcdr_tests::backup::BackupFixture;
-use etcdr_tests::fleet::wait_until;
+use etcdr_tests::fleet::{http_get, wait_until};
 use etcdr_tests::process::{BackgroundProcess, run};
 use etcdr_tests::wording::wording;
 use etcdr_tests::{versions, workload};
@@ -44,13 +44,18 @@ fn open_serves_a_recovery_point_until_interrupted() {
 
     let sandbox = backup.path("s");
     let cases = [
-        (&[&*recovery_point][..], "http://127.0.0.1:", "then"),
-        (&["latest", "--socket"], "unix:", "later"),
+        (&[&*recovery_point, "--socket=false"][..], "http://127.0.0.1:", "then"),
+        (&["latest"], "unix:", "later"),
     ];
     for (args, scheme, value) in cases {
         let mut open = backup.spawn(&[&["open", "--sandbox", &sandbox], args].concat());
         let endpoint = wait_for_endpoint(&mut open);
         assert!(endpoint.starts_with(scheme), "{endpoint}");
+
+        if let Some((_, port)) = endpoint.split_once("127.0.0.1:") {
+            let (code, _) = http_get(port.parse().unwrap(), "/v3/kv/range");
+            assert_eq!(code, 404, "the JSON gateway responds");
+        }
 
         let ctl = |args: &[&str]| {
             run(&etcd_bin_dir.join("etcdctl"), &[args, &["--endpoints", &endpoint]].concat())

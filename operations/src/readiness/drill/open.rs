@@ -106,7 +106,8 @@ pub async fn open(
 
     let options = ClusterOptions {
         ready_timeout: member_ready_timeout(db_size),
-        extra_args: vec![backend_quota_flag(db_size)],
+        // Any web page could use the JSON gateway, which has no protection against that.
+        extra_args: vec![backend_quota_flag(db_size), "--enable-grpc-gateway=false".to_owned()],
         sockets: request.socket.then(|| sandbox.path().to_owned()),
         starter: caller.starter.clone(),
         ..ClusterOptions::default()
