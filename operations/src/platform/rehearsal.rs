@@ -11,6 +11,8 @@ use super::readdress::first_address;
 use super::relocation::{MoveObstacle, text_of, with_text};
 use super::saved::regular_file_content;
 
+mod api_server;
+
 /// An address at which nothing listens. A kubelet without an API server runs only static pods.
 const NO_SERVER: &str = "https://127.0.0.1:1";
 
@@ -34,14 +36,22 @@ pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObs
     });
 
     let own_server = host.api_url().map_or(NO_SERVER.to_owned(), |(url, _)| url);
+    let mut egress = None;
     for file in files.iter_mut().filter(|file| regular_file_content(file).is_some()) {
         if file.path == manifests.join(API_SERVER) {
-            *file = with_text(file, with_own_etcd(&host, &text_of(file)));
+            let etcd = host.connect_options().endpoint;
+            let isolated =
+                host.api_server.as_ref().and_then(|pod| api_server::isolate(pod, &etcd, file));
+            let (pod, config) = isolated
+                .ok_or_else(|| cannot_isolate("the API server's manifest cannot be adapted"))?;
+            *file = with_text(file, pod.text().to_owned());
+            egress = Some(config);
         } else if file.path.parent() == manifests.parent() && is_kubeconfig(file) {
             let server = if file.path.ends_with("kubelet.conf") { NO_SERVER } else { &own_server };
             *file = with_text(file, with_server(&text_of(file), server)?);
         }
     }
+    files.extend(egress);
     saved_host(&files).as_ref().map_or(Ok(()), check_api_server)?;
     Ok(files)
 }
@@ -49,13 +59,6 @@ pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObs
 fn is_kubeconfig(file: &HostFile) -> bool {
     file.path.extension().is_some_and(|extension| extension == "conf")
         && text_of(file).contains("clusters")
-}
-
-/// Returns the API server's manifest with the host's own member as its only etcd.
-fn with_own_etcd(host: &Host, manifest: &str) -> String {
-    let flag = |value: &str| format!("--etcd-servers={value}");
-    let servers = host.api_server.as_ref().and_then(|pod| pod.flag("etcd-servers"));
-    manifest.replace(&flag(servers.unwrap_or_default()), &flag(&host.connect_options().endpoint))
 }
 
 /// Returns a kubeconfig in which every cluster has this `server`.
@@ -148,12 +151,37 @@ mod tests {
             ("admin.conf", "    server: https://10.0.0.1:6443\n"),
             ("kubelet.conf", "    server: https://127.0.0.1:1\n"),
             ("ca.crt", "server: a"),
+            ("etcdr-rehearsal-egress.json", "/data/no-egress"),
         ];
         assert_eq!(files.len(), expected.len());
         for (file, (name, part)) in files.iter().zip(expected) {
             let text = text_of(file);
             assert!(file.path.ends_with(name) && text.contains(part), "{name}: {text}");
             assert!(!text.contains("production"), "{name}: {text}");
+        }
+    }
+
+    #[test]
+    fn api_server_keeps_no_flag_that_calls_production() {
+        let rbac = "--authorization-mode=Node,RBAC\n";
+        for (flags, kept) in [
+            ("--kubelet-client-key=/production.key --kubelet-port=1", "--kubelet-port=1"),
+            ("--proxy-client-cert-file /production.crt --v=2", "--v=2"),
+            ("--audit_webhook_config_file=/production --audit-log-path=-", "--audit-log-path=-"),
+            ("--oidc-issuer-url=https://production", ""),
+            ("--authentication-token-webhook-config-file=/production", ""),
+            ("--authentication-config=/production --tracing-config-file=/production", ""),
+            ("--egress-selector-config-file=/production", ""),
+            ("--authorization-mode=Node,Webhook,RBAC", rbac),
+            ("--authorization-mode=Webhook --authorization-webhook-config-file=/production", rbac),
+            ("--authorization-config=/production", rbac),
+            ("--enable-admission-plugins=ImagePolicyWebhook,NodeRestriction", "=NodeRestriction"),
+        ] {
+            let files = isolate(saved(&format!("{FLAGS} {flags}"), KUBECONFIG)).unwrap();
+            let text = text_of(&files[1]);
+            assert!(!text.contains("production") && !text.contains("Webhook"), "{text}");
+            let egress = "--egress-selector-config-file=/data/etcdr-rehearsal-egress.json";
+            assert!(text.contains(kept) && text.contains(egress), "{text}");
         }
     }
 

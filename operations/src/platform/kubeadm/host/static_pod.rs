@@ -195,9 +195,37 @@ impl StaticPod {
         let mut document = self.parsed_manifest.clone();
         set_flag(document.pointer_mut(&self.container_json_pointer)?, name, new_value, after)?;
 
-        Self::parse(&set_flag_in_text(&self.text, name, new_value, anchor))
-            .filter(|edited| edited.parsed_manifest == document)
-            .or_else(|| Self::parse(&serde_json::to_string_pretty(&document).ok()?))
+        Self::from_edit(&set_flag_in_text(&self.text, name, new_value, anchor), &document)
+    }
+
+    /// Returns the edited `text` if it means `document`, and otherwise `document` as JSON.
+    fn from_edit(text: &str, document: &Value) -> Option<Self> {
+        Self::parse(text)
+            .filter(|edited| edited.parsed_manifest == *document)
+            .or_else(|| Self::parse(&serde_json::to_string_pretty(document).ok()?))
+    }
+
+    /// Returns a copy of this manifest without the flags whose names are `unwanted`.
+    pub(crate) fn without_flags(&self, unwanted: impl Fn(&str) -> bool) -> Option<Self> {
+        let mut document = self.parsed_manifest.clone();
+        let container = document.pointer_mut(&self.container_json_pointer)?;
+        for field in ["command", "args"] {
+            let Some(Value::Array(words)) = container.get_mut(field) else { continue };
+            let flags = words.iter().filter_map(|word| split_flag(word.as_str()?));
+            let mut names: Vec<_> = flags.map(|(name, _)| name.to_owned()).collect();
+            names.retain(|name| unwanted(&name.replace('_', "-")));
+            for name in names {
+                for range in flag_occurrences(words, &name).into_iter().rev() {
+                    words.drain(range);
+                }
+            }
+        }
+
+        let lines = self.text.split_inclusive('\n').filter(|line| {
+            let flag = line.trim().strip_prefix("- ").and_then(split_flag);
+            flag.is_none_or(|(name, _)| !unwanted(&name.replace('_', "-")))
+        });
+        Self::from_edit(&lines.collect::<String>(), &document)
     }
 }
 

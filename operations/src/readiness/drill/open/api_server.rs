@@ -15,6 +15,7 @@ use super::isolation::{READ_ONLY_USER, SandboxKubernetesData, WRITE_REJECTED_MES
 use super::{Error, PROCESS_POLL_INTERVAL};
 use crate::readiness::drill::request::Caller;
 use crate::snapshots::get::EncryptionConfig;
+use crate::support::egress::blocked_egress_config;
 
 /// The timeout for each readiness condition of the API server.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -80,7 +81,8 @@ impl ApiServer {
             format!("{token},{READ_ONLY_USER},{READ_ONLY_USER}\n").as_bytes(),
             0o600,
         )?;
-        write_new(&dir.join("egress.json"), blocked_egress_config(dir).as_bytes(), 0o600)?;
+        let egress = blocked_egress_config(&dir.join("no-egress"));
+        write_new(&dir.join("egress.json"), egress.as_bytes(), 0o600)?;
 
         let url = free_urls(1)?.concat().replace("http:", "https:");
         let mut flags = FIXED_FLAGS.map(str::to_owned).to_vec();
@@ -212,20 +214,4 @@ impl ApiServer {
                     any extra kube-apiserver flags after `--`.";
         Error::unfit(format!("the API server {problem}; last log line: {last_line}"), advice)
     }
-}
-
-/// Returns an egress configuration that routes outgoing connections to a nonexistent socket.
-///
-/// The copy contains the addresses of real nodes and pods, which the API server must not contact.
-fn blocked_egress_config(dir: &Path) -> String {
-    let transport = json!({"uds": {"udsName": dir.join("no-egress").display().to_string()}});
-    let connection = json!({"proxyProtocol": "HTTPConnect", "transport": transport});
-    let selections =
-        ["cluster", "controlplane"].map(|name| json!({"name": name, "connection": connection}));
-    let config = json!({
-        "apiVersion": "apiserver.k8s.io/v1beta1",
-        "kind": "EgressSelectorConfiguration",
-        "egressSelections": selections,
-    });
-    config.to_string()
 }
