@@ -194,7 +194,7 @@ struct ProbeFlags {
     expect_prefix: Vec<ExpectedPrefix>,
 
     /// Require this shell command to succeed; repeatable. etcdctl in the command connects to the
-    /// restored cluster
+    /// restored cluster. The command and its output are printed, and not stored
     #[arg(long, value_name = "COMMAND")]
     exec: Vec<std::ffi::OsString>,
 }
@@ -456,7 +456,10 @@ async fn drill_with_injected_defects(
 fn print_drill_result(global: &Global, drilled: DrillResult) -> Result<ExitCode> {
     output::print_notices(&drilled.notices(), false);
     let DrillResult { report, code, next, kept, .. } = drilled;
-    output::print(global.output, report, render::render_report)?;
+    let command_output = render::render_command_output(&report);
+    output::print(global.output, report, |report| {
+        [vec![render::render_report(report)], command_output].concat().join("\n")
+    })?;
     if let Some(next) = next {
         output::print_stderr(format!(" next: {}", exit::text_as_sentence(&next)));
     }

@@ -133,6 +133,9 @@ pub struct DrillCheck {
 }
 
 impl DrillCheck {
+    /// The name of the check that runs a custom command.
+    pub const EXEC: &str = "exec";
+
     /// Returns `true` if the check was skipped because there was nothing to compare with.
     #[must_use]
     pub fn is_skipped(&self) -> bool {

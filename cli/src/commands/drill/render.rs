@@ -21,6 +21,13 @@ pub(super) fn render_report(report: &DrillReport) -> String {
     lines.join("\n")
 }
 
+/// Renders each custom command and its output. The indent keeps them apart from etcdr's own lines.
+pub(super) fn render_command_output(report: &DrillReport) -> Vec<String> {
+    let checks = report.scenarios.iter().flat_map(|run| &run.checks);
+    let notes = checks.filter(|check| check.name == DrillCheck::EXEC).flat_map(|check| &check.note);
+    notes.flat_map(|note| note.lines()).map(|line| format!("  {line}")).collect()
+}
+
 /// Renders the inputs, measurements and checks of one scenario.
 fn render_scenario(run: &DrillRun) -> Vec<String> {
     let labeled_line = |name: &str, value: &str| {

@@ -60,7 +60,7 @@ pub const EXPECT_KEY: &str = "expect.key";
 /// Checks the number of keys under a user-specified prefix.
 pub const EXPECT_PREFIX: &str = "expect.prefix";
 /// Checks that a user-specified command succeeds.
-pub const EXEC: &str = "exec";
+pub const EXEC: &str = etcdr_schemas::report::DrillCheck::EXEC;
 /// Checks that a write succeeds and is visible on every member.
 pub const WRITE: &str = "write";
 /// Checks that the cluster survives the failure of one of three members, and that the member

@@ -48,16 +48,17 @@ impl ScenarioRunner<'_> {
             self.checks.record(names::EXPECT_PREFIX, passed, expected, key_count.to_string());
         }
 
-        for command in &probes.commands {
-            self.run_probe_command(command, &probes, live).await;
+        for (number, command) in (1..).zip(&probes.commands) {
+            self.run_probe_command((number, command), &probes, live).await;
         }
         Ok(())
     }
 
-    /// Runs one user-defined command against the cluster, and records its exit code and output.
+    /// Runs one user-defined command against the cluster, and records its exit code. The command
+    /// and its output may contain secrets, so they are only in the note, which is never stored.
     async fn run_probe_command(
         &mut self,
-        command: &OsString,
+        (number, command): (u32, &OsString),
         probes: &Probes,
         live: &RunningCluster<'_>,
     ) {
@@ -74,7 +75,7 @@ impl ScenarioRunner<'_> {
         };
 
         let exit = shell(command, &environment, &surroundings, PROBE_COMMAND_TIMEOUT).await;
-        let expected = format!("exit code 0 from `{}`", command.to_string_lossy());
+        let expected = format!("exit code 0 from --exec command {number}");
         let (passed, found, output) = match exit {
             Ok(exit) => {
                 let code = exit.code.map_or("terminated by a signal".to_owned(), |code| {
@@ -86,9 +87,8 @@ impl ScenarioRunner<'_> {
         };
 
         self.checks.record(names::EXEC, passed, expected, found);
-        if !output.is_empty() {
-            self.checks.annotate_last_check(output);
-        }
+        let note = format!("$ {}\n{output}", command.to_string_lossy());
+        self.checks.annotate_last_check(note.trim_end());
     }
 }
 
