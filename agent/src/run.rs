@@ -428,7 +428,9 @@ fn reload_config(
             let old = shared.settings();
             let watch = old.watch.clone();
             let ignores_condition = old.ignores_condition;
-            let new = Settings { watch, ignores_condition, ..new };
+            let (user_state, used_recipients) =
+                (old.user_state.clone(), old.used_recipients.clone());
+            let new = Settings { watch, user_state, ignores_condition, used_recipients, ..new };
             let is_unchanged = new.config == shared.settings().config && last_problems.is_empty();
             last_problems.clear();
 

@@ -1,10 +1,12 @@
 //! Finds, reads and validates the configuration file.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_agent::configuration;
+use etcdr_operations::found_keys::find_public_keys;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::systemd::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
@@ -20,20 +22,32 @@ use crate::{context, output};
 /// The name of the configuration file in the default locations.
 const CONFIG_FILE_NAME: &str = "etcdr.yaml";
 
-/// Returns the default paths of the configuration file, in search order.
-///
-/// A file next to the binary takes precedence over the host-wide file, because it was installed
-/// together with that binary.
-fn default_config_paths() -> impl Iterator<Item = PathBuf> {
-    let directories = [Some(PathBuf::new()), context::binary_dir(), Some("/etc/etcdr".into())];
-    directories.into_iter().flatten().map(|directory| directory.join(CONFIG_FILE_NAME))
-}
+/// The directory of the host-wide configuration file, to which only root can write.
+const HOST_CONFIG_DIR: &str = "/etc/etcdr";
 
 impl Global {
     /// Returns the configuration file that the user specified, or else the first default path at
-    /// which a file exists.
-    pub(crate) fn config_path(&self) -> Option<PathBuf> {
-        self.config.clone().or_else(|| default_config_paths().find(|path| path.is_file()))
+    /// which a file exists. Fails if another user may have placed that file there.
+    ///
+    /// A file next to the binary takes precedence over the host-wide file, because it was installed
+    /// together with that binary.
+    pub(crate) fn config_path(&self) -> Result<Option<PathBuf>, CliError> {
+        if self.config.is_some() {
+            return Ok(self.config.clone());
+        }
+        for directory in [Some(PathBuf::new()), context::binary_dir()].into_iter().flatten() {
+            let path = directory.join(CONFIG_FILE_NAME);
+            if path.is_file() {
+                check_owner(&path)?;
+                return Ok(Some(path));
+            }
+        }
+        Ok(Some(Path::new(HOST_CONFIG_DIR).join(CONFIG_FILE_NAME)).filter(|path| path.is_file()))
+    }
+
+    /// Like [`Self::config_path`], for a command that needs a file.
+    pub(crate) fn required_config_path(&self) -> Result<PathBuf, CliError> {
+        self.config_path()?.ok_or_else(config_not_found_error)
     }
 
     /// Resolves the settings of a command. Flags and environment variables override the
@@ -44,7 +58,7 @@ impl Global {
     ) -> Result<(), CliError> {
         self.add_overrides(&mut overrides);
 
-        let path = self.config_path();
+        let path = self.config_path()?;
         let document = match &path {
             Some(path) => read_config_document(path)
                 .map_err(|problems| invalid_config_error(path, &problems))?,
@@ -80,6 +94,8 @@ impl Global {
             StoreWatch::new(output::report_storage_wait)
         };
         let user_state = context::user_state_dir();
+        let (found_keys, notes) = find_public_keys(&config);
+        output::print_notices(&notes, self.quiet);
 
         *self.settings = Settings {
             config,
@@ -87,11 +103,38 @@ impl Global {
             typed: overrides.cli_only_options,
             watch,
             user_state,
+            found_keys,
             ..Settings::default()
         };
         output::print_notices(&self.settings.file_notices(&document.value), self.quiet);
         Ok(())
     }
+}
+
+/// Checks that a file, and any link to it, belongs to root, this user or the caller of sudo. The
+/// owner of a configuration decides who receives the backups.
+fn check_owner(path: &Path) -> Result<(), CliError> {
+    let user = rustix::process::geteuid().as_raw();
+    let caller = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
+    let trusted = [Some(0), Some(user), caller];
+
+    for metadata in [path.symlink_metadata(), path.metadata()] {
+        let cause = match metadata {
+            Ok(metadata) if trusted.contains(&Some(metadata.uid())) => continue,
+            Ok(metadata) => format!("it belongs to another user (UID {})", metadata.uid()),
+            Err(error) => error.to_string(),
+        };
+        let path = context::absolute_path(path).unwrap_or_else(|_| path.to_owned());
+        return Err(CliError {
+            what: format!("cannot use the configuration file {}: {cause}", path.display()),
+            safe: "Nothing was changed.".into(),
+            next: "If you trust that file, pass its path to --config. Otherwise, pass your own \
+                   file, or --config /dev/null."
+                .into(),
+            code: ExitCode::Config,
+        });
+    }
+    Ok(())
 }
 
 /// Loads an agent's configuration from the file alone, without overrides. On failure, returns all
@@ -233,7 +276,7 @@ fn invalid_flag_error(problems: &[Problem]) -> CliError {
 }
 
 /// Creates the error for a missing configuration file.
-pub(crate) fn config_not_found_error() -> CliError {
+fn config_not_found_error() -> CliError {
     CliError {
         what: "no configuration file found".into(),
         safe: "Nothing was changed.".into(),

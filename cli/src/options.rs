@@ -44,6 +44,7 @@ pub(crate) struct Global {
     /// Configuration file [default: the first that exists of ./etcdr.yaml, etcdr.yaml next to the
     /// etcdr binary, and /etc/etcdr/etcdr.yaml]
     ///
+    /// A file in the first two places must belong to root, to you or to the caller of sudo.
     /// To run without a configuration file, pass `--config /dev/null`. The `keygen`, `demo` and
     /// `completions` commands never read the file.
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_CONFIG")]

@@ -106,7 +106,9 @@ pub use readiness::{doctor, drill, install};
 pub use recovery::{
     maintenance, member, old_cluster, reclaim, recover, restore, salvage, undelete,
 };
-pub use setup::{alias, key_pairs, settings, state, trust, write_condition};
+pub use setup::{
+    agent_state, alias, found_keys, key_pairs, settings, state, trust, write_condition,
+};
 pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
 pub use support::{schedule, stop, this_host, webhook};
 

@@ -4,7 +4,9 @@
 //! this host's local state for a repository, and [`trust`] compares the repository with that state.
 //! [`alias`], [`key_pairs`] and [`write_condition`] detect misconfigured storage and keys.
 
+pub mod agent_state;
 pub mod alias;
+pub mod found_keys;
 pub mod key_pairs;
 mod server_encryption;
 pub mod settings;

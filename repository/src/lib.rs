@@ -134,6 +134,7 @@ pub mod ledger;
 pub mod retention;
 pub mod sweep;
 
+mod found_keys;
 pub mod keys;
 pub mod sign;
 
@@ -152,6 +153,7 @@ pub use claims::{Claim, Slot};
 pub use download_cache::DownloadCache;
 pub use error::{BoxError, Error, Result, StoreFault};
 pub use files::read_secret_file;
+pub use found_keys::VerifyingRepository;
 pub use holds::HoldState;
 pub use host_files::{FileContent, HostArchive, HostDirectory, HostFile};
 pub use image::PlainChunks;
@@ -176,7 +178,7 @@ pub use publish::{Committed, Discard};
 pub use reports::StoredReport;
 pub use repository::{InfoSignature, MAX_SNAPSHOTS, Repository};
 pub use segments::{ListedSegment, OpenSegment, PackedBlocks, SealedSegment};
-pub use sign::{PublicKey, SigningKey};
+pub use sign::{FoundKeys, PublicKey, SigningKey};
 pub use store::location::{Location, StoreOptions};
 pub use store::objects::WriteCondition;
 pub use store::proxy::{bypasses_proxy, set_no_proxy};

@@ -19,7 +19,7 @@ use crate::download_cache::{DownloadCache, ObjectCache};
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
 use crate::layout;
-use crate::sign::{PublicKey, SigningKey};
+use crate::sign::{FoundKeys, PublicKey, SigningKey};
 use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
@@ -61,6 +61,7 @@ pub struct Repository {
     /// backups were deliberately copied from that repository.
     pub(crate) copy_record_cache: Arc<Mutex<BTreeMap<(ClusterName, String), bool>>>,
     pub(crate) public_key: Option<PublicKey>,
+    pub(crate) found_keys: FoundKeys,
     /// The key that signs deletion log pages and timeline records.
     pub(crate) signer: Option<Arc<SigningKey>>,
     pub(crate) retry_policy: RetryPolicy,
@@ -173,6 +174,7 @@ impl Repository {
             trusted_repository_id: None,
             copy_record_cache: Arc::default(),
             public_key: None,
+            found_keys: FoundKeys::default(),
             signer: None,
             retry_policy,
             ignores_write_condition: false,

@@ -11,7 +11,7 @@
 
 use std::fmt;
 use std::io::Cursor;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
@@ -247,6 +247,15 @@ pub(crate) enum SignatureError {
 #[derive(Debug, Clone)]
 pub struct PublicKey(Vec<TrustedKey>);
 
+/// The public keys beside a command's key files.
+#[derive(Debug, Clone, Default)]
+pub struct FoundKeys {
+    /// Each `signing.pub`, with its path.
+    pub signing: Vec<(PathBuf, PublicKey)>,
+    /// Each `drill.pub`.
+    pub drill: Vec<PublicKey>,
+}
+
 /// A public key with its period of validity.
 #[derive(Debug, Clone)]
 struct TrustedKey {
@@ -270,6 +279,13 @@ impl TrustedKey {
 impl PublicKey {
     fn from_single_key(key: minisign::PublicKey) -> Self {
         Self(vec![TrustedKey { key, retired_at: None }])
+    }
+
+    /// Returns the ID of the current key, as minisign prints it.
+    #[must_use]
+    pub fn id(&self) -> String {
+        let bytes = self.0.first().and_then(|current| current.key.keynum().try_into().ok());
+        format!("{:016X}", u64::from_le_bytes(bytes.unwrap_or_default()))
     }
 
     /// Adds the keys in `other` to the trusted keys. If `retired_at` is set, they are trusted only

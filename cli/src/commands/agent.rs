@@ -9,6 +9,8 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
 use etcdr_node::SpawnOptions;
+use etcdr_operations::agent_state::DefaultStateDir;
+use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
 use etcdr_operations::systemd::unit_using_port;
 use etcdr_schemas::config::Config;
@@ -187,7 +189,7 @@ impl Request {
 /// Loads the agent's settings into `global`. They come only from the configuration file, never from
 /// flags.
 pub(in crate::commands) fn load_settings(global: &mut Global) -> Result<(), CliError> {
-    let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+    let path = global.required_config_path()?;
     let settings = config::load_agent_settings(&path);
     let settings = settings.map_err(|problems| config::invalid_config_error(&path, &problems))?;
 
@@ -245,30 +247,50 @@ impl Args {
             return request.run(global, &stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+        let path = global.required_config_path()?;
         log_startup(global, &path);
         file_watch::enable(wait_off_the_runtime);
         let file_notices = config::agent_file_notices(&global.settings, &path);
         for notice in [global.settings.server_encryption_notices(), file_notices].concat() {
             tracing::info!(code = notice.code, "{}", notice.text);
         }
-        let environment =
-            build_agent_environment(global, &path, notify_systemd, sd_notify::watchdog_enabled())?;
-        let mut settings = (*global.settings).clone();
+        let (settings, _state_dir) = with_default_state_dir(global);
+        let watchdog = sd_notify::watchdog_enabled();
+        let environment = build_agent_environment(global, &path, notify_systemd, watchdog)?;
         tokio::spawn(replaced_files::stop_when_replaced(stop.clone()));
 
         if settings.config.has_etcd() {
             etcdr_agent::serve(settings, environment, &stop).await?;
         } else {
-            // In monitor-only mode, drills run as commands, and store their reports in the same
-            // place as other commands do.
-            settings.user_state = context::user_state_dir();
             etcdr_agent::night_watch::serve(settings, environment, &stop).await?;
         }
 
         tracing::info!("stopped");
         Ok(ExitCode::Done)
     }
+}
+
+/// Returns the agent's settings with a default for `agent.state_dir`, which the second value
+/// reserves. An agent without a usable directory still takes backups.
+pub(in crate::commands) fn with_default_state_dir(
+    global: &Global,
+) -> (Settings, Option<DefaultStateDir>) {
+    let mut settings = (*global.settings).clone();
+    if settings.config.agent.state_dir.is_some() {
+        return (settings, None);
+    }
+    // In monitor-only mode, there is no spool, and drills run as commands.
+    if !settings.config.has_etcd() {
+        settings.user_state = context::user_state_dir();
+        return (settings, None);
+    }
+
+    let reserved = DefaultStateDir::reserve(context::user_state_dir(), &settings.config);
+    let reserved = reserved.inspect_err(|error| {
+        tracing::warn!(%error, "running without local state and spool; set agent.state_dir");
+    });
+    settings.user_state = reserved.as_ref().ok().map(|dir| dir.path.clone());
+    (settings, reserved.ok())
 }
 
 /// Waits for a slow file without delaying other tasks, whose requests to etcd would time out.

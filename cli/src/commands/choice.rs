@@ -1,6 +1,6 @@
 //! Refuses a name that could mean several recovery points, and prints a command for each.
 
-use etcdr_operations::resolve::{Alternative, AlternativeKind, PinnedPoint};
+use etcdr_operations::resolve::{Alternative, AlternativeKind, PinnedPoint, Unverified};
 use etcdr_operations::restore::{Ambiguity, Choice};
 use etcdr_schemas::{ExitCode, Message, Revision, Subcommand, SuggestedCommand, message};
 
@@ -22,10 +22,18 @@ pub(crate) fn confirm_choice(
 }
 
 fn ambiguity_error(ambiguity: &Ambiguity, action: &str) -> CliError {
-    let Ambiguity { name, chosen, alternatives, .. } = ambiguity;
+    let Ambiguity { name, chosen, alternatives, unverified, .. } = ambiguity;
 
     let mut causes = Vec::new();
     let mut next = Message::default();
+    if let Some(Unverified { cause, key_file, signed, .. }) = unverified {
+        causes.push(cause.as_str());
+        if let Some(point) = signed {
+            let command = command_for(point, chosen).args(["--public-key"]);
+            let label = format!("For the signed data (revision {}), run ", point.revision);
+            next = message![label, command.value(key_file.display()), ". "];
+        }
+    }
     for Alternative { point, kind } in alternatives {
         let (cause, label) = describe(kind);
         if !causes.contains(&cause) {
@@ -38,7 +46,13 @@ fn ambiguity_error(ambiguity: &Ambiguity, action: &str) -> CliError {
         }
         next = message![next, command_for(point, chosen), ". "];
     }
-    let own = format!("For what `{name}` resolves to (revision {}), run ", chosen.revision);
+    let revision = chosen.revision;
+    let own = match unverified {
+        Some(_) => {
+            format!("If you know who stored the unverified data (revision {revision}), run ")
+        }
+        None => format!("For what `{name}` resolves to (revision {revision}), run "),
+    };
 
     CliError {
         what: format!("cannot {action} `{name}`: {}", causes.join("; ")),

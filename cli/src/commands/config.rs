@@ -63,7 +63,7 @@ impl Command {
                 output::print_stdout_raw(&format!("{}\n", serde_json::to_string_pretty(&schema)?))?;
             }
             Self::Show => {
-                let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+                let path = global.required_config_path()?;
                 let config = config::load_agent_config(&path);
                 let config =
                     config.map_err(|problems| config::invalid_config_error(&path, &problems))?;
@@ -93,7 +93,7 @@ fn report_overridden_settings(global: &Global) {
 /// Runs `etcdr config check`. The exit code is 64 if the file is invalid, 1 if a check fails, and 3
 /// if a check reports a warning.
 async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
-    let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+    let path = global.required_config_path()?;
     report_overridden_settings(global);
 
     let mut report = ConfigCheckReport {

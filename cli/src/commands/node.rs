@@ -68,9 +68,9 @@ impl Args {
             return request.run(global, stop).await;
         }
 
-        let path = global.config_path().ok_or_else(config::config_not_found_error)?;
+        let path = global.required_config_path()?;
         agent::log_startup(global, &path);
-        let settings = (*global.settings).clone();
+        let (settings, _state_dir) = agent::with_default_state_dir(global);
         let grace_periods = settings.config.agent.grace.0 + settings.config.node.grace.0;
 
         // The agent and the member stop on their own, one after the other. Register the graceful

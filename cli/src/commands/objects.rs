@@ -7,7 +7,7 @@ use etcdr_operations::get::{EncryptionConfig, KeyMatches, Values};
 use etcdr_operations::resolve::Keys;
 use etcdr_restore_engine::kubernetes::{AmbiguousKind, ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
-use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
 use super::rerun::CommandLine;
 use crate::exit::CliError;
@@ -124,7 +124,7 @@ pub(super) async fn open_backup_keyspace(
     global: &Global,
     from: &str,
     flags: MomentFlags,
-) -> Result<(Keys, ExitCode)> {
+) -> Result<(Keys, ExitCode, Vec<Notice>)> {
     let reference = resolve::parse_backup_reference(global, Path::new(from))?;
     let lookup = RecoveryPointLookup::new(global, flags);
     lookup.require_repository(&reference)?;
@@ -136,7 +136,7 @@ pub(super) async fn open_backup_keyspace(
     }
 
     let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
-    Ok((resolved.value, code))
+    Ok((resolved.value, code, resolved.notices))
 }
 
 /// Like [`open_backup_keyspace`], but returns only the keys that match `selector`.

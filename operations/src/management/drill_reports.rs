@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, newest};
-use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerdict};
+use etcdr_schemas::report::{DoubtfulReport, DrillCheck, DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId, HasNotices as _, Notice, NoticeKind};
 use futures_util::{StreamExt as _, stream};
 
@@ -90,7 +90,10 @@ pub async fn conclude(
 
     let store_report = async {
         let key = settings.drill_signing_key()?;
-        Ok::<_, Error>(reports::write(repository, report.clone(), key.as_ref()).await?)
+        Ok::<_, Error>(
+            reports::write(repository, without_command_output(report.clone()), key.as_ref())
+                .await?,
+        )
     };
     if let Err(error) = store_report.await {
         warnings.push(
@@ -100,6 +103,16 @@ pub async fn conclude(
     }
 
     Concluded { report, warnings: Vec::new(), notices: Vec::new() }.with_notices(warnings)
+}
+
+/// Removes the output of custom commands, because reports are not encrypted, and agents serve them.
+fn without_command_output(mut report: DrillReport) -> DrillReport {
+    for check in report.scenarios.iter_mut().flat_map(|run| &mut run.checks) {
+        if check.name == DrillCheck::EXEC {
+            check.note = None;
+        }
+    }
+    report
 }
 
 /// Returns the last verdict that was sent to the webhook, according to the newest valid report.
@@ -129,7 +142,17 @@ pub async fn read_for_cluster(
 ) -> Result<StoredDrills, Error> {
     let keys = settings.drill_public_keys()?;
     let listed = repository.reports(cluster).await?;
-    Ok(read(repository, cluster, &listed, &keys, max_reports, now).await?)
+    let mut stored = read(repository, cluster, &listed, &keys, max_reports, now).await?;
+
+    // A found key may be stale, so the reports that it rejects are named, but not hidden.
+    let found = repository.found_report_keys();
+    if keys.is_empty() && !found.is_empty() {
+        let verified = read(repository, cluster, &listed, &found, max_reports, now).await?;
+        if verified.newest.is_some() {
+            stored.history.doubtful = verified.history.doubtful;
+        }
+    }
+    Ok(stored)
 }
 
 /// Reads the reports of the newest `max_reports` drills in `listed`, which must be sorted newest
@@ -201,7 +224,7 @@ async fn read_report(
     let result = result.and_then(|report| {
         match report.as_ref().and_then(|report| reason_if_implausible(report, stored_at, now)) {
             Some(reason) => Err(ReportReadError::Damaged(reason.to_owned())),
-            None => Ok(report),
+            None => Ok(report.map(without_command_output)),
         }
     });
     (drill, result)

@@ -37,9 +37,7 @@ pub(crate) enum ReportReadError {
     #[error("{0}")]
     BadSignature(String),
     /// The report has no signature, although one is required.
-    #[error(
-        "the report is not signed, but a signature is required because a public key is configured"
-    )]
+    #[error("the report is not signed, but a signature is required because of a public key")]
     Unsigned,
     /// The object is not a valid report, or is not the report that its key refers to.
     #[error("{0}")]

@@ -134,14 +134,17 @@ pub(crate) async fn open_stored_snapshot(
     snapshot: &StoredSnapshot,
 ) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, identities, now, .. } = *finder;
-    let manifest =
-        repository.listed_manifest(cluster, &snapshot.listing, &snapshot.id).await?.manifest;
+    let StoredSnapshot { id, listing, manifest } = snapshot;
+    let manifest = match manifest.clone() {
+        Some(checked) => *checked,
+        None => repository.listed_manifest(cluster, listing, id).await?.manifest,
+    };
 
     // Clients may have seen the revision of any snapshot or archived change. An error in the change
     // archive is ignored, because it must not prevent restoring a snapshot.
     let archive = Finder::new(repository, cluster, identities, now);
     let read_revisions = async {
-        let highest = repository.highest_revision(cluster, &snapshot.listing).await?;
+        let highest = repository.highest_revision(cluster, listing).await?;
         Ok((highest, archive.last_change_and_timelines().await.unwrap_or_default()))
     };
     let opened = Box::pin(open_image(repository, &manifest, identities));

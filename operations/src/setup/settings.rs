@@ -12,15 +12,16 @@ use std::sync::Arc;
 use chrono::DateTime;
 use etcdr_node::{ConnectOptions, SrvDiscovery};
 use etcdr_repository::{
-    DownloadCache, Error as RepositoryError, Identities, Location, PublicKey, Recipients,
-    Repository, SealOptions, SigningKey, Spool, StoreOptions, StoreWatch, read_secret_file,
+    DownloadCache, Error as RepositoryError, FoundKeys, Identities, Location, PublicKey,
+    Recipients, Repository, SealOptions, SigningKey, Spool, StoreOptions, StoreWatch,
+    read_secret_file,
 };
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{Sha256Digest, key_text};
 
 pub use crate::Error;
-use crate::setup::state::{self, StateFolder, StateLookup};
+use crate::setup::state::{self, StateFolder, StateLookup, UsedRecipients};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 mod credentials;
@@ -59,6 +60,10 @@ pub struct Settings {
     pub unreachable: Unreachable,
     /// The download options of the repositories that are opened with these settings.
     pub downloads: DownloadOptions,
+    /// The public keys beside the key files. An agent has none.
+    pub found_keys: FoundKeys,
+    /// The recipients that this process has encrypted to.
+    pub used_recipients: UsedRecipients,
 }
 
 /// Prints only the configuration, because the other fields may contain secrets.
@@ -389,7 +394,7 @@ impl Settings {
         }
         Ok(match self.public_key()? {
             Some(key) => repository.with_public_key(key),
-            None => repository,
+            None => repository.with_found_keys(self.found_keys.clone()),
         })
     }
 

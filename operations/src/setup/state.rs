@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::outfile;
@@ -65,6 +66,21 @@ impl Pin {
         let earlier_lists =
             earlier_lists.filter(|list| **list != next.recipients && !list.is_empty());
         Self { earlier: earlier_lists.take(MAX_EARLIER_RECIPIENT_LISTS).cloned().collect(), ..next }
+    }
+}
+
+/// The last recipient list that this process has encrypted to, by repository URL. It does not
+/// depend on a state directory.
+#[derive(Debug, Clone, Default)]
+pub struct UsedRecipients(Arc<Mutex<BTreeMap<String, Pin>>>);
+
+impl UsedRecipients {
+    pub(crate) fn insert(&self, pin: Pin) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(pin.url.clone(), pin);
+    }
+
+    pub(crate) fn get(&self, url: &str) -> Option<Pin> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(url).cloned()
     }
 }
 

@@ -19,6 +19,7 @@ use crate::setup::state::{Pin, StateFolder};
 use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
 use removed::SeenRecipients;
 
+mod downgrade;
 mod endorsement;
 mod first_use;
 mod holds;
@@ -62,6 +63,13 @@ pub async fn recipients(
 ) -> Result<RecipientChoice, Error> {
     let assessment = assess_recipients(settings, repository, now).await?;
     assessment.check_configured_recipients(settings, repository).await?;
+
+    let Decision { recipients, repository_id, anchor, .. } = assessment.decision.clone();
+    if anchor != Anchor::Configuration && !recipients.is_empty() {
+        let (url, earlier) = (assessment.listed.url.clone(), Vec::new());
+        let pin = Pin { url, repository_id, recipients, pinned_at: now, signed_at: None, earlier };
+        settings.used_recipients.insert(pin);
+    }
     assessment.record()
 }
 
@@ -144,7 +152,7 @@ pub async fn assess_recipients(
     };
 
     let folder = settings.state()?;
-    let kept = match &folder {
+    let mut kept = match &folder {
         None => PinState::Nowhere,
         Some(folder) => match folder.pin() {
             Ok(None) => PinState::Nothing,
@@ -152,6 +160,13 @@ pub async fn assess_recipients(
             Err(error) => PinState::Unreadable(format!("{}: {error}", folder.pin_file().display())),
         },
     };
+
+    let may_be_downgraded =
+        configured.is_none() && listed.recipients.is_empty() && !matches!(kept, PinState::Pin(_));
+    if may_be_downgraded {
+        let earlier = Box::pin(downgrade::find_earlier_encryption(settings, repository, now));
+        kept = earlier.await?.map_or(kept, PinState::Pin);
+    }
 
     let configured_list = configured.as_ref().map(Recipients::texts).unwrap_or_default();
     let result = recipients::decide(configured_list, &listed, &signature, &kept, now);

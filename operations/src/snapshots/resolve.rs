@@ -30,6 +30,7 @@ mod local;
 mod lookup;
 mod query;
 mod selection;
+mod signatures;
 
 pub use crate::platform::layout::DATABASE;
 pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
@@ -43,6 +44,7 @@ pub(crate) use query::base_snapshot_warnings;
 pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
 pub(crate) use selection::select_repository;
+pub use signatures::Unverified;
 
 /// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]

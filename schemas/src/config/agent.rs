@@ -41,12 +41,13 @@ pub struct AgentConfig {
     /// to accept it within 10 seconds.
     pub admin: AdminConfig,
     /// The directory for local state, which records each repository's recipients and newest
-    /// snapshots. Without it, the agent cannot detect when an attacker with write access to the
-    /// bucket changes them, and commands use the user's state directory.
+    /// snapshots, to detect when an attacker with write access to the bucket changes them.
     ///
     /// The agent also buffers changes there (`stream.spool`). Commands that read this configuration
-    /// file use the same directory. If unset, commands use `$XDG_STATE_HOME/etcdr` or
-    /// `~/.local/state/etcdr`, and the agent keeps no local state.
+    /// file use the same directory. The default is `$XDG_STATE_HOME/etcdr` or
+    /// `~/.local/state/etcdr`, and `/var/lib/etcdr` for an agent without a home directory. If the
+    /// default is not writable, or another agent of the cluster uses it, the agent runs without
+    /// local state. It then still encrypts if it, or the last snapshot, has done so before.
     ///
     /// There is one directory for each repository location, and the files have mode 0600. The local
     /// state records the following:

@@ -424,7 +424,7 @@ pub struct StreamConfig {
     /// compressed and encrypted as in the repository. Set to 0 to disable the disk buffer.
     ///
     /// A spool file that is unreadable for a minute is renamed to `.unread-…` and kept. With `0`,
-    /// or without `state_dir`, changes are buffered only in memory.
+    /// or without local state, changes are buffered only in memory.
     ///
     /// With continuous backup, an agent saves its buffered changes when its etcd watch ends, even
     /// if it is a standby. It writes them to the repository or to its spool on the local disk. If

@@ -206,6 +206,8 @@ notice_kinds! {
     KeysIdentityMismatch = "keys.identity_mismatch", Note;
     /// A public key file has several keys, of which only the last one counts.
     KeysPublicKeyIgnored = "keys.public_key_ignored", Note;
+    /// A public key file beside the key files cannot be read or parsed.
+    KeysPublicKeyUnusable = "keys.public_key_unusable", Note;
     /// The signing key is missing or does not match the public key.
     KeysSigningMismatch = "keys.signing_mismatch", Warning;
     /// A restore, rollback, reset or fork separates the backup from earlier ones.
@@ -428,6 +430,8 @@ notice_kinds! {
     SnapshotUnsigned = "snapshot.unsigned", Note;
     /// Newer snapshots were skipped because their signatures are not trusted.
     SnapshotUntrustedSkipped = "snapshot.untrusted_skipped", Warning;
+    /// The public key beside the key files verifies other backups, but not the chosen data.
+    SnapshotUnverified = "snapshot.unverified", Warning;
     /// A snapshot that this host has seen is missing or was changed.
     SnapshotsMissing = "snapshots.missing", Warning;
     /// Data that may be newer than the chosen data is corrupt.

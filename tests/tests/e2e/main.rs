@@ -23,6 +23,7 @@ mod harness;
 mod input;
 mod inspect;
 mod key;
+mod leaks;
 mod libraries;
 mod lineages;
 mod many_clusters;

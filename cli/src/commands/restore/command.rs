@@ -25,7 +25,7 @@ pub(super) fn restore_command_for_other_host(
 
     let config = &global.settings.config;
     let mut words = vec!["etcdr restore".to_owned(), quote(pinned_name)];
-    if let Some(file) = global.config_path() {
+    if let Some(file) = global.config_path()? {
         words.push(format!("--config {}", quote_absolute_path(&file)?));
     }
     words.push(format!("--repository {}", quote_repository_location(&config.repository.url)?));

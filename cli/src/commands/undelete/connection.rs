@@ -48,7 +48,7 @@ impl TargetEtcdConnection {
         }
 
         // The configuration file may hold the user and the password.
-        let config = &self.options.user.as_ref().and_then(|_| global.config_path());
+        let config = &self.options.user.as_ref().and_then(|_| global.config_path().ok().flatten());
         let files: [(_, &Option<PathBuf>); 4] =
             [("--cacert", cacert), ("--cert", cert), ("--key", key), ("--config", config)];
         for (flag, path) in files {

@@ -10,7 +10,7 @@ use etcdr_operations::resolve::{DATABASE, Keys, Reference};
 use etcdr_operations::undelete::{self, Objects};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
-use etcdr_schemas::ExitCode;
+use etcdr_schemas::{ExitCode, NoticeKind, message};
 
 use super::Args;
 use crate::commands::objects;
@@ -63,7 +63,7 @@ pub(super) async fn read_objects_to_restore(
             .await
             .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
-    let (Keys { source, label, cluster_id, .. }, code) =
+    let (Keys { source, label, cluster_id, .. }, code, notices) =
         objects::open_backup_keyspace(global, &name, args.moment).await?;
 
     let read = undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await;
@@ -79,9 +79,31 @@ pub(super) async fn read_objects_to_restore(
     if named_source.is_some() {
         command = command.without_first_argument();
     }
-    let repeatable_command = Some(command.with_first_argument(&objects.from));
+    let command = command.with_first_argument(&objects.from);
+    let is_moving = named_source.is_none()
+        || name
+            .parse::<SnapshotName>()
+            .is_ok_and(|name| name.is_now() || name.is_latest() || name.time().is_some());
+    if args.yes && is_moving && notices.iter().any(|it| it.is(NoticeKind::SnapshotUnverified)) {
+        return Err(unverified_source_error(command).into());
+    }
+
+    let repeatable_command = Some(command);
     let exit_code = exit_code::with_warnings(code, has_warning);
     Ok(ObjectsToRestore { objects, exit_code, repeatable_command })
+}
+
+fn unverified_source_error(pinned: CommandLine) -> CliError {
+    CliError {
+        what: "cannot undelete from data that the public key does not verify".into(),
+        safe: "Nothing was changed.".into(),
+        next: message![
+            "To use only signed data, pass --public-key. If you know who stored this data, run ",
+            pinned.into_command(),
+            "."
+        ],
+        code: ExitCode::NotCovered,
+    }
 }
 
 /// Returns `true` if the first argument names the source, rather than the first object or key.

@@ -99,7 +99,7 @@ pub struct FoundMoment {
     /// The segments to replay on the base snapshot, in order.
     pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
     /// The manifest of `base`, if the search has kept it for a replay.
-    pub(in crate::archive) base_manifest: Option<Arc<Manifest>>,
+    pub(crate) base_manifest: Option<Arc<Manifest>>,
     /// The position in `history` that the base snapshot is known to contain.
     pub(in crate::archive) base_position: Option<Position>,
     /// Whether neither a save nor the records show that the base snapshot belongs to `history`.

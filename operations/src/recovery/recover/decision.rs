@@ -12,7 +12,7 @@ use etcdr_schemas::ExitCode;
 pub(crate) use self::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use super::assessment::{Assessment, Cause, Problem};
 use super::plan::stages::{Stage, list_stages};
-use super::plan::{RecoveryPlan, TaskObjection};
+use super::plan::{RecoveryPlan, SourceChoiceReason, TaskObjection};
 use super::preflight::Checks;
 use super::probe::facts::RecoveryFacts;
 use super::request::{Action, Mode, RecoveryRequest};
@@ -68,6 +68,8 @@ pub(crate) enum Refusal {
     NoConsent(String),
     /// Data that cannot be evaluated may be newer than the result.
     Unevaluated,
+    /// `--yes` was passed for a backup that etcdr has chosen, and that may be forged.
+    Unverified,
     /// `--yes` was passed on a host whose etcd only the operator can control.
     NotAutomated,
     /// `--yes` was passed on a blank machine, without the member that it is to take over.
@@ -111,6 +113,7 @@ impl Decision {
                 Refusal::CheckFailed => ExitCode::Warnings,
                 Refusal::NoConsent(_)
                 | Refusal::Unevaluated
+                | Refusal::Unverified
                 | Refusal::NotAutomated
                 | Refusal::MoveNotRequested => ExitCode::NotCovered,
             },
@@ -155,6 +158,7 @@ impl Case<'_> {
         let is_blocked = checks.omissions.blockers().is_some();
         let failure = checks.failure.is_some().then_some(Refusal::CheckFailed);
         let is_undisputed = plan.objection.is_none();
+        let unverified = TaskObjection::SourceChoiceRequired(SourceChoiceReason::Unverified);
 
         match request.mode {
             Mode::Execute if plan.is_ordered => {
@@ -162,6 +166,7 @@ impl Case<'_> {
                 let unevaluated = is_blocked.then_some(Refusal::Unevaluated);
                 failure.or(unevaluated).or(consent.map(Refusal::NoConsent))
             }
+            Mode::Execute if plan.objection == Some(unverified) => Some(Refusal::Unverified),
             Mode::Execute => match &facts.proposal {
                 Some(proposal) => proposal.is_bare.then_some(Refusal::MoveNotRequested).or(failure),
                 None if !plan.task.is_supported(facts) => Some(Refusal::NotAutomated),

@@ -89,6 +89,8 @@ pub(crate) enum SourceChoiceReason {
     SeveralLostEnds,
     /// The dates and the revisions disagree about which backup is newer.
     OrderUnknown,
+    /// The public key beside the key files does not verify the backup.
+    Unverified,
     /// Several live clusters share the cluster name, and any of them may be this host's.
     SeveralLiveClusters,
     /// etcd has raised a CORRUPT alarm, so the newest data may be corrupt.
@@ -362,6 +364,8 @@ fn find_objection(
                 && !request.force;
             let choice = source_choice_reason(facts, sources.first())
                 .filter(|_| request.action == Action::Recover);
+            let unverified = is_unverified(request, facts, sources);
+            let choice = unverified.then_some(SourceChoiceReason::Unverified).or(choice);
             is_foreign
                 .then_some(TaskObjection::ForeignBackup)
                 .or(wrong_remedy_if(request.action != Action::Undo && !problem.needs_restore()))
@@ -387,6 +391,20 @@ fn find_objection(
         | RecoveryTask::SetAside
         | RecoveryTask::PutBack
         | RecoveryTask::ReclaimSpace => None,
+    }
+}
+
+/// Returns `true` if etcdr has chosen a backup that may be forged.
+fn is_unverified(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    sources: &[RestoreSource],
+) -> bool {
+    let Some(unverified) = &facts.backups.unverified else { return false };
+    match &request.action {
+        Action::RestoreBackup(name) => unverified.prevents(name),
+        Action::Recover => sources.first().is_some_and(|best| !best.is_data_dir(facts)),
+        _ => false,
     }
 }
 

@@ -9,8 +9,8 @@ use etcdr_schemas::{Notice, Revision};
 
 use crate::archive::{ForkedChanges, forked_changes};
 use crate::snapshots::resolve::{
-    Alternative, AlternativeKind, LeftBehind, Locate, Lookup, PinnedPoint, Reference, Resolver,
-    Selection, Source,
+    Alternative, AlternativeKind, LeftBehind, Locate, Lookup, PinnedPoint, Query, Reference,
+    Resolver, Selection, Source, Unverified,
 };
 
 /// The data that a name has resolved to, and the other data that it could have meant.
@@ -24,6 +24,7 @@ pub struct Choice {
     alternatives: Vec<Alternative>,
     /// The warnings about the data that the lookup could not check.
     unchecked: Vec<Notice>,
+    unverified: Option<Unverified>,
 }
 
 /// The refusal to choose between several recovery points.
@@ -33,8 +34,10 @@ pub struct Ambiguity {
     pub name: SnapshotName,
     /// The data that the name has resolved to.
     pub chosen: PinnedPoint,
-    /// The other data, with lost data first. Never empty.
+    /// The other data, with lost data first.
     pub alternatives: Vec<Alternative>,
+    /// The reason to suspect that the chosen data is forged.
+    pub unverified: Option<Unverified>,
     /// The warnings about data that could not be checked, which a pinned name does not repeat.
     pub unchecked: Vec<Notice>,
 }
@@ -49,6 +52,7 @@ impl Choice {
             chosen: None,
             alternatives: Vec::new(),
             unchecked: Vec::new(),
+            unverified: None,
         }
     }
 
@@ -80,8 +84,18 @@ impl Choice {
             }
         }
 
+        self.unverified = lookup.unverified().cloned();
+        if let Source::Snapshot(opened, _) | Source::PointInTime(opened, _) = source
+            && let Some(unverified) = &mut self.unverified
+        {
+            let identities = opened.settings.identities().unwrap_or_default();
+            let query = Query::new(&self.name, matches!(source, Source::Snapshot(..)));
+            unverified.signed = Box::pin(query.find_signed(&opened.finder(&identities))).await;
+        }
+
         let points = alternatives.iter_mut().map(|alternative| &mut alternative.point);
-        for point in points.chain(&mut self.chosen) {
+        let signed = self.unverified.iter_mut().flat_map(|unverified| &mut unverified.signed);
+        for point in points.chain(signed).chain(&mut self.chosen) {
             point.repository = point.repository.take().or_else(|| self.repository.clone());
         }
         self.alternatives.extend(alternatives);
@@ -102,6 +116,7 @@ impl Choice {
             newer.push(Alternative { point, kind: AlternativeKind::Newer });
         }
         self.alternatives.extend(newer);
+        self.unchecked.extend(lookup.unverified().map(Unverified::notice));
     }
 
     /// Forgets the data that continues the source, because that source has turned out corrupt.
@@ -112,7 +127,8 @@ impl Choice {
     /// Allows the restore. `replayed` is the revision that a WAL has added to the chosen data.
     ///
     /// # Errors
-    /// Fails if the name is a moving one, and other restorable data may be the right choice.
+    /// Fails if the name is a moving one, and other restorable data may be the right choice, or a
+    /// found key does not verify the chosen data.
     pub fn confirm(&self, replayed: Option<Revision>) -> Result<(), Box<Ambiguity>> {
         let Some(mut chosen) = self.chosen.clone() else { return Ok(()) };
         if !self.means_newest() && self.name.time().is_none() {
@@ -136,7 +152,8 @@ impl Choice {
             }
         }
 
-        if alternatives.is_empty() {
+        let unverified = self.unverified.clone().filter(|it| it.prevents(&self.name));
+        if alternatives.is_empty() && unverified.is_none() {
             return Ok(());
         }
         alternatives.sort_by_key(|other| !matches!(other.kind, AlternativeKind::Lost(_)));
@@ -144,6 +161,7 @@ impl Choice {
             name: self.name.clone(),
             chosen,
             alternatives,
+            unverified,
             unchecked: self.unchecked.clone(),
         }))
     }

@@ -17,8 +17,8 @@ use crate::Error;
 use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
 use crate::setup::settings::Settings;
 use crate::snapshots::files::{
-    DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES, MAX_FILES,
-    MAX_RECENT_FILES,
+    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
+    MAX_FILES, MAX_RECENT_FILES,
 };
 use crate::snapshots::resolve::{
     BuildOptions, Query, Resolver, Source, Stored, base_snapshot_warnings,
@@ -150,16 +150,7 @@ impl Fallback {
                 return Ok(false);
             }
 
-            let repository = &FileRepository::open(settings, now).await?;
-            let mut snapshots =
-                repository.examine_files(&repository.cluster(cluster).await?, MAX_FILES).await?;
-            let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
-            let fetcher = Fetcher { repository, settings, scratch, progress };
-            fetcher.mark_incomplete(&mut snapshots).await;
-            if self.name.time().is_none() {
-                let budget = FileFetchBudget::new(0, MAX_COMPARISON_TOTAL_BYTES);
-                DataOrder::apply(fetcher, &mut snapshots, MAX_RECENT_FILES, &budget).await;
-            }
+            let snapshots = self.list_external_snapshots(settings, scratch, now).await?;
             let id = snapshots.find(&self.name)?.facts.id;
             return self.fall_back_from_snapshot(
                 id,
@@ -218,6 +209,27 @@ impl Fallback {
                 "restoring {description} instead, so later changes are lost: {error}"
             )),
         ]);
+    }
+
+    /// Lists the external snapshots in the order in which they are tried.
+    async fn list_external_snapshots(
+        &self,
+        settings: &Settings,
+        scratch: &Path,
+        now: DateTime<Utc>,
+    ) -> Result<ClusterFiles, Error> {
+        let cluster = &settings.config.cluster;
+        let repository = &FileRepository::open(settings, now).await?;
+        let mut snapshots =
+            repository.examine_files(&repository.cluster(cluster).await?, MAX_FILES).await?;
+        let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
+        let fetcher = Fetcher { repository, settings, scratch, progress };
+        fetcher.mark_incomplete(&mut snapshots).await;
+        if self.name.time().is_none() {
+            let budget = FileFetchBudget::new(0, MAX_COMPARISON_TOTAL_BYTES);
+            DataOrder::apply(fetcher, &mut snapshots, MAX_RECENT_FILES, &budget).await;
+        }
+        Ok(snapshots)
     }
 
     /// Moves from the corrupt snapshot `id` to the `previous` one. Returns `false` if there is

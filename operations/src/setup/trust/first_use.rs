@@ -5,7 +5,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, InfoSignature, RecentSnapshots, Repository, newest};
-use etcdr_schemas::manifest::Encryption;
+use etcdr_schemas::manifest::{Encryption, Manifest};
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, Subcommand, message};
 
 use super::recipients::ListedRecipients;
@@ -17,6 +17,36 @@ fn no_usable_snapshot_message() -> Message {
         Subcommand::SnapshotList,
         ", and check who has write access to the repository"
     ]
+}
+
+/// The snapshot with the latest date.
+pub(super) enum LastSnapshot {
+    Found(Box<Manifest>),
+    /// No snapshot has a date that lies in the past.
+    None,
+    AllUnusable,
+}
+
+pub(super) async fn read_last_snapshot(
+    repository: &Repository,
+    cluster: &ClusterName,
+    now: DateTime<Utc>,
+) -> Result<LastSnapshot, Error> {
+    let listing = repository.list(cluster).await?;
+    let mut recent = RecentSnapshots::new(repository, cluster, &listing, now);
+    recent.load_until_usable().await?;
+
+    let candidates = recent.candidates();
+    if candidates.is_empty() && !recent.snapshots().is_empty() {
+        return Ok(LastSnapshot::AllUnusable);
+    }
+    let last = newest::last_dated(&candidates, |candidate| candidate.taken.time().is_some());
+    for loaded in recent.snapshots().iter().filter_map(|snapshot| snapshot.loaded.as_ref()) {
+        if last.is_some_and(|last| last.id == loaded.manifest.id) {
+            return Ok(LastSnapshot::Found(Box::new(loaded.manifest.clone())));
+        }
+    }
+    Ok(LastSnapshot::None)
 }
 
 /// Returns a warning if the recipients in `etcdr.json` are inconsistent with the latest snapshot,
@@ -31,24 +61,14 @@ pub(super) async fn check_recipients(
     signature: &InfoSignature,
     now: DateTime<Utc>,
 ) -> Result<Option<Notice>, Error> {
-    let listing = repository.list(cluster).await?;
-    let mut recent = RecentSnapshots::new(repository, cluster, &listing, now);
-    recent.load_until_usable().await?;
-
-    let candidates = recent.candidates();
-    let newest_id = newest::last_dated(&candidates, |candidate| candidate.taken.time().is_some())
-        .map(|candidate| candidate.id);
-    let mut manifests = recent
-        .snapshots()
-        .iter()
-        .filter_map(|snapshot| snapshot.loaded.as_ref())
-        .map(|loaded| &loaded.manifest);
-    let Some(newest) = manifests.find(|manifest| Some(manifest.id) == newest_id) else {
-        // With the repository's original `etcdr.json`, some snapshots would be usable. A snapshot
-        // that is merely dated in the future still counts as usable.
-        let is_suspicious = candidates.is_empty() && !recent.snapshots().is_empty();
-        return Ok(is_suspicious
-            .then(|| NoticeKind::RepositoryNoUsableSnapshot.with(no_usable_snapshot_message())));
+    let newest = match read_last_snapshot(repository, cluster, now).await? {
+        LastSnapshot::Found(manifest) => manifest,
+        LastSnapshot::None => return Ok(None),
+        // With the repository's original `etcdr.json`, some snapshots would be usable.
+        LastSnapshot::AllUnusable => {
+            let warning = NoticeKind::RepositoryNoUsableSnapshot.with(no_usable_snapshot_message());
+            return Ok(Some(warning));
+        }
     };
 
     // A list that was signed after the latest snapshot may legitimately differ from it.

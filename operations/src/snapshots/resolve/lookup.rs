@@ -3,6 +3,7 @@
 use etcdr_schemas::Notice;
 
 use super::Resolution;
+use super::signatures::Unverified;
 use crate::Error;
 use crate::archive::{Position, Seen};
 use crate::support::alternative::{Alternative, PinnedPoint};
@@ -16,6 +17,7 @@ pub struct Lookup<T> {
     /// The result, or else the newest data that a failed search could have restored.
     restorable: Option<PinnedPoint>,
     left_behind: LeftBehind,
+    unverified: Option<Unverified>,
 }
 
 /// The data that is newer than the chosen data, or may be.
@@ -52,7 +54,13 @@ impl<T> Lookup<T> {
         let restorable = position.or(seen.readable).map(PinnedPoint::from);
         notices.extend(seen.notes);
         let resolution = Resolution { result, secondary: None, notices };
-        Self { resolution, position, restorable, left_behind }
+        Self { resolution, position, restorable, left_behind, unverified: None }
+    }
+
+    /// Records that a found key does not verify the result, and adds the warning.
+    pub(super) fn with_unverified(mut self, unverified: Option<Unverified>) -> Self {
+        self.resolution.notices.extend(unverified.as_ref().map(Unverified::notice));
+        Self { unverified, ..self }
     }
 
     /// Returns the lookup of an external file, which was compared with the files around it.
@@ -68,8 +76,8 @@ impl<T> Lookup<T> {
     pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Lookup<U> {
         let Resolution { result, secondary, notices } = self.resolution;
         let resolution = Resolution { result: result.map(convert), secondary, notices };
-        let Self { position, restorable, left_behind, .. } = self;
-        Lookup { resolution, position, restorable, left_behind }
+        let Self { position, restorable, left_behind, unverified, .. } = self;
+        Lookup { resolution, position, restorable, left_behind, unverified }
     }
 
     /// Adds the outcome of the choice between the repositories.
@@ -107,6 +115,10 @@ impl<T> Lookup<T> {
     /// Returns the pinned name of the result, or else of the newest data that can be restored.
     pub(crate) const fn restorable(&self) -> Option<&PinnedPoint> {
         self.restorable.as_ref()
+    }
+
+    pub(crate) const fn unverified(&self) -> Option<&Unverified> {
+        self.unverified.as_ref()
     }
 
     pub(crate) const fn left_behind(&self) -> &LeftBehind {

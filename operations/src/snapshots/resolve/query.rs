@@ -7,13 +7,14 @@ use etcdr_schemas::{ClusterId, Diagnose, ExitCode, Notice, NoticeKind, SnapshotI
 
 use super::depth::{BuildOptions, Depth, Locate, Prepared};
 use super::lookup::Lookup;
+use super::signatures::{Unverified, UsedObjects, find_unverified};
 use crate::Error;
 use crate::archive::{
     BuiltMoment, Finder, FoundMoment, MomentName, Position, SearchScope, Seen, decryptable_copy,
 };
 use crate::setup::trust::memory::Missing;
 use crate::snapshots::anomalies::{self, SnapshotAnomaly};
-use crate::support::alternative::Alternative;
+use crate::support::alternative::{Alternative, PinnedPoint};
 use crate::support::byte_size::ByteSize;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
@@ -42,12 +43,17 @@ pub struct StoredSnapshot {
     pub id: SnapshotId,
     /// The repository listing in which the snapshot was found.
     pub listing: Listing,
-    manifest: Option<Box<Manifest>>,
+    /// The manifest that the lookup has checked, if it could be read.
+    pub(crate) manifest: Option<Box<Manifest>>,
 }
 
 impl StoredSnapshot {
     pub(super) fn cluster_id(&self) -> Option<ClusterId> {
         self.manifest.as_ref()?.cluster_id
+    }
+
+    fn objects(&self) -> UsedObjects<'_> {
+        UsedObjects { position: self.id.into(), manifest: self.manifest.as_deref(), segments: &[] }
     }
 
     /// Switches to the [`decryptable_copy`]. The code that reads the snapshot reports any error.
@@ -113,12 +119,40 @@ impl<'a> Query<'a> {
         self.look_up(finder, options).await.report_in(notices)
     }
 
-    /// Resolves the name, and checks the result against everything that was seen on the way.
+    /// Resolves the name, and checks the result against everything that was seen on the way, and
+    /// against the keys that were found.
     pub(super) async fn look_up<P, D: Depth<P>>(
         &self,
         finder: &Finder<'_>,
         depth: D,
     ) -> Lookup<Stored<P>> {
+        let verifying = Box::pin(finder.repository.verifying(finder.cluster));
+        let (lookup, verifying) = tokio::join!(Box::pin(self.choose(finder, depth)), verifying);
+        let Some(verifying) = verifying else { return lookup };
+
+        let used = match lookup.value() {
+            Some(Stored::Snapshot(snapshot)) => snapshot.objects(),
+            Some(Stored::PointInTime(point)) => UsedObjects::from(D::found(point)),
+            None => return lookup,
+        };
+        let unverified = Box::pin(find_unverified(&verifying, finder.cluster, used)).await;
+        lookup.with_unverified(unverified)
+    }
+
+    /// Returns the reason why a found key does not verify the data of this name, if it does not.
+    pub(crate) async fn find_unverified(&self, finder: &Finder<'_>) -> Option<Unverified> {
+        self.look_up(finder, Locate).await.unverified().cloned()
+    }
+
+    /// Returns what the name means among the data that the found keys verify.
+    pub(crate) async fn find_signed(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
+        let Finder { repository, cluster, identities, now, .. } = *finder;
+        let verifying = repository.verifying(cluster).await?;
+        let finder = Finder::new(&verifying.repository, cluster, identities, now);
+        Box::pin(self.choose(&finder, Locate)).await.restorable().cloned()
+    }
+
+    async fn choose<P, D: Depth<P>>(&self, finder: &Finder<'_>, depth: D) -> Lookup<Stored<P>> {
         let (point, mut seen) = self.search_archive(finder, &depth).await;
         let mut notices = Vec::new();
         let result = match point {
@@ -215,7 +249,13 @@ impl<'a> Query<'a> {
         let (_, mut seen) = query.search_archive(finder, &Locate).await;
         let result = query.resolve_snapshot(finder, &mut seen, notices).await;
         let position = result.as_ref().ok().map(|snapshot| snapshot.id.into());
-        Lookup::check(result, position, seen, Vec::new()).report_in(notices)
+        let snapshot = Lookup::check(result, position, seen, Vec::new()).report_in(notices)?;
+
+        if let Some(verifying) = Box::pin(finder.repository.verifying(finder.cluster)).await {
+            let unverified = find_unverified(&verifying, finder.cluster, snapshot.objects());
+            notices.extend(Box::pin(unverified).await.as_ref().map(Unverified::notice));
+        }
+        Ok(snapshot)
     }
 
     /// Resolves the name to a snapshot.

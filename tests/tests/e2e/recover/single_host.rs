@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
 
+use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{find_processes, run_to_exit, send_signal};
@@ -377,5 +379,46 @@ fn etcd_is_stopped_only_after_the_old_kubelet_has_exited() {
         send_signal(kubelet, "CONT").assert_ok();
         assert!(stop.wait().unwrap().success());
         assert_eq!(find_processes("--name=cp0"), [0; 0]);
+    });
+}
+
+#[test]
+fn forged_snapshot_gives_a_new_host_neither_its_data_nor_its_files() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        let [directory, ca_key, planted] =
+            ["kubernetes", "kubernetes/ca.key", "kubernetes/planted"]
+                .map(|name| host.backup.path(name));
+        fs::write(&ca_key, "genuine").unwrap();
+        fs::write(host.backup.path("host.yaml"), format!("files: [{directory}]")).unwrap();
+        host.backup.set_env("ETCDR_CONFIG", &host.backup.path("host.yaml"));
+        host.put("signed");
+        let sign = ["snapshot", "save", "--signing-key", "keys/signing.key"];
+        run_to_exit(&mut host.etcdr(&sign), &[]).assert_ok();
+
+        wait_for_next_second();
+        fs::write(&planted, "forged").unwrap();
+        host.put("forged");
+        host.save();
+        host.power_off();
+        remove_tree(&directory).unwrap();
+        host.power_on();
+        host.run(&["--files", "--yes"]).assert_ok();
+        assert!(Path::new(&ca_key).exists() && !Path::new(&planted).exists());
+
+        host.power_off();
+        remove_tree(&directory).unwrap();
+        remove_tree(host.backup.path("etcd")).unwrap();
+        host.power_on();
+        host.report(&["--to", "now", "--yes"], 21);
+        let refused = host.report(&["--yes"], 21);
+        assert!(!Path::new(&directory).exists());
+
+        let mut steps = refused["instructions"].as_array().unwrap().iter();
+        let signed = steps.find_map(|step| step["commands"][0].as_str()).unwrap();
+        let args: Vec<_> = signed.split(' ').skip(1).chain(["--yes", "--warnings-ok"]).collect();
+        run_to_exit(&mut host.etcdr(&args), &[]).assert_ok();
+        assert_eq!(host.value(), "signed");
+        assert!(!Path::new(&planted).exists());
     });
 }

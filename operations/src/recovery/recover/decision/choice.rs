@@ -18,6 +18,7 @@ impl Case<'_> {
             SourceChoiceReason::Split => {
                 return self.choose_between_backups_and_others(request.force);
             }
+            SourceChoiceReason::Unverified => return self.signature_choices(),
             SourceChoiceReason::SeveralLostEnds => {
                 "The cluster lost data more than once, and no backup has all of it."
             }
@@ -63,6 +64,28 @@ impl Case<'_> {
         if let Some(first) = choices.first_mut() {
             first.why = format!("{reason} Choose a source. These commands only show a preview:");
         }
+        choices
+    }
+
+    /// Returns the previews of the signed data, of this host's data and of the unverified backup.
+    fn signature_choices(self) -> Vec<Step> {
+        let Self { request, facts, .. } = self;
+        let Some(unverified) = &facts.backups.unverified else { return Vec::new() };
+        let mut choices = vec![Step::text(format!("Choose a source: {}.", unverified.cause))];
+
+        if let Some(name) = unverified.signed.as_ref().and_then(|point| point.name.parse().ok()) {
+            let mut signed = request.follow_up_with_move(Action::RestoreBackup(name));
+            let key_file = unverified.key_file.display().to_string();
+            signed.global_arguments.extend(["--public-key".to_owned(), key_file]);
+            let why = "To restore the signed data, start with this preview:";
+            choices.push(Step::recover(Place::Option, why, signed.forced(request.force)));
+        }
+        if facts.local_restorable_revision() > Some(Revision::FIRST) {
+            let action = Action::RestoreDirectory(facts.data_dir.clone());
+            choices.push(self.option("For the data of this host:", action, request.force));
+        }
+        let why = "If you know who stored the unverified data:";
+        choices.push(self.restore_backup(why, &unverified.chosen.name, request.force));
         choices
     }
 

@@ -12,6 +12,7 @@ use crate::backup::capture::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use crate::recovery::recover::context::{AgentFailure, Context};
 use crate::recovery::recover::copies::find_living_ancestor;
 use crate::recovery::recover::probe::facts::RecoveryFacts;
+use crate::setup::settings::Settings;
 use crate::setup::trust;
 use crate::setup::trust::memory::Memory;
 use crate::support::wait::PollTimer;
@@ -71,7 +72,7 @@ async fn save_via_agent_or_directly(
     let direct_save = || Box::pin(save_snapshot_directly(context, connect));
     // Readers that verify signatures would reject an unsigned snapshot.
     let can_sign =
-        config.repository.public_key.is_none() || config.repository.signing_key.is_some();
+        config.repository.signing_key.is_some() || !Box::pin(is_signed(context.settings)).await;
     if config.agent.state_dir.is_none() {
         if !can_sign {
             return Err("this host has no signing key".to_owned());
@@ -98,6 +99,15 @@ async fn save_via_agent_or_directly(
         result = (context.save_with_agent)().await;
     }
     result.map_err(|(AgentFailure::Unreachable(reason) | AgentFailure::Failed(reason))| reason)
+}
+
+/// Returns `true` if a public key is configured, or a found one verifies the repository.
+async fn is_signed(settings: &Settings) -> bool {
+    if settings.config.repository.public_key.is_some() {
+        return true;
+    }
+    let Ok(repository) = settings.open().await else { return false };
+    repository.verifying(&settings.config.cluster).await.is_some()
 }
 
 /// Saves a snapshot from this process, without the agent.

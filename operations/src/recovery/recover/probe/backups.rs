@@ -38,12 +38,13 @@ use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{open_optional, open_promptly};
 use crate::setup::trust::memory::Memory;
 use crate::snapshots::get::KeySource;
-use crate::snapshots::resolve::{Locate, Reference, Source};
+use crate::snapshots::resolve::{Locate, Reference, Source, Unverified};
 use crate::support::alternative::{Alternative, AlternativeKind};
 use crate::support::skipped::SkippedData;
 use crate::support::this_host;
 
 mod live_clusters;
+mod signatures;
 
 pub(crate) use live_clusters::LiveCluster;
 
@@ -67,6 +68,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) other_lost_ends: Vec<RecoverMoment>,
     /// The backups whose date and revision disagree about whether they are newer than the newest.
     pub(crate) disputed: BTreeSet<String>,
+    /// The reason to suspect a forgery of the requested backup, or of the first recovery point.
+    pub(crate) unverified: Option<Unverified>,
     /// The etcd clusters that are being backed up under the cluster name, if there are several.
     pub(crate) live_clusters: Vec<LiveCluster>,
     /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
@@ -262,6 +265,10 @@ impl AvailableBackups {
         }
         self.start_deletion_search(request, &finder).await;
         self.read_forks(&finder).await;
+        let verifying = Box::pin(repository.verifying(cluster)).await;
+        if verifying.is_some() {
+            Box::pin(self.check_signatures(request, &finder)).await;
+        }
 
         let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
         seen.add_base(&manifest);
@@ -280,6 +287,11 @@ impl AvailableBackups {
             return Ok(());
         }
         self.read_host_files(request, context, &finder, &snapshots, host).await?;
+        if let Some(verifying) = &verifying {
+            let signed =
+                self.prefer_signed_files(request, context, (&finder, verifying), &snapshots, host);
+            Box::pin(signed).await?;
+        }
         Box::pin(self.note_version(&finder, &snapshot_id, host)).await;
         Ok(())
     }

@@ -1,0 +1,107 @@
+//! Checks the chosen data against the public keys that were found beside the key files.
+//!
+//! The choice is made without these keys, because a stale key must not hide newer data.
+
+use std::path::PathBuf;
+
+use etcdr_repository::{
+    Error as RepositoryError, ListedSegment, SnapshotName, VerifyingRepository,
+};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::{ClusterName, Notice, NoticeKind};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::archive::{FoundMoment, Position};
+use crate::support::alternative::PinnedPoint;
+
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// Data that a found key does not verify, although that key has signed other objects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unverified {
+    /// The object, its fault and the key.
+    pub cause: String,
+    /// The data.
+    pub(crate) chosen: PinnedPoint,
+    /// The file of the key.
+    pub key_file: PathBuf,
+    /// What the name means if unverified data is left out. Only a restore looks for that.
+    pub signed: Option<PinnedPoint>,
+}
+
+impl Unverified {
+    /// Returns the warning for a command that uses the data.
+    #[must_use]
+    pub fn notice(&self) -> Notice {
+        NoticeKind::SnapshotUnverified.with(format!(
+            "{}. Anyone with write access to the repository could have stored this data",
+            self.cause
+        ))
+    }
+
+    /// Returns `true` if only a pinned name may restore the data, and not `name`. A time before
+    /// the first signed backup has no other meaning.
+    pub(crate) const fn prevents(&self, name: &SnapshotName) -> bool {
+        name.is_now() || name.is_latest() || name.time().is_some() && self.signed.is_some()
+    }
+}
+
+/// The objects that a recovery point consists of, as they were read for the choice.
+pub(super) struct UsedObjects<'a> {
+    pub(super) position: Position,
+    pub(super) manifest: Option<&'a Manifest>,
+    pub(super) segments: &'a [(ListedSegment, SegmentHead)],
+}
+
+impl<'a> From<&'a FoundMoment> for UsedObjects<'a> {
+    fn from(point: &'a FoundMoment) -> Self {
+        let manifest = point.base_manifest.as_deref().filter(|manifest| manifest.id == point.base);
+        Self { position: point.into(), manifest, segments: &point.segments }
+    }
+}
+
+/// Returns the first of the `used` objects that `verifying` rejects.
+pub(super) async fn find_unverified(
+    verifying: &VerifyingRepository,
+    cluster: &ClusterName,
+    used: UsedObjects<'_>,
+) -> Option<Unverified> {
+    let VerifyingRepository { repository, key_file, key_id } = verifying;
+    // An object that differs from the used one has been replaced between the two reads.
+    let base = async {
+        let id = used.position.base;
+        match repository.manifest(cluster, &id).await {
+            Ok(loaded) if used.manifest.is_none_or(|used| *used == loaded.manifest) => Ok(()),
+            Ok(_) => Err(format!("snapshot {id} changed while it was read")),
+            Err(RepositoryError::Unsigned { .. }) => Err(format!("snapshot {id} is not signed")),
+            Err(error) => Err(error.to_string()),
+        }
+    };
+    let mut segments = Vec::new();
+    for (segment, head) in used.segments {
+        segments.push(async move {
+            match repository.segment_head(segment).await {
+                Ok(verified) if verified == *head => Ok(()),
+                Ok(_) => Err(format!("{} changed while it was read", segment.key())),
+                Err(RepositoryError::Damaged { key, reason, .. }) => {
+                    Err(format!("{key}: {reason}"))
+                }
+                Err(error) => Err(error.to_string()),
+            }
+        });
+    }
+    let segments = stream::iter(segments).buffered(MAX_CONCURRENT_READS).try_collect::<()>();
+
+    let (base, segments) = tokio::join!(base, segments);
+    let fault = base.and(segments).err()?;
+    Some(Unverified {
+        cause: format!(
+            "key {key_id} ({}) signs this repository, but does not verify the data: {fault}",
+            key_file.display()
+        ),
+        key_file: key_file.clone(),
+        chosen: used.position.into(),
+        signed: None,
+    })
+}
