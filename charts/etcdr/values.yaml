@@ -48,7 +48,8 @@ serviceAccount:
 # (identity.txt) outside the cluster: you cannot restore without it.
 recipients: []
 
-# Name of a Secret with the keys `signing.key` and `signing.pub`. If set, snapshots are signed.
+# Name of a Secret with the keys `signing.key` and `signing.pub`. If set, backups are signed. Otherwise,
+# anyone who can write to the repository can forge one.
 signing: ""
 
 # Name of this cluster in the repository. Clusters that share a repository need different names.
