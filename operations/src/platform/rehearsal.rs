@@ -12,6 +12,9 @@ use super::relocation::{MoveObstacle, text_of, with_text};
 use super::saved::regular_file_content;
 
 mod api_server;
+mod kms;
+
+pub(crate) use kms::{KmsPlugin, find_kms_plugins};
 
 /// An address at which nothing listens. A kubelet without an API server runs only static pods.
 const NO_SERVER: &str = "https://127.0.0.1:1";
@@ -21,8 +24,8 @@ pub(crate) fn is_node(manifests: &Path) -> bool {
     manifests.with_file_name("kubelet.conf").try_exists().unwrap_or(true)
 }
 
-/// Returns the files that run only etcd and the API server, and that connect only to each other.
-/// They still have the address of the saved host, which the move replaces.
+/// Returns the files that run only etcd, the API server and its KMS plug-ins. They
+/// still have the address of the saved host, which the move replaces.
 pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObstacle> {
     files.retain(|file| !agent_config::is_restored_config(file));
     let Some(host) = saved_host(&files) else { return Ok(files) };
@@ -30,8 +33,10 @@ pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObs
     let etcd = files.iter().find(|file| file.path.ends_with(ETCD));
     let manifests =
         etcd.and_then(|file| file.path.parent()).map(Path::to_owned).unwrap_or_default();
+    let plugins = find_kms_plugins(&files);
     files.retain(|file| {
         !file.path.starts_with(&manifests)
+            || plugins.iter().any(|plugin| plugin.manifest.as_ref() == Some(&file.path))
             || [ETCD, API_SERVER].iter().any(|it| file.path.ends_with(it))
     });
 
@@ -182,6 +187,32 @@ mod tests {
             assert!(!text.contains("production") && !text.contains("Webhook"), "{text}");
             let egress = "--egress-selector-config-file=/data/etcdr-rehearsal-egress.json";
             assert!(text.contains(kept) && text.contains(egress), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_pod_that_serves_a_kms_socket_is_kept() {
+        for (socket, flag, volume, is_kept) in [
+            ("/run/kms.sock", "--listen=unix:///run/kms.sock", "/run", true),
+            ("/run/vault/kms.sock", "--config=/etc/vault", "/run/vault", true),
+            ("/@kms", "--listen=unix:///@kms", "/data", true),
+            ("/run/kms.sock", "--v=1", "/run", false),
+            ("/var/run/kms.sock", "--listen=/var/run/other.sock", "/var/run", false),
+        ] {
+            let flags = format!("{FLAGS} --encryption-provider-config=/data/encryption.yaml");
+            let mut files = saved(&flags, KUBECONFIG);
+            let provider = format!("kms: {{name: a, endpoint: 'unix://{socket}'}}");
+            let config = format!("resources: [{{resources: [secrets], providers: [{provider}]}}]");
+            files.push(file("/data/encryption.yaml", &config));
+            let plugin = pod("plugin", flag);
+            let text = text_of(&plugin).replace("{path: /data}", &format!("{{path: {volume}}}"));
+            files.push(with_text(&plugin, text));
+
+            let files = isolate(files).unwrap();
+            let pods = files.iter().filter(|file| file.path.parent() == plugin.path.parent());
+            assert_eq!(pods.count(), 2 + usize::from(is_kept), "{socket} {flag} {volume}");
+            let [found] = &find_kms_plugins(&files)[..] else { panic!("{socket}") };
+            assert_eq!(found.manifest.is_some(), is_kept, "{socket} {flag} {volume}");
         }
     }
 

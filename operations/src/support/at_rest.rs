@@ -6,9 +6,10 @@
 //! `k8s.io/apiserver`.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use aws_lc_rs::{aead, cipher};
 use base64::Engine as _;
@@ -65,6 +66,7 @@ struct KmsPlugin {
     name: String,
     #[serde(rename = "apiVersion")]
     version: Option<String>,
+    endpoint: Option<String>,
 }
 
 impl EncryptionConfig {
@@ -99,13 +101,20 @@ impl EncryptionConfig {
         let all_providers = || self.resources.iter().flat_map(|rule| &rule.providers).collect();
         providers.unwrap_or_else(all_providers).into_iter().find_map(|provider| {
             match &provider.kms {
-                Some(KmsPlugin { name, version }) => {
+                Some(KmsPlugin { name, version, .. }) => {
                     let prefix = format!("kms:{}:{name}:", version.as_deref().unwrap_or("v1"));
                     ciphertext.starts_with(prefix.as_bytes()).then_some(Cow::Borrowed(value))
                 }
                 None => provider.decrypt(key, ciphertext).map(Cow::Owned),
             }
         })
+    }
+
+    /// Returns the sockets of the KMS plugins, as the API server sees them.
+    pub(crate) fn kms_sockets(&self) -> BTreeSet<PathBuf> {
+        let providers = self.resources.iter().flat_map(|rule| &rule.providers);
+        let endpoints = providers.filter_map(|provider| provider.kms.as_ref()?.endpoint.as_ref());
+        endpoints.filter_map(|url| url.strip_prefix("unix://")).map(PathBuf::from).collect()
     }
 
     /// Returns the Kubernetes metadata of a value, decrypting the value first if possible.

@@ -180,6 +180,11 @@ impl StaticPod {
         })
     }
 
+    /// Returns the paths of all `hostPath` volumes.
+    pub(crate) fn host_paths(&self) -> impl Iterator<Item = &Path> {
+        self.volumes().filter_map(|volume| volume["hostPath"]["path"].as_str()).map(Path::new)
+    }
+
     fn volumes(&self) -> impl Iterator<Item = &Value> {
         array_items(&self.parsed_manifest["spec"]["volumes"])
     }

@@ -4,6 +4,7 @@ use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::RecoverMember;
 
 use crate::backup::ancestor::REHEARSAL_GUIDE;
+use crate::platform::rehearsal::{KmsPlugin, find_kms_plugins};
 use crate::platform::unmanaged::NO_MEMBER_FINDING;
 use crate::recovery::recover::host::journal::Origin;
 use crate::recovery::recover::host::local::LocalDatabase;
@@ -98,6 +99,9 @@ fn describe_move(facts: &RecoveryFacts) -> Vec<String> {
     }
     for (name, (old, new)) in &record.peers {
         findings.push(format!("The member list has {name} at {old}, but its address is now {new}"));
+    }
+    if let Some(saved) = facts.backups.host_files.as_ref().filter(|_| record.is_rehearsal) {
+        findings.extend(find_kms_plugins(&saved.files).iter().map(KmsPlugin::describe));
     }
     if !changes.expired.is_empty() {
         findings.push(format!(

@@ -1,0 +1,71 @@
+//! Finds the static pods of the KMS plug-ins, without which the API server does not become ready.
+
+use std::path::{Path, PathBuf};
+
+use etcdr_repository::HostFile;
+
+use crate::platform::kubeadm::host::{API_SERVER, ETCD, StaticPod};
+use crate::platform::relocation::text_of;
+use crate::support::at_rest::EncryptionConfig;
+
+/// A socket in the API server's `EncryptionConfiguration`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KmsPlugin {
+    socket: PathBuf,
+    /// The manifest of the static pod that serves the socket.
+    pub(super) manifest: Option<PathBuf>,
+}
+
+impl KmsPlugin {
+    /// Says what a rehearsal does about the plug-in.
+    pub(crate) fn describe(&self) -> String {
+        let socket = self.socket.display();
+        match &self.manifest {
+            Some(manifest) => format!(
+                "The copy also runs the KMS plug-in {}, which calls production's key service",
+                manifest.display()
+            ),
+            None => format!(
+                "The API server needs a KMS plug-in at {socket}, which no saved static pod serves. \
+                 Start it on this machine first"
+            ),
+        }
+    }
+}
+
+/// Returns the plug-ins that the API server in the saved `files` needs.
+pub(crate) fn find_kms_plugins(files: &[HostFile]) -> Vec<KmsPlugin> {
+    let Some(manifest) = files.iter().find(|file| file.path.ends_with(API_SERVER)) else {
+        return Vec::new();
+    };
+    let Some(api_server) = StaticPod::from_host_file(manifest) else { return Vec::new() };
+    let path = api_server.host_path_from_flag("encryption-provider-config");
+    let config = files.iter().find(|file| Some(&file.path) == path.as_ref());
+    // The preflight check of the encryption keys reports a file that is missing or invalid.
+    let Some(Ok(config)) = config.map(|file| EncryptionConfig::parse(&text_of(file))) else {
+        return Vec::new();
+    };
+
+    let mut plugins = Vec::new();
+    for socket in config.kms_sockets() {
+        let socket = api_server.host_path(&socket).unwrap_or(socket);
+        let is_candidate = |file: &&HostFile| {
+            file.path.parent() == manifest.path.parent()
+                && ![ETCD, API_SERVER].iter().any(|name| file.path.ends_with(name))
+        };
+        let pod = files.iter().filter(is_candidate).find(|file| serves(file, &socket));
+        plugins.push(KmsPlugin { manifest: pod.map(|file| file.path.clone()), socket });
+    }
+    plugins
+}
+
+/// Returns `true` if a manifest names the socket, or mounts a directory that is only for it. Other
+/// pods mount `/run` too, and must not start.
+fn serves(manifest: &HostFile, socket: &Path) -> bool {
+    let Some(pod) = StaticPod::from_host_file(manifest) else { return false };
+    let name = socket.file_name().unwrap_or_default().to_string_lossy();
+    let is_shared = |dir: &Path| dir.components().count() <= 2 || dir == Path::new("/var/run");
+    let mounts_directory =
+        pod.host_paths().any(|dir| Some(dir) == socket.parent() && !is_shared(dir));
+    mounts_directory || pod.text().contains(&format!("/{name}"))
+}
