@@ -223,7 +223,7 @@ impl Command {
             Self::Audit(args) => args.add_overrides(overrides),
             Self::Drill(args) => args.add_overrides(overrides),
             Self::Undelete(args) => args.add_overrides(overrides),
-            Self::Recover(_) => recover::Args::add_overrides(overrides),
+            Self::Recover(args) => args.add_overrides(overrides),
             Self::Prune(args) => args.add_overrides(overrides),
             Self::Copy(args) => args.add_overrides(overrides),
             Self::Repository(command) => command.add_overrides(overrides),

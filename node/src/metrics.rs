@@ -5,7 +5,7 @@ mod compactions;
 
 use std::time::Duration;
 
-use etcdr_schemas::MemberId;
+use etcdr_schemas::{MemberId, Revision};
 use hyper::StatusCode;
 
 use crate::error::Error;
@@ -24,6 +24,8 @@ const BACKEND_QUOTA_METRIC: &str = "etcd_server_quota_backend_bytes";
 const AUTH_REVISION_METRIC: &str = "etcd_debugging_auth_revision";
 const ACTIVE_PEERS_METRIC: &str = "etcd_network_active_peers";
 const PEER_BYTES_METRIC: &str = "etcd_network_peer_received_bytes_total";
+const MEMBER_ID_METRIC: &str = "etcd_server_id";
+const REVISION_METRIC: &str = "etcd_debugging_mvcc_current_revision";
 const START_TIME_METRIC: &str = "process_start_time_seconds";
 /// The counter of started RPCs. etcd 3.4 and later export it with any `--metrics` setting, and it
 /// starts at 0 with the process.
@@ -205,6 +207,14 @@ fn parse_start_time(text: &[u8]) -> Option<i64> {
     float_to_count(find_metric_value(text, START_TIME_METRIC)?.ceil())?.try_into().ok()
 }
 
+fn parse_member_and_revision(text: &[u8]) -> Option<(MemberId, Revision)> {
+    let revision = float_to_count(find_metric_value(text, REVISION_METRIC)?)?.try_into().ok()?;
+    let text = String::from_utf8_lossy(text);
+    let line = text.lines().find(|line| metric_name(line) == MEMBER_ID_METRIC)?;
+    let id = u64::from_str_radix(line.split('"').nth(1)?, 16).ok()?;
+    Some((MemberId(id), Revision(revision)))
+}
+
 fn parse_connected_peers(text: &[u8]) -> Vec<(MemberId, Option<u64>)> {
     let text = String::from_utf8_lossy(text);
     let by_peer = |name: &str, label: &str| -> Vec<(MemberId, u64)> {
@@ -292,6 +302,17 @@ impl Metrics {
         url: Option<&str>,
     ) -> Result<Option<i64>, Error> {
         fetch_and_parse(options, url, |text| Ok(parse_start_time(text))).await
+    }
+
+    /// Fetches a member's ID and revision, which needs no login. Returns `None` if the member does
+    /// not export both.
+    ///
+    /// # Errors
+    /// See [`Metrics::read`].
+    pub async fn read_member_and_revision(
+        options: &ConnectOptions,
+    ) -> Result<Option<(MemberId, Revision)>, Error> {
+        fetch_and_parse(options, None, |text| Ok(parse_member_and_revision(text))).await
     }
 
     /// Fetches the members to which a member has a Raft connection, each with the bytes that it

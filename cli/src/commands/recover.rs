@@ -1,6 +1,9 @@
 //! `etcdr recover`: turns the flags into a recovery request, and prints its progress and outcome.
 
+mod login;
 mod render;
+
+use login::LoginFlags;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -375,6 +378,9 @@ pub(super) struct Args {
     #[arg(long, value_name = "HOST=IP", requires = "move_from", help_heading = MOVE_HEADING)]
     #[arg(value_parser = parse_peer_address)]
     peer_address: Vec<(String, IpAddr)>,
+
+    #[command(flatten)]
+    login: LoginFlags,
 }
 
 fn parse_peer_address(text: &str) -> Result<(String, IpAddr), &'static str> {
@@ -384,9 +390,10 @@ fn parse_peer_address(text: &str) -> Result<(String, IpAddr), &'static str> {
 }
 
 impl Args {
-    /// Adds the environment variables of `snapshot save` to the configuration overrides, so that
+    /// Adds the login to the configuration overrides, and the variables of `snapshot save`, so that
     /// they apply to the snapshots saved during a recovery.
-    pub(super) fn add_overrides(overrides: &mut ConfigOverrides) {
+    pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
+        self.login.add_overrides(overrides);
         let signing_key = environment::non_empty_variable("ETCDR_SIGNING_KEY").map(PathBuf::from);
         overrides.set_path("ETCDR_SIGNING_KEY", "repository.signing_key", signing_key.as_deref());
 
@@ -477,6 +484,7 @@ impl Args {
         options.move_from.clone_from(&self.move_from);
         options.address = self.address;
         options.rehearsal = self.rehearsal;
+        options.login_arguments = self.login.to_arguments();
         options.peer_addresses = self.peer_address.iter().cloned().collect();
         options
     }

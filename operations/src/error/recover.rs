@@ -26,6 +26,8 @@ const FOREIGN_ADVICE: &str = "Check --repository and --cluster. To restore a cop
     on this machine, see docs/how-to/rehearse.md.";
 const UNRELATED_ADVICE: &str =
     "Check the URL and --unit. To move this member to that cluster anyway, add --restore.";
+const LOGIN_ADVICE: &str = "Run the command again with --user and --password-file, or with --cert \
+    and --key, of a user with the root role. Restored data has the passwords of its time.";
 const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
 pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
     been moved aside and is kept next to the new data.";
@@ -179,6 +181,9 @@ pub enum RecoverError {
         /// The cluster ID and revision in the receipt.
         expected: (ClusterId, Revision),
     },
+    /// etcd serves, but rejects the login. Contains etcd's response.
+    #[error("etcd is serving, but the recovery cannot log in: {0}")]
+    LoginRejected(String),
     /// The result of the recovery could not be checked.
     #[error("cannot confirm that the recovery succeeded: {0}")]
     Unconfirmed(String),
@@ -255,6 +260,7 @@ impl Diagnose for RecoverError {
                 ],
             ),
             Self::NotRestoredData { .. } => (Failed, NOTHING_DELETED_NOTE, DATA_DIR_ADVICE.into()),
+            Self::LoginRejected(_) => (Failed, NOTHING_DELETED_NOTE, LOGIN_ADVICE.into()),
             Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,

@@ -209,6 +209,14 @@ pub(super) fn next_steps(
     if let Some(unit) = &request.unit {
         recover = recover.args(["--unit"]).value(unit);
     }
+    if let Some((user, file)) = &host.member.access.login {
+        recover = recover.args(["--user"]).value(user);
+        recover = recover.args(["--password-file"]).value(file.display());
+    }
+    if let Some((cert, key)) = &request.etcd.certificate {
+        recover = recover.args(["--cert"]).value(cert.display());
+        recover = recover.args(["--key"]).value(key.display());
+    }
 
     let steps = [
         Some(step(

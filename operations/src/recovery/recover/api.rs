@@ -93,6 +93,8 @@ pub struct Options {
     pub peer_addresses: BTreeMap<String, IpAddr>,
     /// `true` to restore a copy that runs only etcd and the API server (`--rehearsal`).
     pub rehearsal: bool,
+    /// The flags of the etcd login, which every suggested recovery repeats.
+    pub login_arguments: Vec<String>,
 }
 
 fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
@@ -106,6 +108,7 @@ fn to_private(request: &Request, options: &Options) -> RecoveryRequest {
         manifests: request.manifests,
         data_dir: request.data_dir,
         global_arguments: request.global_arguments,
+        login_arguments: options.login_arguments,
         unit: options.unit,
         ignores_units: options.ignores_systemd,
         leases: options.leases,

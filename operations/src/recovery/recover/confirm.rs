@@ -1,7 +1,7 @@
 //! Confirms the result of a recovery. Success is reported only after these checks pass.
 
-use etcdr_node::{Client, Error as NodeError};
-use etcdr_schemas::report::OfflineHash;
+use etcdr_node::{Client, Error as NodeError, Metrics};
+use etcdr_schemas::report::{OfflineHash, RestoreReceipt};
 use etcdr_schemas::{ClusterId, Revision};
 
 use crate::Error;
@@ -14,6 +14,15 @@ pub(crate) async fn wait_for_etcd(
     host: &LocalMember,
     on_event: EventCallback<'_>,
 ) -> Result<Client, Error> {
+    Ok(wait_until_serving(host, on_event).await?.map_err(RecoverError::LoginRejected)?)
+}
+
+/// Like [`wait_for_etcd`], but a rejected login is the inner error. etcd checks a login only after
+/// it has reached its quorum, so the member then serves.
+pub(crate) async fn wait_until_serving(
+    host: &LocalMember,
+    on_event: EventCallback<'_>,
+) -> Result<Result<Client, String>, Error> {
     let mut wait = PollTimer::start(on_event);
     let waiting_for = "etcd to serve requests";
 
@@ -23,7 +32,8 @@ pub(crate) async fn wait_for_etcd(
             client.current_revision().await.map(|_| client)
         };
         let error = match wait.run_attempt(waiting_for, attempt).await {
-            Ok(client) => return Ok(client),
+            Ok(client) => return Ok(Ok(client)),
+            Err(error) if error.is_auth_error() => return Ok(Err(error.to_string())),
             Err(error) => error,
         };
         if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
@@ -46,6 +56,16 @@ pub(crate) async fn check_cluster_identity(
 
     let actual = (status.cluster_id, status.revision);
     Err(RecoverError::NotRestoredData { found: actual, expected: (cluster_id, revision) }.into())
+}
+
+/// Returns `true` if etcd's metrics, which need no login, show the restored member. Its ID comes
+/// from the random token of the recovery.
+pub(crate) async fn is_restored_member(host: &LocalMember, receipt: &RestoreReceipt) -> bool {
+    let Ok(Some((id, revision))) = Metrics::read_member_and_revision(&host.connect).await else {
+        return false;
+    };
+    receipt.plan.members.iter().any(|member| member.id == id)
+        && revision >= receipt.hash_kv.revision
 }
 
 /// Checks that etcd's HashKV matches the one that the restore computed. Returns `false` if the

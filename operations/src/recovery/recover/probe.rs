@@ -17,6 +17,7 @@ pub(super) mod former_data;
 pub(super) mod health;
 mod host;
 pub(super) mod identity;
+mod login;
 pub(super) mod members;
 mod new_address;
 mod obstacles;

@@ -24,6 +24,7 @@ pub(crate) struct RecoveryRequest {
     pub(crate) manifests: PathBuf,
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) global_arguments: Vec<String>,
+    pub(crate) login_arguments: Vec<String>,
     pub(crate) unit: Option<String>,
     pub(crate) ignores_units: bool,
     pub(crate) leases: Option<LeaseChoice>,
@@ -152,6 +153,7 @@ impl RecoveryRequest {
             manifests: self.manifests.clone(),
             data_dir: self.data_dir.clone(),
             global_arguments: self.global_arguments.clone(),
+            login_arguments: self.login_arguments.clone(),
             unit: self.unit.clone(),
             ignores_units: self.ignores_units,
             manual_stop: self.manual_stop.clone(),
@@ -232,6 +234,7 @@ impl RecoveryRequest {
         let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
 
         if is_recover {
+            command = self.login_arguments.iter().fold(command, SuggestedCommand::value);
             if let Some(unit) = &self.unit {
                 command = command.value(format!("--unit={unit}"));
             }

@@ -422,3 +422,37 @@ fn forged_snapshot_gives_a_new_host_neither_its_data_nor_its_files() {
         assert!(!Path::new(&planted).exists());
     });
 }
+
+#[test]
+fn recovery_of_an_etcd_with_a_login_ends_with_any_password() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        host.put("one");
+        host.ctl(&["user", "add", "root:old"]).assert_ok();
+        host.ctl(&["auth", "enable"]).assert_ok();
+        let save = ["snapshot", "save", "--user", "root:old"];
+        let id = run_to_exit(&mut host.etcdr(&save), &[]).assert_ok().stdout_text();
+        for password in ["old", "new"] {
+            fs::write(host.backup.path(password), password).unwrap();
+        }
+
+        let login = |password| ["--user", "root", "--password-file", password];
+        for (flags, is_accepted) in
+            [(&login("old")[..], true), (&login("new"), false), (&[], false)]
+        {
+            host.power_off();
+            remove_tree(host.backup.path("etcd")).unwrap();
+            host.power_on();
+            let preview =
+                host.run(&[&["--to", id.trim(), "--restore", "-o", "json"], flags].concat());
+            let command = preview.json()["instructions"].to_string();
+            assert_eq!(command.contains("--password-file"), !flags.is_empty(), "{command}");
+
+            let args = [&["--to", id.trim(), "--restore", "--yes"], flags].concat();
+            let report = host.report(&args, if is_accepted { 0 } else { 3 });
+            assert_eq!(report["steps"].to_string().contains("HashKV"), is_accepted, "{report}");
+            let value = host.ctl(&["get", "a", "--print-value-only", "--user", "root:old"]);
+            assert_eq!(value.assert_ok().stdout_text().trim(), "one");
+        }
+    });
+}

@@ -286,8 +286,8 @@ impl Case<'_> {
     fn regain_access(self) -> Step {
         let step = if self.facts.host_health.restorable_files.is_empty() {
             self.check_again(
-                "Restore this host's etcd client certificate first, or run this command on another \
-                 host:",
+                "If etcd has a login, add --user and --password-file. Otherwise, restore this \
+                 host's etcd client certificate first, or run this command on another host:",
             )
         } else {
             self.order("Restore this host's certificates first:", Action::RestoreFiles)

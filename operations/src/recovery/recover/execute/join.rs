@@ -85,8 +85,8 @@ impl Admission for ClusterJoin<'_> {
         let mut stalled_since = wait.elapsed();
         loop {
             let membership = query_membership(&self.connect_options(), host, cluster_id).await;
-            if let Ok((others, own_member)) = membership {
-                if others.member_with_peer_urls(&own_member).is_some_and(|it| !it.learner) {
+            if let Ok((others, own_member)) = &membership {
+                if others.member_with_peer_urls(own_member).is_some_and(|it| !it.learner) {
                     return Ok(());
                 }
                 // etcd admits one learner at a time, which may be this member or another.
@@ -97,7 +97,9 @@ impl Admission for ClusterJoin<'_> {
 
             let timeout = (stalled_since + POD_START_STOP_TIMEOUT).min(LEARNER_CATCH_UP_TIMEOUT);
             if !wait.sleep_before_retry(timeout, "the member to become a voter").await {
-                return Err(host.platform.not_ready_error("it is not a voting member".to_owned()));
+                let reason = membership.err().map(|error| error.to_string());
+                let reason = reason.unwrap_or("it is not a voting member".to_owned());
+                return Err(host.platform.not_ready_error(reason));
             }
             // The platform exits whenever the cluster cannot admit it yet.
             let _ = host.platform.keep_running().await;

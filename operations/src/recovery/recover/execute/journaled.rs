@@ -61,7 +61,8 @@ impl RecoveryRun<'_> {
             }
             JournaledStage::Release => {
                 host.platform.release().await?;
-                confirm::wait_for_etcd(host, self.context.on_event).await?;
+                // The start has already reported a rejected login.
+                let _ = confirm::wait_until_serving(host, self.context.on_event).await?;
                 Ok(Done::default())
             }
             JournaledStage::ConfirmPlatform => {
@@ -128,8 +129,18 @@ impl RecoveryRun<'_> {
         let missing = || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
         let receipt = receipt.ok_or_else(missing)?;
         host.platform.start_restored().await?;
-        let client = confirm::wait_for_etcd(host, self.context.on_event).await?;
         let (cluster_id, hash_kv) = (receipt.plan.cluster_id, receipt.hash_kv);
+        let client = match confirm::wait_until_serving(host, self.context.on_event).await? {
+            Ok(client) => client,
+            Err(reason) => {
+                if !confirm::is_restored_member(host, &receipt).await {
+                    return Err(RecoverError::LoginRejected(reason).into());
+                }
+                self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
+                let started = Done::with("Started etcd, and confirmed its member ID and revision");
+                return Ok(started.and_tasks([rejected_login_task(&reason)]));
+            }
+        };
         confirm::check_cluster_identity(&client, cluster_id, hash_kv.revision).await?;
 
         let is_compared = confirm::compare_hash_kv(&client, hash_kv).await?;
@@ -240,4 +251,12 @@ impl RecoveryRun<'_> {
 async fn current_members(host: &LocalMember) -> Vec<Member> {
     let list = async { Client::connect(&host.connect).await?.member_list(false).await };
     list.await.unwrap_or_default()
+}
+
+fn rejected_login_task(reason: &str) -> String {
+    format!(
+        "Check etcd's login, without which its HashKV was not compared: {reason}. A restore also \
+         brings back the users and passwords of its time. Log in with the password of that time, \
+         and set the current one with `etcdctl user passwd`, or agents and joins fail"
+    )
 }

@@ -77,6 +77,12 @@ pub(crate) async fn identify_cluster(
                     }
                 },
             },
+            // The restored cluster may accept a password that the old one rejects.
+            MemberState::Unqueryable(reason)
+                if !(is_waiting && connect.user.is_some()) && rejects_login(connect).await =>
+            {
+                return Err(RecoverError::LoginRejected(reason).into());
+            }
             state => {
                 let is_down = !state.is_running();
                 (format!("the member at that URL {}", state.describe()), is_down && !is_waiting)
@@ -90,6 +96,11 @@ pub(crate) async fn identify_cluster(
             return Err(cannot_join_error(url, reason));
         }
     }
+}
+
+async fn rejects_login(connect: &ConnectOptions) -> bool {
+    let read = async { Client::connect(connect).await?.current_revision().await };
+    read.await.is_err_and(|error| error.is_auth_error())
 }
 
 async fn compact_revision(connect: &ConnectOptions) -> Result<Option<Revision>, etcdr_node::Error> {

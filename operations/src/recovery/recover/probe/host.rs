@@ -6,6 +6,7 @@ use etcdr_schemas::Revision;
 use super::backups::AvailableBackups;
 use super::facts::RecoveryFacts;
 use super::health::read_host_health;
+use super::login::add_login;
 use super::search::member_search;
 use crate::Error;
 use crate::platform::detect::{Detection, MemberSearch, detect};
@@ -39,8 +40,11 @@ pub(super) fn read_host_facts(
         keeps_unknown_files: request.action == Action::RestoreFiles,
     };
     let search = MemberSearch { record, ..member_search(request, context) };
-    let Detection { member: host, problem } = detect(search, view)?;
+    let Detection { member: mut host, problem } = detect(search, view)?;
     let saved_files = backups.host_files.as_ref();
+    if let Some(host) = &mut host {
+        add_login(&mut host.connect, context.settings, saved_files.map_or(&[], |it| &it.files))?;
+    }
     let is_described =
         request.data_dir.is_some() || request.unit.is_some() || request.move_from.is_some();
     let external_etcd = if host.is_none() && !is_described {
