@@ -371,15 +371,34 @@ impl Lineages {
     /// Returns the breaks, oldest first.
     #[must_use]
     pub fn breaks(&self) -> Vec<BreakReport> {
-        let to_report = |run: &Run| {
-            let origin = run.origin?;
-            let parent = self.parent_of(run).map(|parent| parent.before_restore_of(run));
-            let last = parent.as_ref().and_then(|parent| parent.last_healthy);
+        let to_report = |(index, run): (usize, &Run)| {
+            let mut origin = run.origin?;
+            let replaced = self.restored_cluster_replaced_by(index);
+            let ended = replaced.or(self.parent_of(run)).map(|ended| ended.before_restore_of(run));
+            let last = ended.as_ref().and_then(|ended| ended.last_healthy);
+            if let Some(tip) = replaced.map(Run::tip) {
+                origin.previous = last.unwrap_or(tip.candidate.id);
+                origin.parent = tip.name();
+                origin.previous_cluster_id = tip.state.cluster_id;
+                origin.shared_until = None;
+            }
+
             let mut report = BreakReport::new(origin, run.members.first()?.candidate.id, last);
-            report.last_change = parent.and_then(|it| it.last_change()).map(|it| it.pinned_name());
+            report.last_change = ended.and_then(|it| it.last_change()).map(|it| it.pinned_name());
             Some(report)
         };
-        self.runs.iter().filter_map(to_report).collect()
+        self.runs.iter().enumerate().filter_map(to_report).collect()
+    }
+
+    /// Returns the restored lineage that ran until another restore started lineage `index`, unless
+    /// that is its parent. A save chooses as the parent a lineage of which no data is missing, and
+    /// that can be the source of any number of restores in a row.
+    fn restored_cluster_replaced_by(&self, index: usize) -> Option<&Run> {
+        let run = self.runs.get(index).filter(|run| run.is_restored())?;
+        let earlier = self.runs.iter().enumerate().take(index).rev().take(MAX_SEARCHED_LINEAGES);
+        let (position, last) = earlier
+            .max_by_key(|(position, other)| (other.last_backup_until(run.start()), *position))?;
+        (last.is_restored() && Some(position) != run.parent).then_some(last)
     }
 
     fn parent_of(&self, run: &Run) -> Option<&Run> {
@@ -399,6 +418,16 @@ impl Run {
 
     fn end(&self) -> DateTime<Utc> {
         self.tip().time()
+    }
+
+    fn is_restored(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.kind == BreakKind::Restore || is_bumped(&origin))
+    }
+
+    /// Returns the time of the last snapshot or end of a timeline that is not later than `until`.
+    fn last_backup_until(&self, until: DateTime<Utc>) -> Option<DateTime<Utc>> {
+        let changes = self.timelines.iter().filter_map(|timeline| Some(timeline.last_change?.at));
+        self.members.iter().map(Member::time).chain(changes).filter(|time| *time <= until).max()
     }
 
     /// Returns `true` if this etcd cluster was last saved after it had been in the lineage `other`.

@@ -85,6 +85,40 @@ fn archived_end_is_lost_only_if_a_later_snapshot_is_known_to_lack_it() {
 }
 
 #[test]
+fn point_before_a_restore_is_the_end_of_the_cluster_that_it_replaced() {
+    const RESTORED: Counters = (10, 2, BUMPED, 4);
+    const AGAIN: Counters = (90, 9, 3 * BUMPED, 4);
+    // The snapshots between one at revision 100 and a restore that lacks nothing of that one, the
+    // minute at which the first cluster reached revision 101, and the revision before the restore.
+    // Every other cluster has one change after its snapshot.
+    type Case = (&'static str, &'static [Counters], Counters, i64, i64);
+    let cases: [Case; 7] = [
+        ("one restore", &[], AGAIN, 5, 101),
+        ("two restores", &[RESTORED], AGAIN, 5, BUMPED + 1),
+        ("three restores", &[RESTORED, (20, 3, 2 * BUMPED, 4)], AGAIN, 5, 2 * BUMPED + 1),
+        ("one cluster ID", &[(10, 1, BUMPED, 4)], (90, 1, 3 * BUMPED, 4), 5, BUMPED + 1),
+        ("a rehearsal in between", &[RESTORED], AGAIN, 80, 101),
+        ("a reset in between", &[(10, 2, 1, 4)], AGAIN, 5, 101),
+        ("a rollback after a rehearsal", &[RESTORED], (90, 1, 50, 60), 5, 101),
+    ];
+    for (name, between, last, changed_at, expected) in cases {
+        let mut snapshots = Snapshots::default();
+        snapshots.save((0, 1, 100, 200));
+        snapshots.archive(false, Some((101, changed_at)));
+        for &(at, cluster, revision, index) in between {
+            snapshots.save_seeing(1, (at, cluster, revision, index));
+            snapshots.archive(true, Some((revision + 1, at + 1)));
+        }
+        snapshots.save_seeing(1, last);
+
+        let report = snapshots.lineages().breaks().pop().unwrap();
+        assert!(report.last_change.unwrap().starts_with(&format!("@r{expected}@")), "{name}");
+        assert_eq!(report.origin.previous.revision().0, expected - 1, "{name}");
+        assert_eq!(report.last_snapshot, Some(report.origin.previous), "{name}");
+    }
+}
+
+#[test]
 fn upgrade_raises_no_alarm_for_an_archived_break_that_was_not_reported() {
     for (revision, alarms) in [(120, vec![150]), (160, vec![])] {
         let mut snapshots = Snapshots::default();
