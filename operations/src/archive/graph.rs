@@ -8,7 +8,7 @@
 //!   from, `chains` selects the segments with [`coverage`], and `overlaps` looks for a timeline
 //!   that goes further. `records` compares what no save has compared. `rivals` chooses among
 //!   the segments with one revision. `losses` and `staleness` detect that the result may not be
-//!   what the user meant.
+//!   what the user meant. `nearest` checks the points that a failed search offers instead.
 //! - The unusable objects that may be newer than a plan: `skipped`.
 //! - The newer data that a choice has left behind: `seen`.
 //! - The restorable ranges of a period: `ranges`, from the same bases and chains.
@@ -26,6 +26,7 @@ pub(super) mod ends;
 pub(super) mod evidence;
 pub(super) mod forks;
 pub(super) mod losses;
+pub(super) mod nearest;
 mod overlaps;
 pub(super) mod ranges;
 pub(super) mod records;

@@ -797,3 +797,49 @@ async fn revisions_are_not_compared_across_a_restore() {
     let restored = vec![Revision(1_000_000_040)];
     assert_eq!(Gaps::of_revisions(&histories), Gaps { missing: Vec::new(), restored });
 }
+
+#[tokio::test]
+async fn expired_timeline_is_neither_listed_nor_offered() {
+    let next = |cluster: TestCluster, number, (second, revision), previous| {
+        let changes = live(cluster, number, revision + 1..=revision + 5, second + 10);
+        let save = Save(cluster, second, revision, revision);
+        vec![save, BeginTimeline(cluster, number, previous), Archive(changes)]
+    };
+    let second = next(OLD, 1, (100, 50), after(7, 0, false));
+    let third = next(OLD, 2, (200, 70), after(7, 1, false));
+    let restored = next(BUMPED, 0, (100, 1_000_000_040), after(7, 0, true));
+    let changes = [21, 26, 31].map(|first| Delete("live/", first)).to_vec();
+    let first = [changes.clone(), vec![Delete("manifests/", 20)]].concat();
+    let middle = vec![Delete("live/", 51), Delete("manifests/", 50)];
+
+    // The later steps, the end of each listed range, the number of interruptions, and the answers.
+    type Case = (Vec<Vec<Step>>, &'static [i64], usize, &'static [Lookup]);
+    let cases: [Case; 4] = [
+        (
+            vec![second.clone(), first.clone()],
+            &[55],
+            0,
+            &[("t20", "none: ..50"), ("r25", "none: ..50"), ("r5", "none: ..50")],
+        ),
+        (vec![second.clone(), changes], &[20, 55], 1, &[("t20", "none: 20..50")]),
+        (
+            vec![second, third, middle],
+            &[40, 75],
+            1,
+            &[("t60", "none: 40..70"), ("t150", "none: ..70")],
+        ),
+        (vec![restored, first], &[1_000_000_045], 0, &[("t20", "none: ..1000000040")]),
+    ];
+    for (steps, ends, interruptions, lookups) in cases {
+        let fixture = TestRepository::build(&[one_timeline(), steps.concat()].concat()).await;
+        for (name, expected) in lookups {
+            assert_eq!(summarize(fixture.find(name).await), *expected, "{ends:?}: {name}");
+        }
+
+        let histories = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
+        let parts = histories.iter().flat_map(archive::SurveyedHistory::parts);
+        assert_eq!(parts.map(|part| part.last.0).collect::<Vec<_>>(), ends);
+        let Gaps { missing, restored } = Gaps::of_revisions(&histories);
+        assert_eq!(missing.len() + restored.len(), interruptions, "{ends:?}");
+    }
+}

@@ -220,7 +220,7 @@ fn header_findings(
         }
         findings.extend(hash_mismatch_finding(history));
 
-        let parts = history.parts();
+        let parts = history.recorded_parts();
         let base_revision = Some(history.record.base.revision()).filter(|_| !parts.is_empty());
         let ends = base_revision.into_iter().chain(parts.iter().map(|part| part.last));
         for (before, after) in ends.zip(&parts) {

@@ -9,6 +9,7 @@ use super::local_state::add_spools;
 use super::skipped::seen_by_search;
 use crate::Error;
 use crate::archive::graph::base_snapshots::find_base_snapshot;
+use crate::archive::graph::nearest::without_expired_points;
 use crate::archive::graph::ranges::newest_range;
 use crate::archive::graph::recovery_point::SearchScope;
 use crate::archive::graph::seen::{Position, Seen};
@@ -206,7 +207,10 @@ impl<'a> Finder<'a> {
         scope: SearchScope,
     ) -> Result<Option<FoundMoment>, Error> {
         let seen = self.local_state.as_ref().map(|memory| memory.read_seen_archive(self.now));
-        let find = |cache: &_| search::find_recovery_point(cache, seen.as_ref(), name, scope);
+        let find = |cache: &_| {
+            let result = search::find_recovery_point(cache, seen.as_ref(), name, scope);
+            without_expired_points(cache, scope, result)
+        };
         let result = loader.search(find).await;
         if let (Some(memory), Some(seen)) = (&self.local_state, &seen)
             && let Ok(comparison) = compare_with_local_state(&loader.cache, seen)

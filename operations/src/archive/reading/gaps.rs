@@ -40,7 +40,8 @@ impl Gaps {
         let lineages = histories
             .chunk_by(|previous, next| shares_revision_history(&previous.record, &next.record));
 
-        for (index, lineage) in lineages.enumerate() {
+        let mut has_earlier_range = false;
+        for lineage in lineages {
             let mut ranges = Vec::new();
             for history in lineage {
                 let parts = history.parts().into_iter();
@@ -54,13 +55,14 @@ impl Gaps {
             for (first, last, start_time) in ranges {
                 match reached {
                     _ if start_time <= since => {}
-                    None if index > 0 => gaps.restored.push(first),
+                    None if has_earlier_range => gaps.restored.push(first),
                     Some(end) if end.0.saturating_add(1) < first.0 => {
                         gaps.missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
                     }
                     _ => {}
                 }
                 reached = reached.max(Some(last));
+                has_earlier_range = true;
             }
         }
 

@@ -192,7 +192,7 @@ pub(super) async fn filtered_key_history(
     let Gaps { missing, restored } = Gaps::in_changes_since(&histories, query.since);
 
     // The report covers only the period that was archived.
-    let archive_start = histories.first().and_then(|first| Some(first.parts().first()?.from));
+    let archive_start = histories.iter().find_map(|history| Some(history.parts().first()?.from));
     let since = archive_start.map_or(query.since, |archive_start| archive_start.max(query.since));
     let newest_part = histories.last().and_then(|last| last.parts().pop());
     let until = newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to));

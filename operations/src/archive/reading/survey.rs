@@ -10,6 +10,7 @@ use etcdr_schemas::report::StreamPart;
 use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
+use crate::archive::graph::base_snapshots::Candidates;
 use crate::archive::graph::coverage::{Edge, select_chain};
 use crate::archive::graph::revision_times::start_of_period;
 use crate::archive::graph::timeline_end::find_timeline_end;
@@ -35,6 +36,8 @@ pub struct SurveyedHistory {
     /// The last valid revision. Later revisions came from a member whose data differed from the
     /// majority's.
     pub agreed_until: Revision,
+    /// The last revision of each range that retention has left without a base snapshot.
+    expired: Vec<Revision>,
 }
 
 /// A stored segment with its header.
@@ -106,7 +109,7 @@ impl BackupCacheLoader<'_> {
                         }
                         (None, _) => return Ok(None),
                     };
-                let (held, pruned_until, agreed_until) = Default::default();
+                let (held, pruned_until, agreed_until, expired) = Default::default();
                 Ok(Some(SurveyedHistory {
                     record,
                     lost,
@@ -114,6 +117,7 @@ impl BackupCacheLoader<'_> {
                     held,
                     pruned_until,
                     agreed_until,
+                    expired,
                 }))
             }))
         });
@@ -130,6 +134,8 @@ impl BackupCacheLoader<'_> {
             history.held = revisions_protected_by_holds(&holds, timeline.id);
             history.pruned_until = deletion_log.changes_until(timeline.id);
             history.agreed_until = timeline.last_valid_revision;
+            let find = |cache: &_| history.find_expired_parts(cache, &timeline);
+            history.expired = self.load_until_decided(find).await?;
         }
         Ok(histories)
     }
@@ -179,10 +185,37 @@ impl SurveyedHistory {
         containing.map(|head| head.last).max().unwrap_or(revision)
     }
 
-    /// Returns the contiguous ranges of archived revisions, in order. A timeline without changes
-    /// has one range, the revision of its base snapshot.
+    /// Returns the contiguous ranges of archived revisions that have not expired, in order.
     #[must_use]
     pub fn parts(&self) -> Vec<StreamPart> {
+        let mut parts = self.recorded_parts();
+        parts.retain(|part| !self.expired.contains(&part.last));
+        parts
+    }
+
+    /// Returns the last revision of each range that has neither a snapshot nor retained changes. A
+    /// timeline's record outlives both. Retained changes without a snapshot are damage instead.
+    fn find_expired_parts(
+        &self,
+        cache: &ClusterBackupCache,
+        timeline: &Timeline,
+    ) -> Result<Vec<Revision>, UncachedObjects> {
+        let mut expired = Vec::new();
+        for part in self.recorded_parts() {
+            if !self.segments.is_empty() && self.pruned_until < Some(part.last) {
+                continue;
+            }
+            let bases = Candidates::new(timeline, &cache.snapshots()?.ids, part.last).in_window;
+            if bases.iter().all(|base| base.revision().0 < part.first.0.saturating_sub(1)) {
+                expired.push(part.last);
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Returns the contiguous ranges of the record and the segments, in order. A timeline without
+    /// changes has one range, the revision of its base snapshot.
+    pub(super) fn recorded_parts(&self) -> Vec<StreamPart> {
         let history = self.record.history;
         let mut heads: Vec<_> = self.intact_headers().collect();
         heads.retain(|head| head.first <= self.agreed_until);
