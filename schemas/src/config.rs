@@ -345,8 +345,8 @@ pub struct RepositoryConfig {
     /// The zstd compression level, 1 to 19.
     pub compression_level: i32,
     /// The timeout for one storage request. It starts again after every 64 KiB of snapshot data
-    /// that is sent or received. Small requests time out after 30 seconds, or after this value if
-    /// it is shorter.
+    /// that is sent or received. Small requests other than listings time out after 30 seconds, or
+    /// after this value if it is shorter.
     pub request_timeout: Span,
     /// How long to retry a request after a transient error, with random delays of up to 3 seconds.
     /// If the storage backend is unreachable and has never responded, etcdr gives up after 15

@@ -49,7 +49,7 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct HttpTimeouts {
     /// The timeout for receiving the response headers of a small request.
     pub(crate) response: Duration,
-    /// The timeout for a request that has a large body, copies an object or completes an upload.
+    /// The timeout for a large body, a listing, a copy or the completion of an upload.
     pub(crate) transfer: Duration,
     /// The retry policy for requests that complete a multipart upload. object_store forgets the
     /// list of parts after one attempt, so higher layers cannot retry these requests.
@@ -274,10 +274,21 @@ impl TimeoutHttpClient {
     }
 }
 
-/// Returns `true` if the backend can respond immediately: the request has a small body, and
-/// neither copies an object nor completes an upload.
+/// Returns `true` if the backend can respond immediately: the request has a small body, and is not
+/// a listing, a copy or the completion of an upload.
 fn expects_fast_response(method: &Method, uri: &Uri, headers: &HeaderMap, size: usize) -> bool {
-    size <= MAX_SMALL_BODY_BYTES && !is_copy(headers) && !is_upload_completion(method, uri)
+    size <= MAX_SMALL_BODY_BYTES
+        && !is_listing(method, uri)
+        && !is_copy(headers)
+        && !is_upload_completion(method, uri)
+}
+
+/// Returns `true` if the request lists objects or incomplete uploads. A backend responds only once
+/// it has filled a page, and may have to pass any number of delete markers for that.
+fn is_listing(method: &Method, uri: &Uri) -> bool {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    listing_root_element(uri).is_some()
+        || method == Method::GET && parameters.any(|it| matches!(it, "uploads" | "uploads="))
 }
 
 /// Returns `true` if the request copies an object within the backend.
@@ -755,7 +766,7 @@ mod tests {
     }
 
     #[test]
-    fn only_large_copy_and_completion_requests_get_long_timeout() {
+    fn only_requests_that_can_take_long_get_long_timeout() {
         let header = |name: &'static str| {
             HeaderMap::from_iter([(name.parse().unwrap(), "/b/k".parse().unwrap())])
         };
@@ -766,6 +777,11 @@ mod tests {
             (Method::PUT, "http://h/b/k", none(), 500, true),
             (Method::POST, "http://h/b?delete", none(), 90_000, true),
             (Method::POST, "http://h/b/k?uploads", none(), 0, true),
+            (Method::GET, "http://h/b/list-type=2", none(), 0, true),
+            (Method::GET, "http://h/b?list-type=2&prefix=p%2F", none(), 0, false),
+            (Method::GET, "http://h/b?delimiter=%2F&list-type=2", none(), 0, false),
+            (Method::GET, "http://h/c?restype=container&comp=list", none(), 0, false),
+            (Method::GET, "http://h/b?prefix=p&uploads=", none(), 0, false),
             (Method::PUT, "http://h/b/k", none(), 8 << 20, false),
             (Method::PUT, "http://h/b/k", header("x-amz-copy-source"), 0, false),
             (Method::PUT, "http://h/b/k", header("x-ms-copy-source"), 0, false),
