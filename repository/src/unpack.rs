@@ -28,13 +28,14 @@ use tar_listing::list_tar_entries;
 
 mod entry;
 mod folder;
+mod keyless;
 mod layer;
 mod peek;
 mod sparse;
 mod tar_listing;
 
-pub use entry::placeholder_beside;
 pub use folder::{FailedPath, Folder, FolderListing, ListedFile};
+pub use keyless::data_directory_of;
 pub use peek::{Content, Head};
 
 /// The maximum number of layers that are unwrapped. `snapshot.db.zst.age` inside a tar.gz has four.

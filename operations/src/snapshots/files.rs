@@ -17,9 +17,7 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
-use etcdr_repository::unpack::{
-    Content, FailedPath, Folder, FolderListing, Head, ListedFile, placeholder_beside,
-};
+use etcdr_repository::unpack::{Content, FailedPath, Folder, FolderListing, Head, ListedFile};
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 use etcdr_schemas::plural::counted;
@@ -40,6 +38,7 @@ mod failed_paths;
 mod fetch;
 mod freshness;
 mod identify;
+mod keyless;
 mod names;
 mod revision_cache;
 mod revisions;
@@ -145,7 +144,8 @@ impl FileRepository {
 
         let mut by_cluster: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let mut deltas = BTreeMap::new();
-        for file in possible_snapshot_files(listing) {
+        let files = possible_snapshot_files(listing);
+        for file in Box::pin(keyless::without_keyless_databases(&folder, files)).await? {
             let cluster = names::cluster_name_from_path(&file.name);
             if names::is_gardener_delta_snapshot(&file.name) {
                 *deltas.entry(cluster).or_default() += 1;
@@ -344,11 +344,7 @@ fn possible_snapshot_files(mut listing: FolderListing) -> Vec<ListedFile> {
     });
     files.extend(tiny);
 
-    let placeholders: BTreeSet<_> =
-        files.iter().filter_map(|file| placeholder_beside(&file.name)).collect();
-    files.retain(|file| {
-        !names::is_metadata_or_upload_chunk(&file.name) && !placeholders.contains(&file.name)
-    });
+    files.retain(|file| !names::is_metadata_or_upload_chunk(&file.name));
     files
 }
 

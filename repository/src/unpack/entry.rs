@@ -1,15 +1,14 @@
 //! Selects the archive entry that contains the snapshot, and reads only that entry.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 
-use chrono::NaiveDate;
 use flate2::read::DeflateDecoder;
 use zip::result::ZipError;
 use zip::{CompressionMethod, ZipArchive};
 
 use super::BoxReader;
+use super::keyless::{BOLT_MAGIC, data_directory_of, is_keyless_database};
 use super::layer::OutputBudget;
 use super::sparse::SparseFileMap;
 
@@ -18,6 +17,10 @@ pub(super) const MAX_ARCHIVE_ENTRIES: usize = 10_000;
 
 /// The maximum number of compressed bytes that are read to obtain the first bytes of a zip entry.
 const MAX_DEFLATE_HEAD_BYTES: u64 = 4 << 10;
+
+/// The maximum number of databases of an archive that are searched for keys. An archive with
+/// several backups is ambiguous anyway.
+const MAX_SEARCHED_DATABASES: usize = 16;
 
 /// A file in a zip or tar archive.
 #[derive(Debug, Clone)]
@@ -33,18 +36,41 @@ pub(super) struct ArchiveEntry {
     pub(super) zip_crc_and_is_deflated: Option<(u32, bool)>,
     /// For a sparse file in a tar, the extents that contain data.
     pub(super) sparse_map: Option<SparseFileMap>,
-    /// Whether the entry starts like a bbolt database.
-    pub(super) is_database: bool,
+    pub(super) content: EntryContent,
+}
+
+/// The kind of an entry, according to its first bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryContent {
+    /// The entry starts like a bbolt database.
+    Database,
+    /// The entry is the database of a data directory, and has no keys.
+    KeylessDatabase,
+    Other,
 }
 
 /// The offset at which bbolt's magic number ends in a database file.
 const BOLT_MAGIC_END: u64 = 20;
 
-/// Returns `true` if `stream` has bbolt's magic number after the header of its first page.
-pub(super) fn has_bolt_magic(stream: impl Read) -> io::Result<bool> {
-    let mut head = Vec::new();
-    stream.take(BOLT_MAGIC_END).read_to_end(&mut head)?;
-    Ok(head.get(16..) == Some(&0xED0C_DAED_u32.to_le_bytes()))
+impl EntryContent {
+    /// Reads the start of the entry `name`, which follows the entries `earlier`.
+    pub(super) fn detect(
+        name: &str,
+        earlier: &[ArchiveEntry],
+        mut stream: impl Read,
+    ) -> io::Result<Self> {
+        let mut head = Vec::new();
+        (&mut stream).take(BOLT_MAGIC_END).read_to_end(&mut head)?;
+        if head.get(16..) != Some(&BOLT_MAGIC) {
+            return Ok(Self::Other);
+        }
+
+        let mut searched = earlier.iter().filter(|file| data_directory_of(&file.name).is_some());
+        let is_keyless = data_directory_of(name).is_some()
+            && searched.nth(MAX_SEARCHED_DATABASES - 1).is_none()
+            && is_keyless_database(head.as_slice().chain(stream));
+        Ok(if is_keyless { Self::KeylessDatabase } else { Self::Database })
+    }
 }
 
 /// Lists the regular files in a zip, except those that are encrypted or use an unsupported
@@ -79,15 +105,16 @@ pub(super) fn list_zip_entries(file: &File) -> Result<Vec<ArchiveEntry>, ZipErro
             size: entry.size(),
             zip_crc_and_is_deflated: Some((entry.crc32(), deflated)),
             sparse_map: None,
-            is_database: false,
+            content: EntryContent::Other,
         };
         // Read errors are ignored here. A corrupt entry is reported later if it is chosen.
-        let is_database = if deflated {
-            has_bolt_magic(DeflateDecoder::new(entry.take(MAX_DEFLATE_HEAD_BYTES)))
+        let content = if deflated {
+            let head = DeflateDecoder::new(entry.take(MAX_DEFLATE_HEAD_BYTES));
+            EntryContent::detect(&listed.name, &files, head)
         } else {
-            has_bolt_magic(entry)
+            EntryContent::detect(&listed.name, &files, entry)
         };
-        files.push(ArchiveEntry { is_database: is_database.unwrap_or(false), ..listed });
+        files.push(ArchiveEntry { content: content.unwrap_or(EntryContent::Other), ..listed });
     }
 
     if files.is_empty() && has_unsupported_entry {
@@ -114,30 +141,17 @@ pub(super) enum EntrySelectionError {
 const METADATA_FILE_SUFFIXES: [&str; 10] =
     [".json", ".log", ".md", ".md5", ".rkestate", ".sha256", ".sha256sum", ".txt", ".yaml", ".yml"];
 
-/// Returns the path of the database without keys that Kubespray stores beside the snapshot at
-/// `path`, or `None` if `path` is not a Kubespray snapshot.
-///
-/// Each backup is a directory `etcd-DATE_TIME` with `snapshot.db` and the output of the v2 command
-/// `etcdctl backup`. In any other directory, `member/snap/db` may have the newest data.
-#[must_use]
-pub fn placeholder_beside(path: &str) -> Option<String> {
-    let directory = path.strip_suffix(".part").unwrap_or(path).strip_suffix("/snapshot.db")?;
-    let time = base_name(directory).strip_prefix("etcd-")?;
-    NaiveDate::parse_and_remainder(time, "%Y-%m-%d_").ok()?;
-    Some(format!("{directory}/member/snap/db"))
-}
-
 /// Selects the entry that contains the snapshot. The first rule that matches any entry must match
 /// exactly one.
 pub(super) fn choose_snapshot_entry(
     mut files: Vec<ArchiveEntry>,
 ) -> Result<ArchiveEntry, EntrySelectionError> {
     let rules: [fn(&ArchiveEntry) -> bool; 6] = [
-        |file| file.name == "member/snap/db" || file.name.ends_with("/member/snap/db"),
+        |file| data_directory_of(&file.name).is_some(),
         |file| base_name(&file.name) == "db",
         // These share a rule, so that an intact snapshot is not silently preferred to a corrupt
         // one.
-        |file| file.is_database || has_snapshot_suffix(&file.name),
+        may_be_snapshot,
         |file| {
             base_name(&file.name).to_ascii_lowercase().starts_with("snapshot")
                 && !is_metadata_file(file)
@@ -147,9 +161,10 @@ pub(super) fn choose_snapshot_entry(
     ];
     // macOS stores the attributes of `x` in an entry `._x`.
     files.retain(|file| !base_name(&file.name).starts_with("._"));
-    let placeholders: BTreeSet<_> =
-        files.iter().filter_map(|file| placeholder_beside(&file.name)).collect();
-    files.retain(|file| !placeholders.contains(&file.name));
+    let is_keyless = |file: &ArchiveEntry| file.content == EntryContent::KeylessDatabase;
+    if files.iter().any(|file| !is_keyless(file) && may_be_snapshot(file)) {
+        files.retain(|file| !is_keyless(file));
+    }
 
     for rule in rules {
         let mut matching = files.iter().filter(|file| rule(file));
@@ -165,6 +180,10 @@ pub(super) fn choose_snapshot_entry(
         }
     }
     Err(EntrySelectionError::Empty)
+}
+
+fn may_be_snapshot(file: &ArchiveEntry) -> bool {
+    file.content != EntryContent::Other || has_snapshot_suffix(&file.name)
 }
 
 fn base_name(name: &str) -> &str {

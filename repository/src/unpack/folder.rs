@@ -17,6 +17,7 @@ use object_store::path::Path as Key;
 use rustix::io::Errno;
 use tokio::runtime::Handle;
 
+use super::keyless::{MAX_KEYLESS_DATABASE_BYTES, is_keyless_database};
 use super::peek::{Content, Head, MAX_PEEK_BYTES};
 use crate::error::{Error, Result, StoreFault};
 use crate::files::modification_time;
@@ -297,6 +298,14 @@ impl Folder {
         } else {
             Ok(head)
         }
+    }
+
+    /// Returns `true` if `file` is a database without keys, as `etcdctl backup` writes it.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub async fn is_keyless_database(&self, file: &ListedFile) -> Result<bool> {
+        Ok(is_keyless_database(&*self.read_first_bytes(file, MAX_KEYLESS_DATABASE_BYTES).await?))
     }
 
     async fn read_first_bytes(&self, file: &ListedFile, count: u64) -> Result<Bytes> {

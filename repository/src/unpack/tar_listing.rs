@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use ::tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header, PaxExtensions};
 
-use super::entry::{ArchiveEntry, MAX_ARCHIVE_ENTRIES, has_bolt_magic};
+use super::entry::{ArchiveEntry, EntryContent, MAX_ARCHIVE_ENTRIES};
 use super::sparse::SparseFileMap;
 
 /// The tar block size. A header occupies one block, and file data is padded to whole blocks.
@@ -59,7 +59,7 @@ pub(super) fn list_tar_entries(stream: impl Read) -> io::Result<Vec<ArchiveEntry
                 tar.position_after(header.entry_size()?)?
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                let file = tar.read_file_entry(&header, std::mem::take(&mut extensions))?;
+                let file = tar.read_file_entry(&header, std::mem::take(&mut extensions), &files)?;
                 let end = file.offset.saturating_add(file.stored_size);
                 files.push(file);
                 end
@@ -143,6 +143,7 @@ impl<R: Read> TarReader<R> {
         &mut self,
         header: &Header,
         extensions: ExtensionAttributes,
+        earlier: &[ArchiveEntry],
     ) -> io::Result<ArchiveEntry> {
         let ExtensionAttributes {
             name,
@@ -170,14 +171,20 @@ impl<R: Read> TarReader<R> {
         let stored_size = end.checked_sub(offset).ok_or_else(sparse_map_too_long_error)?;
         let sparse =
             sparse_size.map(|size| SparseFileMap::new(numbers, stored_size, size)).transpose()?;
+        let name = String::from_utf8_lossy(&name).into_owned();
+        let stored = self.take(stored_size);
+        let content = match sparse.clone() {
+            Some(map) => EntryContent::detect(&name, earlier, map.fill_holes(stored))?,
+            None => EntryContent::detect(&name, earlier, stored)?,
+        };
         Ok(ArchiveEntry {
-            name: String::from_utf8_lossy(&name).into_owned(),
+            name,
             offset,
             stored_size,
             size: sparse_size.unwrap_or(stored_size),
             zip_crc_and_is_deflated: None,
             sparse_map: sparse,
-            is_database: has_bolt_magic(self.take(stored_size))?,
+            content,
         })
     }
 

@@ -218,6 +218,56 @@ fn entry_with_bolt_magic_is_chosen() {
     }
 }
 
+/// Returns a database whose meta pages name root pages with these buckets.
+fn database_with_buckets(roots: [&[&str]; 2]) -> Vec<u8> {
+    let mut pages = [[0; 512]; 4];
+    let mut write = |page: usize, offset: usize, bytes: &[u8]| {
+        pages[page][offset..][..bytes.len()].copy_from_slice(bytes);
+    };
+    let byte = |number: usize| u8::try_from(number).unwrap();
+    for (meta, buckets) in roots.into_iter().enumerate() {
+        let root = meta + 2;
+        write(meta, 16, &0xED0C_DAED_u32.to_le_bytes());
+        write(meta, 24, &512_u32.to_le_bytes());
+        write(meta, 32, &[byte(root)]);
+        write(root, 8, &[2, 0, byte(buckets.len())]);
+        for (element, name) in (16..).step_by(16).zip(buckets) {
+            write(root, element + 4, &[100, 0, 0, 0, byte(name.len())]);
+            write(root, element + 100, name.as_bytes());
+        }
+    }
+    pages.concat()
+}
+
+#[test]
+fn database_of_a_member_gives_way_to_a_snapshot_only_if_it_has_no_keys() {
+    let dir = TestDir::new();
+    let snapshot = database();
+    let keyless = database_with_buckets([&["cluster", "members", "meta"], &[]]);
+    let with_keys = database_with_buckets([&["alarm", "key"], &["alarm", "key"]]);
+    let with_new_keys = database_with_buckets([&[], &["key", "meta"]]);
+    let zeroed_root = [&keyless[..1024], &[0; 1024]].concat();
+
+    // The directory, its database, the name of the snapshot beside it, and the chosen bytes.
+    let cases: [(&str, &[u8], &str, &[u8]); 8] = [
+        ("etcd-2024-04-19_03:00:00/", &keyless, "snapshot.db", &snapshot),
+        ("etcd-2024-04-19-03-00-00/", &keyless, "snapshot.db", &snapshot),
+        ("", &keyless, "dump", &snapshot),
+        ("etcd-2024-04-19_03:00:00/", &with_keys, "snapshot.db", &with_keys),
+        ("d/", &with_new_keys, "snapshot.db", &with_new_keys),
+        ("d/", &zeroed_root, "snapshot.db", &zeroed_root),
+        ("d/", &keyless[..1100], "snapshot.db", &keyless[..1100]),
+        ("d/", &keyless, "._snapshot.db", &keyless),
+    ];
+    for (index, (directory, member, name, expected)) in cases.into_iter().enumerate() {
+        let names = ["member/snap/db", name].map(|name| format!("{directory}{name}"));
+        let files = [(&*names[0], member), (&*names[1], &*snapshot)];
+        for archive in [build_zip(&files), gzip(&build_tar(&files))] {
+            assert!(dir.unpack(&archive).unwrap() == expected, "case {index}");
+        }
+    }
+}
+
 /// Builds a tar with one sparse file in the PAX format 1.0, from its `map` and its `stored` bytes.
 fn sparse_tar(size: u64, map: &str, stored: &[u8]) -> Vec<u8> {
     let size = size.to_string();

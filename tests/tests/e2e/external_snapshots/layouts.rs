@@ -100,10 +100,11 @@ fn deltas_chunks_and_metadata_are_not_snapshots() {
 }
 
 #[test]
-fn database_without_keys_in_a_kubespray_backup_is_not_a_snapshot() {
+fn database_without_keys_beside_a_snapshot_is_ignored() {
     let (backup, dir) = external_fixture();
     let cluster = Cluster::new(versions::oldest(), 1, &backup.dir().join("live"));
-    let names = ["etcd-2024-04-19_03:00:00", "etcd-2024-04-19_04:00:00"];
+    // The directories of Kubespray and KubeKey.
+    let names = ["etcd-2024-04-19_03:00:00", "etcd-2024-04-19-04-00-00"];
     for name in names {
         cluster.put(name, "1");
         let mut v2 = command(versions::oldest().tool("etcdctl"));
@@ -123,10 +124,11 @@ fn database_without_keys_in_a_kubespray_backup_is_not_a_snapshot() {
         assert_eq!(run_json(&backup, "verify --file backup.tgz", 0)["revision"], 3);
     }
 
-    // Without its snapshot, the backup has failed. In another directory, both files count.
+    // Without its snapshot, the backup has failed. A database with keys counts in any directory.
     fs::remove_file(dir.join(names[1]).join("snapshot.db")).unwrap();
     run_json(&backup, "audit --warnings-ok", 20);
-    fs::rename(dir.join(names[0]), dir.join("2024-04-19_03:00:00")).unwrap();
+    let with_keys = &SourceSnapshot::for_version(versions::newest()).raw_db;
+    fs::copy(with_keys, dir.join(names[0]).join("member/snap/db")).unwrap();
     assert_eq!(
         run_json(&backup, "snapshot list --warnings-ok", 0)["files"].as_array().unwrap().len(),
         3
