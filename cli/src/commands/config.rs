@@ -7,7 +7,7 @@ use std::path::Path;
 use etcdr_operations::doctor;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::upkeep::{self, UpkeepReader};
-use etcdr_schemas::config::{Config, SettingOverride};
+use etcdr_schemas::config::{Config, Problem, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport, WithUpkeep};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
@@ -26,7 +26,8 @@ pub(in crate::commands) enum Command {
     /// Validates the file, then tests etcd (connection, permissions, members, alarms), the storage
     /// backend (including conditional writes), clocks and keys, and checks that the decryption key
     /// matches the current recipients. It exits with code 64 if the file is invalid, 1 if a check
-    /// fails, and 3 on warnings.
+    /// fails, and 3 on warnings. With `node.flags` or `node.config_file`, the file is also invalid
+    /// if `etcdr node` would reject etcd's settings or find no etcd binary.
     ///
     /// The storage check tests whether you can list and read objects. It also writes and deletes a
     /// small test object under `claims/_check/`. If you do not have permission to delete, the
@@ -102,7 +103,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         checks: Vec::new(),
         ok: false,
     };
-    let loaded = config::load_agent_settings(&path);
+    let loaded = load_settings(&path, offline).await;
     let has_warning = loaded.as_ref().is_ok_and(|settings| print_file_notices(settings, &path));
     let mut recorded = None;
     let mut notes = Vec::new();
@@ -157,6 +158,13 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     output::print(global.output, report, |checked| render_text(&checked.report))?;
     output::print_notices(&notes, global.quiet);
     Ok(code)
+}
+
+/// Loads the settings, and fails if the agent or the supervisor would reject them.
+async fn load_settings(path: &Path, offline: bool) -> Result<Settings, Vec<Problem>> {
+    let settings = config::load_agent_settings(path)?;
+    let problems = super::node::find_problems(&settings.config.node, offline).await;
+    if problems.is_empty() { Ok(settings) } else { Err(problems) }
 }
 
 /// Prints the notices about a valid file. Returns `true` if a setting stops pruning.

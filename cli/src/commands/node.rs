@@ -11,7 +11,7 @@ use etcdr_operations::member::EtcdSettings;
 use etcdr_operations::settings::Settings;
 use etcdr_operations::stop::StopFlag;
 use etcdr_schemas::ExitCode;
-use etcdr_schemas::config::NodeConfig;
+use etcdr_schemas::config::{NodeConfig, Problem};
 use sd_notify::NotifyState;
 use tokio::sync::{oneshot, watch};
 
@@ -240,16 +240,22 @@ async fn build_supervisor(
     })
 }
 
-/// Returns etcd's own settings, from either `node.flags` or the file in `node.config_file`.
-fn etcd_settings(node: &NodeConfig) -> Result<EtcdSettings, Vec<etcdr_schemas::config::Problem>> {
-    let Some(file) = &node.config_file else { return EtcdSettings::from_flags(&node.flags) };
-    if !node.flags.is_empty() {
-        let what = "cannot be combined with node.config_file, because etcd reads either flags or a \
-             configuration file, but not both";
-        return Err(vec![etcdr_schemas::config::Problem::new("node.flags", what)]);
+/// Returns the problems for which the supervisor would not start. A configuration without etcd's
+/// settings is not for a supervisor, and has none. `is_offline` skips the files that it names.
+pub(super) async fn find_problems(node: &NodeConfig, is_offline: bool) -> Vec<Problem> {
+    if node.flags.is_empty() && (is_offline || node.config_file.is_none()) {
+        return Vec::new();
     }
 
-    EtcdSettings::from_file(config::read_etcd_config(Path::new(file))?)
+    let mut problems = etcd_settings(node).err().unwrap_or_default();
+    if !is_offline && let Err(error) = locate_etcd(node).await {
+        problems.push(Problem::new("node.etcd_bin_dir", error.to_string()));
+    }
+    problems
+}
+
+fn etcd_settings(node: &NodeConfig) -> Result<EtcdSettings, Vec<Problem>> {
+    EtcdSettings::from_node(node, config::read_etcd_config)
 }
 
 /// Finds the etcd binary in `node.etcd_bin_dir` if set, or else next to etcdr, or else on `PATH`.

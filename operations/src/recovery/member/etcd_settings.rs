@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use etcdr_schemas::config::{FlagValue, Problem};
+use etcdr_schemas::config::{FlagValue, NodeConfig, Problem};
 use serde_json::{Map, Value};
 
 use crate::support::process_settings::ProcessSettings;
@@ -54,6 +54,23 @@ pub struct CommandLine {
 }
 
 impl EtcdSettings {
+    /// Creates the settings from either `node.flags` or `node.config_file`, which `read` parses.
+    ///
+    /// # Errors
+    /// Returns the problems of `read`, or every setting that the supervisor cannot accept.
+    pub fn from_node(
+        node: &NodeConfig,
+        read: impl FnOnce(&Path) -> Result<Value, Vec<Problem>>,
+    ) -> Result<Self, Vec<Problem>> {
+        let Some(file) = &node.config_file else { return Self::from_flags(&node.flags) };
+        if !node.flags.is_empty() {
+            let what = "cannot be combined with node.config_file, because etcd reads either flags \
+                        or a configuration file, but not both";
+            return Err(vec![Problem::new("node.flags", what)]);
+        }
+        Self::from_file(read(Path::new(file))?)
+    }
+
     /// Creates the settings from the flags in `node.flags`.
     ///
     /// # Errors

@@ -50,6 +50,39 @@ fn invalid_configuration_exits_with_64_and_suggests_the_closest_key() {
     backup.run(&["agent"]).assert_code(64).assert_stderr("etcdr config example");
 }
 
+#[test]
+fn config_check_rejects_the_node_settings_that_the_supervisor_rejects() {
+    let backup = BackupFixture::without_repository();
+    let [file, etcd_file, missing] = ["etcdr.yaml", "etcd.yml", "gone"].map(|it| backup.path(it));
+    std::fs::write(&etcd_file, "{data-dir: /d, initial-cluster-state: new}").unwrap();
+    let write = |node: &str| {
+        let text = format!("{{repository: {{url: 'file://{missing}'}}, node: {{{node}}}}}");
+        std::fs::write(&file, text).unwrap();
+    };
+    let check = |flags: &[&str]| {
+        backup.run(&[&["config", "check", "-o", "json", "--config", &file], flags].concat())
+    };
+
+    // The settings, the path of their problem, and the exit code without reading other files.
+    let valid = "flags: {data-dir: /d}";
+    let cases = [
+        ("flags: {name: a}".to_owned(), "node.flags.data-dir", 64),
+        ("flags: {data-dir: /d, discovery: x}".to_owned(), "node.flags.discovery", 64),
+        (format!("{valid}, config_file: {etcd_file}"), "node.flags", 64),
+        (format!("config_file: {etcd_file}"), "node.config_file: initial-cluster-state", 0),
+        (format!("config_file: {missing}"), &missing, 0),
+        (format!("{valid}, etcd_bin_dir: {missing}"), "node.etcd_bin_dir", 0),
+    ];
+    for (node, path, offline_code) in cases {
+        write(&node);
+        check(&["--offline"]).assert_code(offline_code);
+        let report: serde_json::Value =
+            serde_json::from_str(&check(&[]).assert_code(64).stdout_text()).unwrap();
+        assert_eq!(report["problems"][0]["path"], path, "{node}");
+        assert_ne!(backup.run(&["node", "--config", &file]).code, 0, "{node}");
+    }
+}
+
 /// The agent rejects flags for settings that must come from its configuration file, and ignores the
 /// corresponding environment variables.
 #[test]
