@@ -122,18 +122,17 @@ impl Target<'_> {
             return Ok(Release::Released { remaining: remaining.map(Box::new) });
         }
 
-        // An unreadable hold has no known owner, so it is released by snapshot ID alone. A valid
-        // one that no user owns is the archive's.
-        if holds.is_empty()
-            && point_in_time.is_none()
-            && owner.is_none()
-            && !matches!(
-                repository.hold_of(cluster, &snapshot, now).await?,
-                Some(HoldState::Holds(_))
-            )
-        {
-            Memory::from_settings(settings).forget_hold(&snapshot);
-            if repository.release(cluster, &snapshot).await? {
+        if holds.is_empty() && point_in_time.is_none() && owner.is_none() {
+            let state = repository.hold_of(cluster, &snapshot, now).await?;
+            // An active hold that no user owns is the archive's.
+            if !matches!(state, Some(HoldState::Holds(_))) {
+                Memory::from_settings(settings).forget_hold(&snapshot);
+            }
+            // An unreadable hold has no known owner, so it is released by snapshot ID alone. An
+            // expired one, which is also what a release leaves, protects nothing.
+            if matches!(state, Some(HoldState::Unreadable(_)))
+                && repository.release(cluster, &snapshot).await?
+            {
                 return Ok(Release::Released { remaining: None });
             }
         }

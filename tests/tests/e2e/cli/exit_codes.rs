@@ -68,7 +68,9 @@ fn releasing_a_missing_hold_warns_but_an_empty_prune_succeeds() {
         .assert_code(3)
         .assert_stderr(wording("hold.nothing-to-release"));
     backup.run(&["snapshot", "hold", &id, "--reason", "x"]).assert_ok();
-    backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
+    for code in [0, 3, 3] {
+        backup.run(&["snapshot", "hold", &id, "--release"]).assert_code(code);
+    }
 
     // A prune with nothing to delete is normal for a scheduled job, so it is not a warning.
     backup.run(&["prune", "--keep-last", "5"]).assert_ok();
