@@ -315,6 +315,8 @@ fn parse_cron_fields(text: &str) -> Result<CronFields, ScheduleError> {
     validate_cron_field("month", month, true)?;
     validate_cron_field("day of week", weekday, true)?;
 
+    let minute = expand_whole_steps(minute, 60);
+    let hour = expand_whole_steps(hour, 24);
     let with_seconds = format!("0 {minute} {hour} {day} {month} *");
     let parsed = cron::Schedule::from_str(&with_seconds).map_err(|error| ScheduleError::Cron {
         text: text.to_owned(),
@@ -328,6 +330,26 @@ fn parse_cron_fields(text: &str) -> Result<CronFields, ScheduleError> {
         weekdays: parse_weekdays(weekday)?,
         matches_day_or_weekday: !day.starts_with('*') && !weekday.starts_with('*'),
     })
+}
+
+/// Replaces each range whose step is the number of values in the field, such as the hours `*/24`,
+/// with its first value. The `cron` crate rejects that step.
+///
+/// Longer steps stay invalid. Other parsers accept the minutes `*/90`, but run them every hour.
+fn expand_whole_steps(field: &str, value_count: u32) -> String {
+    let first_value = |part: &str| {
+        let (range, step) = part.split_once('/')?;
+        let (first, last) = if range == "*" {
+            (0, 0)
+        } else {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            (first.parse().ok()?, last.parse().ok()?)
+        };
+        (step.parse() == Ok(value_count) && (first..value_count).contains(&last))
+            .then(|| first.to_string())
+    };
+    let parts = field.split(',').map(|part| first_value(part).unwrap_or_else(|| part.to_owned()));
+    parts.collect::<Vec<_>>().join(",")
 }
 
 fn to_bit_set(unit: &impl TimeUnitSpec) -> u64 {

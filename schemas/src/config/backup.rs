@@ -50,7 +50,8 @@ pub struct ScheduleConfig {
     /// In a cron expression, you can write the day of the week as a name or as a number from 0 to
     /// 7, where both 0 and 7 mean Sunday. As in Vixie cron, if neither the day of the month nor the
     /// day of the week starts with `*`, the schedule runs when either field matches. etcdr does not
-    /// support a seconds field or the special characters `L`, `W`, `#` and `?`.
+    /// support a seconds field or the special characters `L`, `W`, `#` and `?`. A step can be as
+    /// long as its field: `0 */24 * * *` runs at midnight. For a longer interval, use `@every`.
     ///
     /// When daylight saving time starts or ends, the clock skips or repeats an hour. The effect on
     /// a schedule depends on its hour field:

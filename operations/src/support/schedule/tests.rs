@@ -77,6 +77,21 @@ fn weekday_numbers_and_names_follow_standard_cron() {
 }
 
 #[test]
+fn step_as_long_as_its_field_selects_the_first_value() {
+    let table = [
+        ("0 */24 * * *", "0 0 * * *"),
+        ("*/60 * * * *", "0 * * * *"),
+        ("5/60 0-23/24 * * *", "5 0 * * *"),
+        ("0 3-9/24,12 * * *", "0 3,12 * * *"),
+        ("*/24 0 * * *", "0,24,48 0 * * *"),
+        ("0 0 */31 */12 *", "0 0 1 1 *"),
+    ];
+    for (cron, same) in table {
+        assert_eq!(parse_cron_fields(cron), Ok(parse_cron_fields(same).unwrap()), "{cron}");
+    }
+}
+
+#[test]
 fn expressions_and_shorthands_follow_standard_cron() {
     let from = "2026-01-30T23:59:30Z";
     assert_ticks("*/20 * * * *", "UTC", from, &["01-31 00:00+00:00", "01-31 00:20+00:00"]);
@@ -177,6 +192,10 @@ fn invalid_expressions_are_rejected_with_a_reason() {
         ("0 0 0 * *", "invalid cron expression"),
         ("5-1 0 * * *", "invalid cron expression"),
         ("*/0 0 * * *", "invalid cron expression"),
+        ("*/90 * * * *", "invalid cron expression"),
+        ("0 */48 * * *", "invalid cron expression"),
+        ("0 9-3/24 * * *", "invalid cron expression"),
+        ("0 0-24/24 * * *", "invalid cron expression"),
         ("0 0 * FOO *", "invalid cron expression"),
         ("0 0 * * 8", "invalid day of week"),
         ("0 0 * * 5-2", "invalid day of week"),
