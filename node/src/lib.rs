@@ -101,7 +101,7 @@ pub use tls::{
     verifies_etcd_certificates,
 };
 pub use trust::client_cert_verifier;
-pub use watch::{Change, Watch, WatchEvent};
+pub use watch::{Change, Changes, Watch, WatchEvent};
 pub use writer::GuardedChange;
 pub use writer::Maintenance;
 pub use writer::Membership;

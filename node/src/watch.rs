@@ -3,7 +3,6 @@
 //! The watch has no filter. Each change is passed on in the encoding that the member sends and
 //! stores, without being decoded and re-encoded.
 
-use bytes::Bytes;
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::{ClusterId, Revision};
 use futures_util::{Stream, StreamExt as _, stream};
@@ -15,11 +14,16 @@ use crate::call_context::{RpcErrorContext, sanitize_server_text};
 use crate::connection::GrpcConnection;
 use crate::error::Error;
 
+mod response;
+
+use response::WatchResponse;
+pub use response::{Change, Changes};
+
 /// An open watch on all keys.
 pub struct Watch {
     /// The event that was received while opening the watch, until [`Watch::next`] returns it.
     first_event: Option<WatchEvent>,
-    responses: Streaming<pb::WatchResponse>,
+    responses: Streaming<WatchResponse>,
     context: RpcErrorContext,
     _request_guard: RequestStreamGuard,
 }
@@ -54,22 +58,12 @@ pub enum WatchEvent {
         revision: Revision,
     },
     /// All changes of one or more revisions, in order.
-    Changes(Vec<Change>),
+    Changes(Changes),
     /// The requested revision has been compacted. The value is the compact revision.
     Compacted(Revision),
     /// The next response exceeds the size limit. The watch has ended, and a new watch from the same
     /// revision would end in the same way.
     TooLarge,
-}
-
-/// A put or deletion of one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// Whether the change is a deletion.
-    pub deletes: bool,
-    /// The encoded `mvccpb.KeyValue`, as the member stores it. For a deletion, it contains only the
-    /// key and the revision.
-    pub message: Bytes,
 }
 
 impl std::fmt::Debug for Watch {
@@ -120,7 +114,7 @@ impl Watch {
                 call: name,
                 reason: "the member closed the watch".to_owned(),
             })?;
-            let response = match response {
+            let WatchResponse { fields: response, changes } = match response {
                 // This message comes from tonic's response size limit.
                 Err(status) if status.message().contains("message length too large") => {
                     return Ok(WatchEvent::TooLarge);
@@ -143,12 +137,8 @@ impl Watch {
                     revision: Revision(header.revision),
                 });
             }
-            if !response.events.is_empty() {
-                let to_change =
-                    |event: pb::Event| Change { deletes: event.r#type == 1, message: event.kv };
-                return Ok(WatchEvent::Changes(
-                    response.events.into_iter().map(to_change).collect(),
-                ));
+            if let Some(changes) = changes {
+                return Ok(WatchEvent::Changes(changes));
             }
         }
     }

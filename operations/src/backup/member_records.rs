@@ -203,8 +203,8 @@ async fn watch_records(
     while last_key.is_none_or(|key| key.main < *revisions.end()) {
         let is_usable = match watch.next().await? {
             WatchEvent::Begun { .. } => true,
-            WatchEvent::Changes(changes) => {
-                changes.iter().all(|it| pass_record(it, &mut last_key, &mut add).is_some())
+            WatchEvent::Changes(mut changes) => {
+                changes.all(|it| pass_record(&it, &mut last_key, &mut add).is_some())
             }
             WatchEvent::Compacted(_) | WatchEvent::TooLarge => false,
         };

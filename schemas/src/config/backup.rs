@@ -419,7 +419,8 @@ pub struct StreamConfig {
     /// agent takes a snapshot and resumes archiving from there.
     ///
     /// An upload starts immediately when an eighth of this memory is in use. If the limit is
-    /// exceeded, the change archive has a gap.
+    /// exceeded, the change archive has a gap. Each change counts with its size plus 144 bytes, so
+    /// the default suffices for the deletion of about 300,000 keys at once.
     pub memory: Size,
     /// The disk space in `agent.state_dir` for buffering changes during a storage outage. They are
     /// compressed and encrypted as in the repository. Set to 0 to disable the disk buffer.

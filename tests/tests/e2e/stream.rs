@@ -551,6 +551,34 @@ fn changes_over_the_memory_limit_are_covered_by_a_new_snapshot() {
     assert_eq!(status["parts"].as_array().unwrap().len(), 2, "{status}");
 }
 
+/// An agent that catches up receives the put and the deletion in one response.
+#[test]
+#[ignore = "extended: slow"]
+fn deletion_over_the_memory_limit_is_not_buffered_but_the_write_before_it_is_archived() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |config| {
+        config["stream"]["memory"] = "100KiB".into();
+    });
+    for group in 0..20 {
+        let puts: String =
+            (0..100).map(|key| ["put /k/", &format!("{group}/{key} v\n")].concat()).collect();
+        cluster.ctl_with_stdin(&["txn"], format!("\n{puts}\n\n").as_bytes());
+        wait_for_archive(&cluster, &agents);
+    }
+    let before = wait_for_archive(&cluster, &agents) + 1;
+    agents[0].kill();
+
+    cluster.ctl(&["put", "/before", "1"]);
+    cluster.ctl(&["del", "--prefix", "/k/"]);
+    agents[0].start(&backup);
+    let last = wait_for_archive(&cluster, &agents);
+
+    let status = backup.run_json(&["stream", "status"]);
+    let ends = status["parts"].as_array().unwrap().iter().map(|part| part["last"].as_i64());
+    assert_eq!(ends.flatten().collect::<Vec<_>>(), [before, last], "{status}");
+    assert_eq!(reported_hash_kv(&restore_exact(&backup, "now", "now")), cluster.hash_kv(last)[0]);
+}
+
 #[test]
 #[ignore = "extended: slow"]
 fn later_snapshot_covers_gap_back_to_its_compact_revision() {

@@ -19,8 +19,9 @@ use super::placement::RevisionSums;
 use crate::archive::reading::joins::add_record;
 use crate::{Clock, Error};
 
-/// The memory that a buffered record uses in addition to its message.
-const RECORD_OVERHEAD_BYTES: usize = 64;
+/// The memory that a buffered record uses in addition to its message. The record is copied while
+/// its segment is built.
+const RECORD_OVERHEAD_BYTES: usize = 2 * size_of::<ReceivedMvccRecord>();
 /// The minimum time between two entries in a segment's table of receive times.
 const RECEIVE_TIME_RESOLUTION_MILLIS: u64 = 10;
 /// Buffered changes are written early once they exceed `stream.memory` divided by this value.
@@ -81,7 +82,7 @@ impl MvccRecordBuffer {
     /// Fails if a change is not a valid `KeyValue` message. The buffer is then left unchanged.
     fn append_watch_changes(
         &mut self,
-        changes: Vec<Change>,
+        changes: impl IntoIterator<Item = Change>,
         now: DateTime<Utc>,
         caught_up: Revision,
     ) -> Result<(), EngineError> {
@@ -103,8 +104,7 @@ impl MvccRecordBuffer {
             let sub = previous.map_or(0, |last| last.key.sub + 1);
             let key = RowKey { main: row.mod_revision, sub, tombstone: deletes };
             let is_late = key.main <= caught_up;
-            // A deletion is stored as its key alone.
-            let message = if deletes { deletion(row.key).into() } else { message.clone() };
+            let message = if deletes { key_only(&message, row.key) } else { message.clone() };
             self.push(ReceivedMvccRecord {
                 key,
                 encoded_key_value: message,
@@ -115,6 +115,30 @@ impl MvccRecordBuffer {
         Ok(())
     }
 
+    /// Returns the number of `changes` that form whole revisions and fit into the buffer without
+    /// exceeding `max_bytes`, or `None` if all of them fit.
+    fn count_fitting(
+        &self,
+        changes: impl Iterator<Item = Change>,
+        max_bytes: u64,
+    ) -> Option<usize> {
+        let mut bytes = self.memory_bytes;
+        let mut revision = None;
+        let mut revision_start = 0;
+        for (index, change) in changes.enumerate() {
+            let own = KeyValue::parse(&change.message).map(|row| row.mod_revision);
+            if own.is_some() && own != revision {
+                revision = own;
+                revision_start = index;
+            }
+            bytes += change.message.len() + RECORD_OVERHEAD_BYTES;
+            if bytes as u64 > max_bytes {
+                return Some(revision_start);
+            }
+        }
+        None
+    }
+
     fn push(&mut self, row: ReceivedMvccRecord) {
         self.memory_bytes += row.encoded_key_value.len() + RECORD_OVERHEAD_BYTES;
         self.records.push(row);
@@ -122,7 +146,11 @@ impl MvccRecordBuffer {
 
     /// Appends the records of `later`, which must follow the records in this buffer.
     pub(super) fn append(&mut self, later: Self) {
-        later.records.into_iter().for_each(|row| self.push(row));
+        if self.records.is_empty() {
+            *self = later;
+        } else {
+            later.records.into_iter().for_each(|row| self.push(row));
+        }
     }
 
     /// Returns the memory that the records use, in bytes.
@@ -156,6 +184,10 @@ impl MvccRecordBuffer {
     /// Removes and returns the records up to and including revision `last`.
     pub(super) fn take_until(&mut self, last: Revision) -> Self {
         let count = self.records.partition_point(|row| row.key.main <= last);
+        if count == self.records.len() {
+            // This also frees the capacity that a large revision has needed.
+            return std::mem::take(self);
+        }
         let mut taken = Self::default();
         self.records.drain(..count).for_each(|row| taken.push(row));
         self.memory_bytes -= taken.memory_bytes;
@@ -277,6 +309,13 @@ impl MvccRecordBuffer {
         encoded.blocks.drain(..).try_for_each(|block| write_block(&block))?;
         Ok(encoded)
     }
+}
+
+/// Returns the message of a deletion as etcd stores it, which has only the key. etcd sends the key
+/// first, so the message normally needs no allocation of its own.
+fn key_only(message: &Bytes, key: &[u8]) -> Bytes {
+    let stored = deletion(key);
+    if message.starts_with(&stored) { message.slice(..stored.len()) } else { stored.into() }
 }
 
 /// The state of the batch of changes that a reader is collecting.
@@ -459,15 +498,17 @@ impl<'a> WatchReader<'a> {
                 let now = self.detect_suspension();
                 let caught_up =
                     self.resumed_at.map_or(self.revision_at_creation, |_| Revision(i64::MAX));
-                self.records.append_watch_changes(changes, now, caught_up)?;
+                // The revisions before one that is too large are still stored.
+                let fitting = self.records.count_fitting(changes.clone(), self.max_buffered_bytes);
+                let accepted = changes.take(fitting.unwrap_or(usize::MAX));
+                self.records.append_watch_changes(accepted, now, caught_up)?;
                 self.last_received_revision =
                     self.records.last_revision().unwrap_or(self.last_received_revision);
+                if fitting.is_some() {
+                    let why = "the changes waiting to be uploaded exceed `stream.memory`";
+                    return Err(Error::NoBase { why: why.to_owned() });
+                }
             }
-        }
-
-        if self.records.memory_bytes() as u64 > self.max_buffered_bytes {
-            let why = "the changes waiting to be uploaded exceed `stream.memory`";
-            return Err(Error::NoBase { why: why.to_owned() });
         }
         Ok(())
     }
@@ -486,10 +527,11 @@ impl<'a> WatchReader<'a> {
         &self.records
     }
 
-    /// Discards the records up to and including revision `until`, and moves `start_after` there.
-    pub(super) fn discard_until(&mut self, until: Revision) {
-        self.records.take_until(until);
+    /// Removes and returns the records up to and including revision `until`, and moves
+    /// `start_after` there.
+    pub(super) fn discard_until(&mut self, until: Revision) -> MvccRecordBuffer {
         self.start_after = until;
+        self.records.take_until(until)
     }
 
     /// Removes and returns all buffered records.
@@ -521,12 +563,8 @@ mod tests {
                 Change { deletes: false, message: message.into() }
             };
             let mut rows = Self::default();
-            rows.append_watch_changes(
-                revisions.map(put).collect(),
-                DateTime::UNIX_EPOCH,
-                Revision(0),
-            )
-            .unwrap();
+            rows.append_watch_changes(revisions.map(put), DateTime::UNIX_EPOCH, Revision(0))
+                .unwrap();
             rows
         }
     }
@@ -541,6 +579,33 @@ mod tests {
         assert!(rows.append_watch_changes(changes, DateTime::UNIX_EPOCH, Revision(0)).is_err());
 
         assert_eq!((rows.last_revision(), rows.memory_bytes()), (Some(Revision(3)), bytes));
+    }
+
+    #[test]
+    fn only_whole_revisions_that_fit_are_accepted() {
+        let buffered = MvccRecordBuffer::from_leased_puts(2..=3, 1);
+        let deletion_bytes = change(4, true).message.len() + RECORD_OVERHEAD_BYTES;
+        // The revision of each deletion, the number for which there is room, and the accepted.
+        let cases: [(&[u8], usize, Option<usize>); 6] = [
+            (&[4, 5, 5], 3, None),
+            (&[4, 5, 5], 2, Some(1)),
+            (&[4, 4, 5], 2, Some(2)),
+            (&[4, 4, 4], 2, Some(0)),
+            (&[4, 5, 5, 5, 6], 3, Some(1)),
+            (&[4], 0, Some(0)),
+        ];
+        for (revisions, room, expected) in cases {
+            let changes = revisions.iter().map(|revision| change(*revision, true));
+            let limit = (buffered.memory_bytes() + room * deletion_bytes) as u64;
+            assert_eq!(buffered.count_fitting(changes, limit), expected, "{revisions:?}, {room}");
+        }
+    }
+
+    #[test]
+    fn deletion_is_stored_as_its_key_in_any_field_order() {
+        for message in [[0x0a, 1, b'k', 0x18, 4], [0x18, 4, 0x0a, 1, b'k']] {
+            assert_eq!(key_only(&message.to_vec().into(), b"k"), deletion(b"k"));
+        }
     }
 
     #[test]

@@ -133,9 +133,8 @@ impl Archiver<'_> {
             let SegmentSummary { first_revision: first, last_revision: last, records_checksum } =
                 segment;
             reader.read_until(last).await?;
-            let witness_rows =
-                reader.records().clone_after(Revision(first.0 - 1)).clone_until(last);
-            reader.discard_until(last);
+            let mut witness_rows = reader.discard_until(last);
+            witness_rows.take_until(Revision(first.0 - 1));
             let is_match = reader.read_during(witness_rows.checksum()).await?? == records_checksum;
 
             if !is_match {
