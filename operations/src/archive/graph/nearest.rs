@@ -2,7 +2,7 @@
 //!
 //! A search takes them from the timelines, whose records outlive their snapshots and changes.
 
-use etcdr_schemas::Revision;
+use etcdr_schemas::{Revision, SnapshotId};
 
 use super::base_snapshots::Candidates;
 use super::recovery_point::{FoundMoment, MomentName, SearchScope};
@@ -36,7 +36,7 @@ pub(in crate::archive) fn without_expired_points(
     {
         let snapshots = cache.snapshots()?.ids.iter();
         let own = snapshots.filter(|id| timelines.iter().any(|timeline| timeline.is_in_window(id)));
-        after = own.map(|id| id.revision()).filter(|later| *later > revision).min();
+        after = own.map(SnapshotId::revision).filter(|later| *later > revision).min();
     }
     Err(Error::NotCovered { wanted, before, after }.into())
 }
