@@ -22,6 +22,9 @@ use crate::{Clock, Error};
 /// The memory that a buffered record uses in addition to its message. The record is copied while
 /// its segment is built.
 const RECORD_OVERHEAD_BYTES: usize = 2 * size_of::<ReceivedMvccRecord>();
+/// The maximum number of changes that are accepted from one response. The key index of their
+/// segment takes about 240 bytes for each, and a witness builds a second one.
+const MAX_RESPONSE_CHANGES: usize = 400_000;
 /// The minimum time between two entries in a segment's table of receive times.
 const RECEIVE_TIME_RESOLUTION_MILLIS: u64 = 10;
 /// Buffered changes are written early once they exceed `stream.memory` divided by this value.
@@ -116,7 +119,7 @@ impl MvccRecordBuffer {
     }
 
     /// Returns the number of `changes` that form whole revisions and fit into the buffer without
-    /// exceeding `max_bytes`, or `None` if all of them fit.
+    /// exceeding `max_bytes` or [`MAX_RESPONSE_CHANGES`], or `None` if all of them fit.
     fn count_fitting(
         &self,
         changes: impl Iterator<Item = Change>,
@@ -132,7 +135,7 @@ impl MvccRecordBuffer {
                 revision_start = index;
             }
             bytes += change.message.len() + RECORD_OVERHEAD_BYTES;
-            if bytes as u64 > max_bytes {
+            if bytes as u64 > max_bytes || index >= MAX_RESPONSE_CHANGES {
                 return Some(revision_start);
             }
         }
@@ -505,8 +508,11 @@ impl<'a> WatchReader<'a> {
                 self.last_received_revision =
                     self.records.last_revision().unwrap_or(self.last_received_revision);
                 if fitting.is_some() {
-                    let why = "the changes waiting to be uploaded exceed `stream.memory`";
-                    return Err(Error::NoBase { why: why.to_owned() });
+                    let why = format!(
+                        "the changes waiting to be uploaded exceed `stream.memory`, or etcd sent \
+                         more than {MAX_RESPONSE_CHANGES} at once"
+                    );
+                    return Err(Error::NoBase { why });
                 }
             }
         }
@@ -599,6 +605,10 @@ mod tests {
             let limit = (buffered.memory_bytes() + room * deletion_bytes) as u64;
             assert_eq!(buffered.count_fitting(changes, limit), expected, "{revisions:?}, {room}");
         }
+
+        let range_deletion = std::iter::repeat_n(change(5, true), MAX_RESPONSE_CHANGES);
+        let changes = std::iter::once(change(4, false)).chain(range_deletion);
+        assert_eq!(buffered.count_fitting(changes, u64::MAX), Some(1));
     }
 
     #[test]
