@@ -37,9 +37,10 @@ source}: (dict "root" $ "workload" "agent"). One with a `key` is left out if an 
   {{- $etcd := include "etcdr.etcd" $root | fromYaml }}
   {{- $ownVolume := ternary dict (dict "emptyDir" dict) (empty (include "etcdr.user" $root)) }}
   {{- if eq $root.Values.platform "talos" }}
+    {{- /* The kubelet would check a type in its own container, which has no /system. */}}
     {{- range list "cacert" "cert" "key" }}
       {{- $path := print $etcd.certificates "/" (get $etcd .) }}
-      {{- $wanted = append $wanted (dict "name" (print "etcd-" .) "path" $path "readOnly" true "type" "File") }}
+      {{- $wanted = append $wanted (dict "name" (print "etcd-" .) "path" $path "readOnly" true "type" "") }}
     {{- end }}
   {{- else }}
     {{- $wanted = append $wanted (dict "name" "certificates" "path" $etcd.certificates "readOnly" true "type" "Directory") }}

@@ -133,7 +133,9 @@
       spec:
         containers: {not: [{name: host-tools}]}
         volumes:
-          - hostPath: {path: /system/secrets/etcd/admin.key, type: File}
+          - hostPath: {path: /system/secrets/etcd/ca.crt, type: null}
+          - hostPath: {path: /system/secrets/etcd/admin.crt, type: null}
+          - hostPath: {path: /system/secrets/etcd/admin.key, type: null}
           - {name: run, emptyDir: {}, hostPath: null}
           - {name: state, emptyDir: {}, hostPath: null}
 
