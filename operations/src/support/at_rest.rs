@@ -20,6 +20,8 @@ use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::go_yaml;
+
 /// The maximum size of an `EncryptionConfiguration` file.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// The prefix of every encrypted value.
@@ -27,20 +29,20 @@ pub(crate) const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// A Kubernetes `EncryptionConfiguration`, as passed to `--encryption-provider-config`. The default
 /// value represents an API server without encryption at rest.
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Default, PartialEq, Deserialize)]
 pub struct EncryptionConfig {
     resources: Vec<ResourceEncryptionRule>,
 }
 
 /// The providers that apply to a list of resources.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 struct ResourceEncryptionRule {
     resources: Vec<String>,
     providers: Vec<EncryptionProvider>,
 }
 
 /// One entry of a provider list. A valid entry sets exactly one field.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 struct EncryptionProvider {
     identity: Option<IgnoredAny>,
     aescbc: Option<EncryptionKeyList>,
@@ -49,19 +51,19 @@ struct EncryptionProvider {
     kms: Option<KmsPlugin>,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 struct EncryptionKeyList {
     keys: Vec<NamedEncryptionKey>,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 struct NamedEncryptionKey {
     name: String,
     /// The key in base64.
     secret: String,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Deserialize)]
 struct KmsPlugin {
     name: String,
     #[serde(rename = "apiVersion")]
@@ -79,9 +81,8 @@ impl EncryptionConfig {
     }
 
     pub(crate) fn parse(text: &str) -> io::Result<Self> {
-        // Discard the parser's message, because it would quote lines that contain secret keys.
-        serde_saphyr::from_str(text)
-            .map_err(|_| io::Error::other("not a valid EncryptionConfiguration"))
+        go_yaml::parse_as(text)
+            .ok_or_else(|| io::Error::other("not a valid EncryptionConfiguration"))
     }
 
     /// Decrypts the value of an etcd key as the API server would. Returns `None` if the API server
@@ -216,14 +217,16 @@ mod tests {
 
     #[test]
     fn value_is_readable_only_with_a_provider_for_its_resource() {
-        let config: EncryptionConfig = serde_saphyr::from_str(
+        let config = EncryptionConfig::parse(
             "resources:
 - resources: [secrets]
   providers:
   - kms: {name: vault, apiVersion: v2}
   - aescbc: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}
 - resources: ['*.apps']
-  providers: [{kms: {name: old}}, {identity: {}}]",
+  providers: [{kms: {name: old}}, {identity: {}}]
+---
+",
         )
         .unwrap();
         let cases = [

@@ -12,6 +12,7 @@ use crate::platform::readdress::first_address;
 use crate::platform::server_commands::ServerCommands;
 use crate::platform::server_token::Token;
 use crate::platform::systemd::units::{Service, Unit, UnitError, UnitFiles};
+use crate::support::go_yaml;
 use crate::support::process_settings::ProcessSettings;
 use crate::support::this_host::default_address;
 
@@ -137,7 +138,7 @@ fn etcd_settings(
     files: &UnitFiles<'_>,
 ) -> Result<ProcessSettings, UnitError> {
     let text = files.read(&commands.path(GENERATED_CONFIG))?.unwrap_or_default();
-    let document: Map<String, Value> = serde_saphyr::from_str(&text).unwrap_or_default();
+    let document: Map<String, Value> = go_yaml::parse_as(&text).unwrap_or_default();
     let generated = ProcessSettings::from_document(document);
     let addresses = generated.client_urls().into_iter().filter_map(|url| first_address(&url));
     let (loopback, others): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_loopback);
