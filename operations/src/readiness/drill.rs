@@ -34,6 +34,7 @@ mod external;
 mod injection;
 mod member_loss;
 pub mod names;
+mod needed_files;
 pub mod open;
 mod outcome;
 mod point_in_time;

@@ -14,6 +14,7 @@ use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ReadAt, Revision, Sha256Digest, SnapshotId};
+use tokio::task::spawn_blocking;
 
 use super::coverage::MAX_SEARCHED_SNAPSHOTS;
 use crate::Error;
@@ -31,8 +32,11 @@ const SECRETS: (&[u8], &[u8]) = (b"/registry/secrets/", b"/registry/secrets0");
 /// The number of Secrets that are read from a live cluster.
 const SAMPLED_SECRETS: i64 = 2;
 const MAX_ENCRYPTION_KEYS: usize = 32;
+const MAX_CONFIGS: usize = 1000;
 /// The maximum number of encrypted objects whose later versions are followed.
 const MAX_FOLLOWED_OBJECTS: usize = 1_000_000;
+
+type ScanResult = etcdr_restore_engine::Result<Vec<Need>>;
 
 /// Something that a recovery needs in addition to etcd's data.
 #[derive(Clone, PartialEq, Eq)]
@@ -42,6 +46,7 @@ pub(crate) enum Need {
         provider: String,
         name: String,
         sample: (Vec<u8>, Vec<u8>),
+        value_count: usize,
     },
     /// The cluster's CA. The data may have an object with its certificate.
     ClusterCa(Option<Vec<u8>>),
@@ -53,7 +58,12 @@ impl Need {
     fn of_value(key: &[u8], value: &[u8]) -> Option<Self> {
         let Encoding::Encrypted { provider, key: name } = encoding(value) else { return None };
         let sample = (key.to_vec(), value.to_vec());
-        Some(Self::EncryptionKey { provider: provider.to_owned(), name: name.to_owned(), sample })
+        Some(Self::EncryptionKey {
+            provider: provider.to_owned(),
+            name: name.to_owned(),
+            sample,
+            value_count: 1,
+        })
     }
 
     /// Returns `true` if data cannot be read without it. The key of a KMS is never in a file.
@@ -61,22 +71,31 @@ impl Need {
         matches!(self, Self::EncryptionKey { provider, .. } if !provider.starts_with("kms"))
     }
 
+    /// Returns the number of values that cannot be read without it.
+    pub(crate) const fn value_count(&self) -> usize {
+        if let Self::EncryptionKey { value_count, .. } = self { *value_count } else { 0 }
+    }
+
+    /// Tries only one value of an encryption key.
     pub(crate) fn is_met_by(&self, files: &[HostFile]) -> bool {
         match self {
-            Self::EncryptionKey { .. } => self.find_config(files).is_some(),
+            Self::EncryptionKey { sample: (key, value), .. } => {
+                configs_in(files).any(|config| config.open(key, value).is_some())
+            }
             Self::ClusterCa(published) => has_cluster_ca(files, published.as_deref()),
             Self::ServiceAccountKey => has_service_account_key(files),
         }
     }
+}
 
-    /// Returns the `EncryptionConfiguration` among `files` that decrypts the sample.
-    fn find_config(&self, files: &[HostFile]) -> Option<EncryptionConfig> {
-        let Self::EncryptionKey { sample: (key, value), .. } = self else { return None };
-        let texts = files.iter().filter_map(|it| str::from_utf8(regular_file_content(it)?).ok());
-        let candidates = texts.filter(|text| text.contains("providers"));
-        let mut configs = candidates.filter_map(|text| EncryptionConfig::parse(text).ok());
-        configs.find(|config| config.open(key, value).is_some())
-    }
+fn configs_in(files: &[HostFile]) -> impl Iterator<Item = EncryptionConfig> {
+    let texts = files.iter().filter_map(|it| str::from_utf8(regular_file_content(it)?).ok());
+    let candidates = texts.filter(|text| text.contains("providers"));
+    candidates.filter_map(|text| EncryptionConfig::parse(text).ok())
+}
+
+fn is_readable(configs: &[EncryptionConfig], key: &[u8], value: &[u8]) -> bool {
+    configs.iter().any(|config| config.open(key, value).is_some())
 }
 
 impl fmt::Display for Need {
@@ -146,9 +165,13 @@ impl NeedCollector {
     }
 
     fn finish(self) -> Vec<Need> {
-        let is_used = |index: &usize| self.key_of_object.values().any(|used| used == index);
-        let keys = self.encryption_keys.into_iter().enumerate();
-        let mut needs: Vec<_> = keys.filter(|(it, _)| is_used(it)).map(|(_, it)| it).collect();
+        let mut needs = self.encryption_keys;
+        for (index, need) in needs.iter_mut().enumerate() {
+            if let Need::EncryptionKey { value_count, .. } = need {
+                *value_count = self.key_of_object.values().filter(|used| **used == index).count();
+            }
+        }
+        needs.retain(|need| need.value_count() > 0);
         if self.is_kubernetes {
             needs.extend([Need::ClusterCa(self.root_ca), Need::ServiceAccountKey]);
         }
@@ -156,13 +179,18 @@ impl NeedCollector {
     }
 }
 
-/// Returns the needs of the current values in a database. This function blocks.
-pub(crate) fn of_database<R: ReadAt>(rows: &Rows<R>) -> etcdr_restore_engine::Result<Vec<Need>> {
+/// Returns the needs of the current values in a database, except the keys of the values that one of
+/// `configs` decrypts. This function blocks.
+pub(crate) fn of_database<R: ReadAt>(rows: &Rows<R>, configs: &[EncryptionConfig]) -> ScanResult {
     let select = |row: RowKey, record: &KeyValue<'_>| {
-        let has_need = record.value.starts_with(ENCRYPTED_PREFIX)
-            || [NAMESPACE_KEY, ROOT_CA_KEY].contains(&record.key);
+        let is_encrypted = record.value.starts_with(ENCRYPTED_PREFIX);
+        let has_need = if is_encrypted {
+            !is_readable(configs, record.key, record.value)
+        } else {
+            [NAMESPACE_KEY, ROOT_CA_KEY].contains(&record.key)
+        };
         // Any other record of Kubernetes may replace an encrypted one.
-        if !has_need && !record.key.starts_with(b"/registry/") {
+        if !has_need && !is_encrypted && !record.key.starts_with(b"/registry/") {
             return None;
         }
         let value = (has_need && !row.tombstone).then(|| record.value.to_vec());
@@ -193,26 +221,79 @@ pub(crate) struct Provision {
     pub(crate) missing: Vec<Need>,
     /// `false` if none of the searched snapshots has host files.
     pub(crate) has_host_files: bool,
-    /// The configurations that have the needed encryption keys.
+    /// The distinct configurations among the searched files.
     pub(crate) configs: Vec<EncryptionConfig>,
 }
 
 impl SavedFileSearch<'_> {
     /// Looks for the `needs` of the data at `revision`, in snapshots from before and after it.
+    ///
+    /// Different keys can have one name, so one value proves nothing about the others. `rescan`
+    /// returns the needs that remain with some configurations, and may block.
     pub(crate) async fn provide(
         self,
         needs: Vec<Need>,
         revision: Revision,
+        rescan: impl Fn(&[EncryptionConfig]) -> ScanResult + Send + 'static,
     ) -> Result<Provision, Error> {
-        let (mut missing, mut configs) = (needs, Vec::new());
+        let has_encrypted_values = needs.iter().any(Need::is_irreplaceable);
+        let ids = select_near(&self.list().await?, revision);
+        let mut found = Provision { missing: needs, has_host_files: false, configs: Vec::new() };
         let visit = |_, files: &[HostFile]| {
-            configs.extend(missing.iter().filter_map(|need| need.find_config(files)));
-            missing.retain(|need| !need.is_met_by(files));
-            if missing.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            found.add(files);
+            if found.missing.is_empty() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         };
-        let searched = self.run(select_near(&self.list().await?, revision), visit).await?;
-        let has_host_files = !matches!(searched, Searched::NoHostFiles);
-        Ok(Provision { missing, has_host_files, configs })
+        let searched = self.run(ids.clone(), visit).await?;
+        found.has_host_files = !matches!(searched, Searched::NoHostFiles);
+        if !has_encrypted_values || found.configs.is_empty() {
+            return Ok(found);
+        }
+
+        let (mut found, rescan) = found.try_every_value(rescan).await?;
+        if found.missing.is_empty() || !matches!(searched, Searched::Found(())) {
+            return Ok(found);
+        }
+
+        // The search ended early, and the other snapshots may have another key of the same name.
+        let visit = |_, files: &[HostFile]| {
+            found.add(files);
+            ControlFlow::<()>::Continue(())
+        };
+        let searched = self.run(ids, visit).await;
+        let (found, _) = found.try_every_value(rescan).await?;
+        if !found.missing.is_empty() {
+            searched?;
+        }
+        Ok(found)
+    }
+}
+
+impl Provision {
+    fn add(&mut self, files: &[HostFile]) {
+        self.missing.retain(|need| !need.is_met_by(files));
+        for config in configs_in(files) {
+            if self.configs.len() < MAX_CONFIGS && !self.configs.contains(&config) {
+                self.configs.push(config);
+            }
+        }
+    }
+
+    /// Replaces the missing encryption keys with those that `rescan` finds, and hands it back.
+    async fn try_every_value<F>(mut self, rescan: F) -> Result<(Self, F), Error>
+    where
+        F: Fn(&[EncryptionConfig]) -> ScanResult + Send + 'static,
+    {
+        let scan = move || {
+            let unmet = rescan(&self.configs)?.into_iter().filter(Need::is_irreplaceable);
+            self.missing.retain(|need| !need.is_irreplaceable());
+            self.missing.splice(..0, unmet);
+            Ok((self, rescan))
+        };
+        spawn_blocking(scan).await?
     }
 }
 
@@ -233,9 +314,11 @@ fn select_near(ids: &[SnapshotId], revision: Revision) -> Vec<SnapshotId> {
     selected
 }
 
-/// Returns one need for each encryption key that these etcd keys and values use.
-pub(crate) fn of_values<'a>(values: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<Need> {
-    let needs = values.filter_map(|(key, value)| Need::of_value(key, value));
+/// Returns one need for each encryption key of the values that none of `configs` decrypts. Each
+/// value follows its etcd key.
+pub(crate) fn of_values(values: &[(Vec<u8>, Vec<u8>)], configs: &[EncryptionConfig]) -> Vec<Need> {
+    let unreadable = values.iter().filter(|(key, value)| !is_readable(configs, key, value));
+    let needs = unreadable.filter_map(|(key, value)| Need::of_value(key, value));
     let by_name: BTreeMap<_, _> = needs.map(|need| (need.to_string(), need)).collect();
     by_name.into_values().take(MAX_ENCRYPTION_KEYS).collect()
 }
@@ -270,6 +353,28 @@ mod tests {
             let mut collector = NeedCollector::default();
             records.iter().for_each(|(key, value)| collector.add(key, *value));
             assert_eq!(describe(&collector.finish()), expected);
+        }
+    }
+
+    #[test]
+    fn each_value_needs_its_key_although_another_key_has_that_name() {
+        let config = |secret: &str| {
+            let keys = format!("aescbc: {{keys: [{{name: old, secret: {secret}}}]}}");
+            let text = format!("resources: [{{resources: [secrets], providers: [{keys}]}}]");
+            EncryptionConfig::parse(&text).unwrap()
+        };
+        let (right, wrong) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
+        let lost: &[u8] = b"k8s:enc:aescbc:v1:old:xxxxxxxxxxxxxxxxyyyyyyyyyyyyyyyy";
+        let cases: [(&[_], &[_], _); 4] = [
+            (&[ENCRYPTED], &[wrong, right], ""),
+            (&[ENCRYPTED], &[wrong], OLD_KEY),
+            (&[lost, ENCRYPTED], &[right], OLD_KEY),
+            (&[ENCRYPTED, lost], &[right], OLD_KEY),
+        ];
+        for (values, secrets, expected) in cases {
+            let values: Vec<_> = values.iter().map(|it| (SECRET.to_vec(), it.to_vec())).collect();
+            let configs: Vec<_> = secrets.iter().map(|it| config(it)).collect();
+            assert_eq!(describe(&of_values(&values, &configs)), expected);
         }
     }
 

@@ -16,8 +16,6 @@ use etcdr_schemas::report::inspect::{Form, Prefixes};
 use etcdr_schemas::report::{Contents, OfflineHash};
 use etcdr_schemas::{NoProgress, Progress, ReadAt};
 
-use crate::backup::host_files::needs::{self, Need};
-
 /// The number of threads that scan a database.
 const DB_SCAN_THREADS: usize = 2;
 /// The maximum number of prefixes whose key counts are compared.
@@ -46,9 +44,9 @@ pub(super) fn compute_hash_kv(db: &Path, saved: &HashKv) -> Result<OfflineHash> 
     scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, DB_SCAN_THREADS)
 }
 
-/// Returns the files that the data in a restored database needs.
-pub(super) fn find_needs(db: &Path) -> Result<Vec<Need>> {
-    needs::of_database(&scan::Rows::open(LocalFile::open(db)?, None, DB_SCAN_THREADS)?)
+/// Opens the records of a restored database.
+pub(super) fn open_records(db: &Path) -> Result<scan::Rows<LocalFile>> {
+    scan::Rows::open(LocalFile::open(db)?, None, DB_SCAN_THREADS)
 }
 
 /// Counts the live keys by prefix. The result has no prefixes if the scan could only estimate the

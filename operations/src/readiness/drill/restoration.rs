@@ -31,7 +31,6 @@ use super::runner::{
 use super::{expected, names};
 use crate::Error;
 use crate::archive::{MomentName, WrittenMoment};
-use crate::backup::host_files::needs::Need;
 use crate::management::data_loss::{Backups, potential_data_loss};
 use crate::recovery::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
@@ -129,8 +128,9 @@ impl ScenarioRunner<'_> {
 
         self.timer.enter_stage(DrillStage::Checks);
         self.warn_if_empty_or_v2_keys(&receipt);
-        let (key_counts, needs, undecodable_values) =
+        let (key_counts, undecodable_values) =
             self.scan_restored_database(receipt.live_keys).await?;
+        let needed_files = Box::pin(self.find_needed_files(manifest.revision)).await?;
 
         let restored = RestoredCluster {
             manifest,
@@ -138,7 +138,7 @@ impl ScenarioRunner<'_> {
             leases_and_auth,
             key_counts,
             undecodable_values,
-            needs,
+            needed_files,
             etcd_binary,
         };
         self.inject_file_defect(&restored).await?;
@@ -150,12 +150,12 @@ impl ScenarioRunner<'_> {
         Ok(restored)
     }
 
-    /// Returns the key counts of the restored database, the files that its data needs and, if that
-    /// check is enabled, the number of undecodable values.
+    /// Returns the key counts of the restored database and, if that check is enabled, the number of
+    /// undecodable values.
     async fn scan_restored_database(
         &self,
         live_keys: u64,
-    ) -> Result<(KeyCounts, Vec<Need>, Option<u64>), ScenarioAbort> {
+    ) -> Result<(KeyCounts, Option<u64>), ScenarioAbort> {
         let first_member = self.member_names().first().copied().unwrap_or_default();
         let db = database_path(&self.data_dir(first_member));
         let (progress, is_kubernetes) = (Arc::clone(self.progress()), self.request.kubernetes);
@@ -163,7 +163,7 @@ impl ScenarioRunner<'_> {
             let key_counts = expected::count_keys(&db, live_keys, &progress)?;
             let undecodable_values =
                 if is_kubernetes { expected::count_undecodable_values(&db)? } else { None };
-            Ok((key_counts, expected::find_needs(&db)?, undecodable_values))
+            Ok((key_counts, undecodable_values))
         };
         self.run_blocking(scan).await
     }

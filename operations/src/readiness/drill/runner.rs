@@ -91,9 +91,19 @@ pub(super) struct RestoredCluster {
     /// The number of undecodable Kubernetes values. `None` if the check is disabled or the backup
     /// has no Kubernetes objects.
     pub(super) undecodable_values: Option<u64>,
-    /// The files that the data needs.
-    pub(super) needs: Vec<Need>,
+    pub(super) needed_files: NeededFiles,
     pub(super) etcd_binary: EtcdBinary,
+}
+
+/// The files that the restored data needs, and the result of the search for them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NeededFiles {
+    pub(super) needs: Vec<Need>,
+    pub(super) missing: Vec<Need>,
+    /// `false` if none of the searched snapshots has host files.
+    pub(super) has_host_files: bool,
+    /// The reason why the search is incomplete.
+    pub(super) error: Option<String>,
 }
 
 impl ScenarioRunner<'_> {

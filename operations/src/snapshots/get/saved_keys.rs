@@ -1,5 +1,8 @@
 //! Finds the keys of encrypted values among the host files of the snapshots.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use super::{EncryptionConfig, Error, KeyMatches};
 use crate::backup::host_files::needs;
 use crate::platform::snapshot_files::SavedFileSearch;
@@ -16,7 +19,9 @@ pub async fn find_saved_encryption_configs(
     known: &EncryptionConfig,
 ) -> Result<Vec<EncryptionConfig>, Error> {
     let unreadable = matches.keys.iter().filter(|(key, it)| known.open(key, &it.value).is_none());
-    let mut needs = needs::of_values(unreadable.clone().map(|(key, it)| (&**key, &*it.value)));
+    let values: Arc<[_]> =
+        unreadable.clone().map(|(key, it)| (key.to_vec(), it.value.to_vec())).collect();
+    let mut needs = needs::of_values(&values, &[]);
     needs.retain(needs::Need::is_irreplaceable);
     // All of these values existed when the last one was written, and so did their keys.
     let revision = unreadable.map(|(_, version)| version.at.main).max();
@@ -28,5 +33,11 @@ pub async fn find_saved_encryption_configs(
 
     let (repository, identities) = (&settings.open().await?, &settings.identities()?);
     let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
-    Ok(search.provide(needs, revision).await?.configs)
+    let scanned = Arc::clone(&values);
+    let rescan = move |configs: &[_]| Ok(needs::of_values(&scanned, configs));
+    let mut configs = search.provide(needs, revision, rescan).await?.configs;
+    configs.retain(|config| {
+        values.iter().any(|(key, value)| matches!(config.open(key, value), Some(Cow::Owned(_))))
+    });
+    Ok(configs)
 }

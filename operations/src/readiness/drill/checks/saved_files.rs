@@ -2,11 +2,11 @@
 
 use super::super::abort::ScenarioAbort;
 use super::super::names::{FILES, TOKEN};
-use super::super::runner::{RestoredCluster, ScenarioRunner};
+use super::super::runner::{NeededFiles, ScenarioRunner};
 use super::RunningCluster;
-use crate::backup::host_files::needs::{Need, Provision, describe};
+use crate::backup::host_files::needs::{Need, describe};
 use crate::platform::server_token::BootstrapKeys;
-use crate::platform::snapshot_files::{SavedFileSearch, Searched};
+use crate::platform::snapshot_files::Searched;
 
 const EXPECTED_TOKEN: &str = "a saved server token that matches the bootstrap key";
 const UNSAVED_TOKEN_NOTE: &str = "these backups have no host files. Keep the server token \
@@ -22,17 +22,13 @@ impl ScenarioRunner<'_> {
         live: &mut RunningCluster<'_>,
     ) -> Result<(), ScenarioAbort> {
         match BootstrapKeys::of_cluster(live.first_client()?).await {
-            Ok(keys) if keys.is_empty() => self.check_needs(live.restored).await,
+            Ok(keys) if keys.is_empty() => {
+                self.check_needs(&live.restored.needed_files);
+                Ok(())
+            }
             Ok(keys) => self.check_server_token(&keys).await,
             Err(error) => Err(live.error_to_abort(TOKEN, EXPECTED_TOKEN, &error).await),
         }
-    }
-
-    /// Returns `None` for external snapshots, which have no host files.
-    fn saved_file_search(&self) -> Option<SavedFileSearch<'_>> {
-        let Self { repository, identities, request, .. } = self;
-        let search = SavedFileSearch { repository, cluster: &request.cluster, identities };
-        self.external_repository.is_none().then_some(search)
     }
 
     async fn check_server_token(&mut self, keys: &BootstrapKeys) -> Result<(), ScenarioAbort> {
@@ -61,46 +57,38 @@ impl ScenarioRunner<'_> {
         Ok(())
     }
 
-    async fn check_needs(&mut self, restored: &RestoredCluster) -> Result<(), ScenarioAbort> {
-        let needs = &restored.needs;
+    fn check_needs(&mut self, files: &NeededFiles) {
+        let NeededFiles { needs, missing, has_host_files, error } = files;
         if needs.is_empty() {
-            return Ok(());
+            return;
         }
-        let provision = match self.saved_file_search() {
-            Some(search) => search.provide(needs.clone(), restored.manifest.revision).await,
-            None => {
-                Ok(Provision { missing: needs.clone(), has_host_files: false, configs: Vec::new() })
-            }
-        };
         let is_kept_elsewhere = self.settings.config.drills.keys_kept_elsewhere;
+        let is_serious = !is_kept_elsewhere && missing.iter().any(Need::is_irreplaceable);
 
         let checks = &mut self.checks;
-        match provision {
-            Ok(Provision { missing, .. }) if missing.is_empty() => {
-                checks.record(FILES, true, EXPECTED_FILES, describe(needs));
+        if let Some(error) = error {
+            let reason = format!("cannot read all host files: {error}");
+            if is_serious {
+                checks.record_warning(FILES, EXPECTED_FILES, reason);
+            } else {
+                checks.record_skipped(FILES, EXPECTED_FILES, &reason);
             }
-            Ok(Provision { missing, has_host_files: true, .. })
-                if !is_kept_elsewhere && missing.iter().any(Need::is_irreplaceable) =>
-            {
-                let found = format!("no backup has {}", describe(&missing));
-                checks.record_warning(FILES, EXPECTED_FILES, found);
-                checks.annotate_last_check(FILES_ADVICE);
-            }
-            Ok(Provision { missing, .. }) => {
-                let missing = describe(&missing);
-                let note =
-                    format!("the backups restore etcd, but the cluster also needs {missing}");
-                checks.record_skipped(FILES, EXPECTED_FILES, &note);
-            }
-            Err(error) => {
-                let reason = format!("cannot read all host files: {error}");
-                if !is_kept_elsewhere && needs.iter().any(Need::is_irreplaceable) {
-                    checks.record_warning(FILES, EXPECTED_FILES, reason);
-                } else {
-                    checks.record_skipped(FILES, EXPECTED_FILES, &reason);
-                }
-            }
+        } else if missing.is_empty() {
+            checks.record(FILES, true, EXPECTED_FILES, describe(needs));
+        } else if is_serious && *has_host_files {
+            let count = |needs: &[Need]| needs.iter().map(Need::value_count).sum::<usize>();
+            let found = format!(
+                "no backup has {} ({} of {} encrypted values cannot be read)",
+                describe(missing),
+                count(missing),
+                count(needs)
+            );
+            checks.record_warning(FILES, EXPECTED_FILES, found);
+            checks.annotate_last_check(FILES_ADVICE);
+        } else {
+            let missing = describe(missing);
+            let note = format!("the backups restore etcd, but the cluster also needs {missing}");
+            checks.record_skipped(FILES, EXPECTED_FILES, &note);
         }
-        Ok(())
     }
 }

@@ -38,13 +38,14 @@ pub(crate) async fn unsaved_keys_note(
     keys: KeySource,
     revision: Revision,
 ) -> Result<Option<Notice>, Error> {
-    let mut needs =
-        spawn_blocking(move || needs::of_database(&keys.open_mvcc_records()?)).await??;
+    let scan = move |configs: &[_]| needs::of_database(&keys.open_mvcc_records()?, configs);
+    let (needs, scan) = spawn_blocking(move || (scan(&[]), scan)).await?;
+    let mut needs = needs?;
     needs.retain(Need::is_irreplaceable);
     if !needs.is_empty() && !settings.config.repository.has_files() {
         let (repository, identities) = (&settings.open().await?, &settings.identities()?);
         let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
-        needs = search.provide(needs, revision).await?.missing;
+        needs = search.provide(needs, revision, scan).await?.missing;
     }
     Ok((!needs.is_empty()).then(|| {
         NoticeKind::RecoverKeysNotSaved.with(format!(
