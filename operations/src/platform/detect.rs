@@ -105,7 +105,8 @@ fn find_record(search: MemberSearch<'_>, view: &mut HostView<'_>) -> Result<Opti
         (HostView::Restored { saved: Some(saved), .. }, None) => {
             // A replacement machine may have been set up in another way than the saved host.
             let record = Record::find(&saved.files)?
-                .filter(|it| applies(it) && is_set_up(search) != Some(true));
+                .filter(|it| applies(it) && is_set_up(search) != Some(true))
+                .map(Record::on_this_host);
             saved.files.retain(|file| record.is_some() || !is_record(file));
             record
         }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use etcdr_restore_engine::restore::wal_ids;
 use etcdr_schemas::{ClusterId, MemberId};
 
-pub(super) use self::paths::rebase;
-use self::paths::{host_paths, resolve_in_root};
+use self::paths::host_paths;
+pub(super) use self::paths::{rebase, resolve_in_root};
 use super::layout::DATABASE;
 use crate::support::mountinfo::parse_mounts;
 use crate::support::process_settings::{ProcessSettings, flag_of_variable};

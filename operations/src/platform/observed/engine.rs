@@ -65,10 +65,14 @@ impl Inspection {
     fn compose(&self) -> Option<Compose> {
         let label = |name: &str| self.label(&format!("com.docker.compose.{name}"));
         let directory = PathBuf::from(label("project.working_dir")?);
+        let paths = |list: &str| {
+            list.split(',').filter(|it| !it.is_empty()).map(|it| directory.join(it)).collect()
+        };
         Some(Compose {
             project: label("project")?.to_owned(),
             service: label("service")?.to_owned(),
-            files: label("project.config_files")?.split(',').map(|it| directory.join(it)).collect(),
+            files: paths(label("project.config_files")?),
+            env_files: paths(label("project.environment_file").unwrap_or_default()),
             directory,
         })
     }

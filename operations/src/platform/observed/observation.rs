@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::{ClusterId, MemberId};
 
 use super::engine::Inspection;
-use super::record::{Record, Starter, VERSION};
+use super::record::{DIRECTORY_SETTINGS, Record, Starter, VERSION};
 use super::starter::find_starter;
 use crate::Error;
 use crate::platform::process::{EtcdProcess, Process};
@@ -85,6 +85,7 @@ impl Observation {
             files: defining_files_of(&starter).into_iter().chain(named).collect(),
             starter,
             settings: recorded_settings(settings, has_own_network, paths),
+            linked_directories: linked_directories(etcd),
             client_urls: client_urls(settings, has_own_network, container.as_ref()),
             inner_data_dir: etcd.data_dir.clone(),
             has_own_network,
@@ -153,6 +154,17 @@ fn recorded_settings(
     let plain = names.filter_map(|name| Some((*name, settings.get(name)?.to_owned())));
     let paths = host_paths.into_iter().filter_map(|(name, it)| Some((name, it?.to_str()?.into())));
     plain.chain(paths).map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Returns the directories whose setting leads through a link that the host has too.
+fn linked_directories(etcd: &EtcdProcess) -> BTreeMap<String, PathBuf> {
+    let directories = DIRECTORY_SETTINGS.into_iter().zip([&etcd.data_dir, &etcd.wal_dir]);
+    let linked = directories.filter_map(|(name, open)| {
+        let named = etcd.settings.path(name)?;
+        let is_link = named != *open && named.canonicalize().is_ok_and(|it| it == *open);
+        (is_link && etcd.process.host_path(open)? == *open).then(|| (name.to_owned(), named))
+    });
+    linked.collect()
 }
 
 /// Returns the URLs at which the host can reach the member.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use etcdr_repository::HostFile;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::cgroup::Engine;
 use crate::Error;
 use crate::platform::layout::host_file_error;
+use crate::platform::process::resolve_in_root;
 use crate::platform::saved::regular_file_content;
+use crate::support::go_yaml;
 use crate::support::process_settings::ProcessSettings;
 use crate::support::text_file::read_text;
 
@@ -18,6 +20,7 @@ use crate::support::text_file::read_text;
 /// configuration without its secrets.
 pub(crate) const RECORD_PATH: &str = "/etc/etcdr-member/member.json";
 pub(super) const VERSION: u32 = 1;
+pub(super) const DIRECTORY_SETTINGS: [&str; 2] = ["data-dir", "wal-dir"];
 
 /// The way in which a host runs its member. All paths are those of the host, unless marked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,9 @@ pub(crate) struct Record {
     pub(crate) starter: Starter,
     /// The settings that a recovery depends on, by the names of their flags.
     pub(super) settings: BTreeMap<String, String>,
+    /// The directories in `settings` that etcd reaches through a symbolic link, as it names them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) linked_directories: BTreeMap<String, PathBuf>,
     /// The URLs at which a client on this host can reach the member, best first.
     pub(crate) client_urls: Vec<String>,
     /// The data directory as etcd sees it.
@@ -62,6 +68,9 @@ pub(super) struct Compose {
     pub(super) service: String,
     pub(super) directory: PathBuf,
     pub(super) files: Vec<PathBuf>,
+    /// The values of `--env-file`, which replace the project's `.env`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) env_files: Vec<PathBuf>,
 }
 
 impl Record {
@@ -69,7 +78,9 @@ impl Record {
     pub(crate) fn read() -> Result<Option<Self>, Error> {
         match read_text(RECORD_PATH.as_ref()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => text.and_then(|text| Self::parse(text.as_bytes())).map(Some),
+            text => {
+                text.and_then(|text| Self::parse(text.as_bytes())).map(Self::on_this_host).map(Some)
+            }
         }
         .map_err(host_file_error(RECORD_PATH.as_ref()))
     }
@@ -90,6 +101,36 @@ impl Record {
             return Err(io::Error::other("the record lacks a data directory or a client URL"));
         }
         Ok(record)
+    }
+
+    /// Returns the record with the directories that etcd would use on this host now. A link may
+    /// have moved since the record was written, as a snap's does at each refresh.
+    pub(crate) fn on_this_host(mut self) -> Self {
+        let has_host_paths = self.inner_data_dir == self.data_dir();
+        let is_configured_here = has_host_paths && !matches!(self.starter, Starter::Container(_));
+        for name in DIRECTORY_SETTINGS {
+            let configured = is_configured_here.then(|| self.configured_directory(name)).flatten();
+            let named = configured.or_else(|| self.linked_directories.get(name).cloned());
+            let current = named.and_then(|it| resolve_in_root(&it, |it| fs::read_link(it).ok()));
+            if let Some(current) = current {
+                self.settings.insert(name.to_owned(), current.display().to_string());
+            }
+        }
+        if has_host_paths {
+            self.inner_data_dir = self.data_dir();
+        }
+        self
+    }
+
+    /// Returns the directory that etcd's configuration file names, if this host has it or a link
+    /// to it.
+    fn configured_directory(&self, name: &str) -> Option<PathBuf> {
+        self.files.iter().find_map(|file| {
+            let document = go_yaml::parse(&read_text(file).ok()?)?;
+            let directory = PathBuf::from(document.get(name)?.as_str()?);
+            let is_known = directory.is_dir() || directory.ancestors().any(Path::is_symlink);
+            (directory.is_absolute() && is_known).then_some(directory)
+        })
     }
 
     pub(crate) fn to_text(&self) -> String {
@@ -192,6 +233,43 @@ pub(crate) mod tests {
             ("}", ""),
         ] {
             assert!(Record::parse(STORED.replace(old, new).as_bytes()).is_err(), "{new}");
+        }
+    }
+
+    #[test]
+    fn directories_follow_the_links_and_the_configuration_of_the_host() {
+        // The recorded link, the directory in etcd's configuration file, and the result.
+        let cases = [
+            (None, None, "230"),
+            (Some("current"), None, "231"),
+            (None, Some("current"), "231"),
+            (Some("current"), Some("other"), "other"),
+            (Some("dangling"), None, "232"),
+            (None, Some("dangling"), "232"),
+            (None, Some("current/lost"), "231/lost"),
+            (Some("absent"), None, "absent"),
+            (None, Some("absent"), "230"),
+        ];
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
+        for name in ["230", "231", "other"] {
+            fs::create_dir(path(name)).unwrap();
+        }
+        for (link, target) in [("current", "231"), ("dangling", "232")] {
+            std::os::unix::fs::symlink(target, path(link)).unwrap();
+        }
+
+        for (link, configured, expected) in cases {
+            let mut record = record().with_data_dir(Some(&path("230")));
+            record.starter = Starter::Unit("snap.etcd.etcd.service".to_owned());
+            record.inner_data_dir = path("230");
+            record.linked_directories.extend(link.map(|it| ("data-dir".to_owned(), path(it))));
+            record.files = vec![path("etcd.conf.yml")];
+            let text = configured.map(|it| format!("data-dir: {}", path(it).display()));
+            fs::write(path("etcd.conf.yml"), text.unwrap_or_default()).unwrap();
+
+            let read = Record::parse(record.to_text().as_bytes()).unwrap();
+            assert_eq!(read.on_this_host().data_dir(), path(expected), "{link:?} {configured:?}");
         }
     }
 

@@ -118,9 +118,11 @@ fn container_state(container: &Container, inspection: &Inspection) -> ServiceSta
 fn missing_container(Container { engine, name, compose }: &Container) -> StartObstacle {
     let program = engine.program();
     let removal = match compose {
-        Some(Compose { project, service, directory, files }) => {
+        Some(Compose { project, service, directory, files, env_files }) => {
+            let flags = [("-f", files), ("--env-file", env_files)].into_iter();
+            let flags = flags.flat_map(|(flag, paths)| paths.iter().map(move |path| (flag, path)));
             let files: Vec<_> =
-                files.iter().map(|it| format!("-f {}", quote_paths(&[it]))).collect();
+                flags.map(|(flag, path)| format!("{flag} {}", quote_paths(&[path]))).collect();
             let command = format!(
                 "{program} compose -p {} --project-directory {} {} create {}",
                 quote(project),
@@ -163,4 +165,31 @@ fn changed_volume(container: &Container, record: &Record, volume: Option<&Path>)
 
 const fn obstacle(code: &'static str, summary: String, removal: Removal) -> StartObstacle {
     StartObstacle { code, summary, removal, persistence: Persistence::Remains }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::cgroup::Engine;
+    use super::*;
+
+    #[test]
+    fn container_is_created_with_the_environment_files_of_its_project() {
+        for (label, flags) in [("", ""), ("a.env,/b", " --env-file /app/a.env --env-file /b")] {
+            let details = json!([{"Config": {"Labels": {
+                "com.docker.compose.project": "app",
+                "com.docker.compose.service": "etcd",
+                "com.docker.compose.project.working_dir": "/app",
+                "com.docker.compose.project.config_files": "c.yaml",
+                "com.docker.compose.project.environment_file": label,
+            }}}]);
+            let container =
+                Inspection::parse(&details.to_string()).unwrap().container(Engine::Docker);
+            let Removal::Command { command, .. } = missing_container(&container).removal else {
+                panic!("no command");
+            };
+            assert!(command.ends_with(&format!("-f /app/c.yaml{flags} create etcd")), "{command}");
+        }
+    }
 }

@@ -9,7 +9,7 @@ const MAX_LINKS: usize = 40;
 
 /// Follows the symbolic links in an absolute `path`, as a process does that cannot leave its root.
 /// `read_link` gets paths within that root.
-pub(super) fn resolve_in_root(
+pub(crate) fn resolve_in_root(
     path: &Path,
     read_link: impl Fn(&Path) -> Option<PathBuf>,
 ) -> Option<PathBuf> {
