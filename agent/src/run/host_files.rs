@@ -1,12 +1,11 @@
 //! Takes a snapshot when no retained snapshot contains this host's current host files. Scheduled
 //! snapshots are not enough, because the same agent usually takes all of them.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::host_files::coverage::Coverage;
-use etcdr_operations::host_files::find_problems;
+use etcdr_operations::host_files::{FileSelection, find_problems};
 use etcdr_schemas::{NoProgress, Progress};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -51,8 +50,8 @@ pub(super) async fn watch_host_files(shared: Arc<SharedState>, mut stop: watch::
 
 /// Keeps the files that cannot be read in the status, whichever agent saves the snapshots.
 async fn publish_problems(shared: &SharedState) {
-    let paths = shared.settings().config.files.iter().map(PathBuf::from).collect();
-    let found = find_problems(paths).await;
+    let files = FileSelection::of(&shared.settings());
+    let found = find_problems(files).await;
     if found != shared.upkeep.host_file_problems.borrow().0 {
         shared.upkeep.host_file_problems.send_replace((found, (shared.clock)()));
     }
@@ -76,9 +75,9 @@ async fn is_snapshot_due(shared: &SharedState, coverage: &mut Coverage) -> Resul
         return Ok(false);
     }
 
-    let paths = settings.config.files.iter().map(PathBuf::from).collect();
+    let files = FileSelection::of(&settings);
     let min_interval = delay_unit(shared).saturating_mul(MIN_SNAPSHOT_INTERVAL_UNITS);
-    Ok(coverage.claim_snapshot(&repository, &settings.config.cluster, paths, min_interval).await?)
+    Ok(coverage.claim_snapshot(&repository, &settings.config.cluster, files, min_interval).await?)
 }
 
 /// Returns the number of steps that this agent waits before a check, based on its rank.

@@ -3,7 +3,6 @@
 //! A save queries the cluster, uploads the snapshot stream, reads the data back, and writes the
 //! manifest.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::backup::ancestor::AncestorCheck;
-use crate::backup::host_files;
+use crate::backup::host_files::{self, FileSelection};
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};
@@ -79,7 +78,7 @@ pub struct SaveRequest {
     /// The compression and encryption options for the snapshot data.
     pub seal: SealOptions,
     /// The host files and directories to save along with the snapshot.
-    pub files: Vec<PathBuf>,
+    pub files: FileSelection,
     /// The key that signs the manifest, or `None` to leave the manifest unsigned.
     pub signing_key: Option<SigningKey>,
     /// A random number for the snapshot ID. See [`ordered_nonce`].
@@ -113,7 +112,7 @@ impl SaveRequest {
             max_lag: config.capture.max_lag,
             stall_timeout: config.etcd.stall_timeout.0,
             seal: settings.seal(recipients),
-            files: config.files.iter().map(PathBuf::from).collect(),
+            files: FileSelection::of(settings),
             signing_key: settings.signing_key()?,
             nonce,
             tool_version: tool_version.to_owned(),

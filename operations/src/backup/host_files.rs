@@ -3,8 +3,6 @@
 //! Host files are the certificates, keys and static pod manifests that a replacement host needs in
 //! addition to etcd's data.
 
-use std::path::PathBuf;
-
 use etcdr_repository::{Recipients, Repository};
 use etcdr_schemas::manifest::FilesArchive;
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, SnapshotId, message};
@@ -12,6 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::platform::accounts::to_archive;
 use crate::platform::agent_config;
+pub use crate::platform::collection::FileSelection;
 pub(crate) use crate::platform::collection::collect;
 use crate::platform::collection::host_name;
 pub use crate::platform::host_file::export;
@@ -29,8 +28,8 @@ pub(crate) fn unencrypted_warning() -> Notice {
 }
 
 /// Returns a warning for each host file that a snapshot would lack now.
-pub async fn find_problems(paths: Vec<PathBuf>) -> Vec<Notice> {
-    spawn_blocking(move || collect(&paths).warnings).await.unwrap_or_default()
+pub async fn find_problems(selection: FileSelection) -> Vec<Notice> {
+    spawn_blocking(move || collect(selection).warnings).await.unwrap_or_default()
 }
 
 /// Reads and stores the host files for snapshot `id`. Failures are returned as warnings, so that
@@ -39,11 +38,11 @@ pub(crate) async fn store(
     repository: &Repository,
     cluster: &ClusterName,
     id: &SnapshotId,
-    paths: &[PathBuf],
+    selection: &FileSelection,
     recipients: Option<&Recipients>,
     agent: Option<String>,
 ) -> (Option<FilesArchive>, Vec<Notice>) {
-    if paths.is_empty() {
+    if selection.paths.is_empty() {
         return (None, Vec::new());
     }
     let Some(recipients) = recipients else { return (None, vec![unencrypted_warning()]) };
@@ -55,9 +54,9 @@ pub(crate) async fn store(
         ])]
     };
 
-    let paths = paths.to_vec();
+    let selection = selection.clone();
     let task = spawn_blocking(move || {
-        let collected = collect(&paths);
+        let collected = collect(selection);
         let mut files: Vec<_> = collected.files.values().cloned().collect();
         agent_config::remove_secrets(&mut files);
         (collected, to_archive(files), agent.or_else(host_name))

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::support::text_file::read_text;
 use crate::support::yaml_edit;
 
-const CONFIG_DIR: &str = "/etc/etcdr";
+pub(super) const CONFIG_DIR: &str = "/etc/etcdr";
 pub(crate) const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
 /// The place where a recovery leaves the configuration for `agent install`. At its own path, it
 /// would make every command fail, because the secrets that it names are missing.

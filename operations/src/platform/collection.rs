@@ -1,6 +1,10 @@
 //! Reads the listed host files, and those that their manifests and units name.
 
-use std::collections::BTreeMap;
+mod discovery;
+mod own_secrets;
+mod selection;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -10,6 +14,7 @@ use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::{Message, Notice, NoticeKind, Sha256Digest, message};
 
+pub use self::selection::FileSelection;
 use super::kubeadm::find_pod;
 use super::kubeadm::named_files::{self, Naming};
 use super::layout::API_SERVER;
@@ -27,7 +32,7 @@ const MAX_VISITED_PATHS: usize = 1000;
 /// and an update removes the record of a member that has become a unit of its own.
 const OPTIONAL_FILES: [&str; 4] =
     ["super-admin.conf", "instance-config.yaml", "k3s.service", RECORD_PATH];
-/// The static pods whose flags name further files.
+/// The static pods whose files come first.
 const COMPONENTS: [&str; 3] = [API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
@@ -38,6 +43,8 @@ pub(crate) struct CollectedHostFiles {
     pub(crate) warnings: Vec<Notice>,
     /// The inode number and change time of each file, taken before it was read.
     inodes_and_ctimes: BTreeMap<PathBuf, (u64, i64, i64)>,
+    /// The paths that have a warning.
+    reported: BTreeSet<PathBuf>,
     total_bytes: u64,
     entry_count: usize,
 }
@@ -46,10 +53,9 @@ pub(crate) struct CollectedHostFiles {
 ///
 /// If they include the static pod manifest of a control-plane component, the files that it names
 /// are read too, because they have no fixed paths. If they include etcd's systemd unit, so are its
-/// drop-ins, settings and certificates.
-pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
-    let paths = paths.to_vec();
-    let read = move |_: &Path| Ok(read_all(&paths));
+/// drop-ins, settings and certificates. The files of other components get the space that remains.
+pub(crate) fn collect(selection: FileSelection) -> CollectedHostFiles {
+    let read = move |_: &Path| Ok(read_all(&selection));
     file_watch::access(Access::Read, "the host files".as_ref(), read).unwrap_or_else(|error| {
         let warning =
             NoticeKind::FilesNotSaved.with(format!("cannot save the host files: {error}"));
@@ -57,15 +63,18 @@ pub(crate) fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
     })
 }
 
-fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
+fn read_all(selection: &FileSelection) -> CollectedHostFiles {
     let mut collected = CollectedHostFiles::default();
-    for path in paths {
+    for path in &selection.paths {
         collected.add_configured_path(&path.components().collect::<PathBuf>());
     }
 
     let listed: Vec<_> = collected.files.values().cloned().collect();
     for pod in COMPONENTS.iter().filter_map(|name| find_pod(&listed, name)) {
-        named_files::visit(&pod, |path, naming| collected.add_named_file(path, naming));
+        for path in named_files::visit(&pod, |path, naming| collected.add_named_file(path, naming))
+        {
+            collected.report_unparsed(&path);
+        }
     }
 
     let host_name = host_name().unwrap_or_default();
@@ -88,6 +97,8 @@ fn read_all(paths: &[PathBuf]) -> CollectedHostFiles {
         }
     }
 
+    let units = UnitFiles::on_disk(&host_name);
+    discovery::add_further_files(&mut collected, &listed, selection, &units);
     collected.resolve_symlinked_paths();
     collected
 }
@@ -145,9 +156,26 @@ impl CollectedHostFiles {
         if is_needed {
             self.add_path_or_warn(path, metadata);
         }
+        self.content(path)
+    }
+
+    /// Returns the contents of a file that has been read.
+    fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let file = self.files.get(path).filter(|it| regular_file_content(it).is_some());
         let file = file.or_else(|| self.files.get(&path.canonicalize().ok()?))?;
         regular_file_content(file).map(<[u8]>::to_vec)
+    }
+
+    /// Records a warning, unless `path` already has one.
+    fn report(&mut self, path: &Path, text: impl Into<Message>) {
+        if self.reported.insert(path.to_owned()) {
+            self.warnings.push(NoticeKind::FilesSkipped.with(text.into()));
+        }
+    }
+
+    fn report_unparsed(&mut self, path: &Path) {
+        let name = path.display();
+        self.report(path, format!("cannot save the files that {name} names: it is not valid YAML"));
     }
 
     /// Moves files whose path leads through a saved symlink to their real path. An archive with an
@@ -172,11 +200,12 @@ impl CollectedHostFiles {
     fn add_path_or_warn(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
         self.entry_count += 1;
         if let Err(error) = metadata.and_then(|metadata| self.read_path(path, &metadata)) {
-            self.warnings.push(NoticeKind::FilesSkipped.with(message![
+            let text = message![
                 format!("cannot save host file {} (listed in ", path.display()),
                 Message::code("files"),
                 format!("): {error}")
-            ]));
+            ];
+            self.report(path, text);
         }
     }
 
@@ -262,6 +291,10 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
+
+    fn collect(paths: &[PathBuf]) -> CollectedHostFiles {
+        super::collect(FileSelection::of_paths(paths))
+    }
 
     #[test]
     fn unreadable_paths_produce_warnings_and_other_files_are_saved() {

@@ -9,6 +9,7 @@ pub(crate) mod control_plane;
 pub(crate) mod health;
 pub mod host;
 mod issuer;
+pub(super) mod kubelet;
 pub(super) mod named_files;
 mod node_role;
 pub(crate) mod obstacles;
@@ -77,7 +78,9 @@ pub(super) fn with_staged_files(host: Host, staged: &[HostFile]) -> Host {
 }
 
 pub(super) fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
-    StaticPod::from_host_file(files.iter().find(|file| file.path.ends_with(name))?)
+    let named = files.iter().filter(|file| file.path.ends_with(name));
+    // etcd's configuration file may have the name of its manifest.
+    named.map(StaticPod::from_host_file).find(|pod| pod.as_ref().is_none_or(StaticPod::is_pod))?
 }
 
 /// Returns the files and directories that a replacement of a control-plane host needs.
@@ -218,7 +221,9 @@ impl Platform for Kubeadm {
     }
 
     async fn reload(&self, paths: &[PathBuf]) -> Result<(), Error> {
-        if paths.iter().any(|path| path.ends_with("kubelet.conf")) {
+        if paths.iter().any(|path| kubelet::is_drop_in(path)) {
+            kubelet::restart_with_new_definition().await?;
+        } else if paths.iter().any(|path| path.ends_with("kubelet.conf")) {
             self.pods.restart_kubelet().await;
         }
         Ok(())
@@ -308,5 +313,24 @@ fn commands(manifests: &Path) -> ServiceCommands {
         create_certificates: Some((CREATION_ADVICE, "kubeadm init phase certs all")),
         data_dir_setting: "the hostPath of etcd's data volume",
         settings_files: vec![manifests.join(ETCD)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_repository::FileContent;
+
+    use super::*;
+
+    #[test]
+    fn configuration_with_the_name_of_a_manifest_is_not_taken_for_it() {
+        let texts =
+            [("/etc/etcd", "name: a"), ("/etc/kubernetes/manifests", "metadata: {name: b}")];
+        let files = texts.map(|(directory, text)| {
+            let (path, content) =
+                (Path::new(directory).join(ETCD), FileContent::Bytes(text.into()));
+            HostFile { path, mode: 0o600, uid: 0, gid: 0, content }
+        });
+        assert_eq!(find_pod(&files, ETCD).unwrap().name(), Some("b"));
     }
 }

@@ -5,6 +5,8 @@
 //! etcd is down, and on a machine that replaces the host.
 
 mod cgroup;
+mod compose;
+pub(super) mod definition;
 mod engine;
 mod executable;
 pub(crate) mod observation;

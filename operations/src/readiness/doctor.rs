@@ -141,8 +141,7 @@ impl ConfigChecker<'_> {
 
     /// Checks that the configured host files are readable and will be stored encrypted.
     fn check_host_files(&mut self, is_encrypted: bool) {
-        let paths: Vec<_> = self.settings.config.files.iter().map(Into::into).collect();
-        let collected = host_files::collect(&paths);
+        let collected = host_files::collect(host_files::FileSelection::of(self.settings));
         if self.task.is_none()
             && let Some(token) = server_token_file(&self.settings.config.etcd.endpoint)
             && !collected.files.contains_key(&token)
@@ -151,7 +150,7 @@ impl ConfigChecker<'_> {
             let advice = "Add the server token to `files`, or keep a copy of it elsewhere.";
             self.record_result("files", Checked::Warning, detail, Some(advice.into()));
         }
-        if paths.is_empty() {
+        if self.settings.config.files.is_empty() {
             return;
         }
 

@@ -15,7 +15,6 @@ use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ClusterName, Notice};
 use futures_util::future::LocalBoxFuture;
 
-use crate::backup::host_files;
 use crate::platform::agent_config::CONFIG_PATH;
 use crate::recovery::recover::Event;
 use crate::{Clock, Error};
@@ -171,7 +170,9 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     let host = &Box::pin(probe::read_host(request, context)).await?;
     let text = configuration::agent_configuration(request, host)?;
     let config = configuration::parse(&text)?;
-    let views = access::Views::read(&config, &host.storage_files, host.program.path.as_ref());
+    let saved = host.read_host_files(&config);
+    let views =
+        access::Views::read(&config, &saved, &host.storage_files, host.program.path.as_ref());
     let planned = files::plan_files(request, host, &text, &views)?;
     let changes = changes::Changes::find(&planned, request.is_update)?;
     let settings = &configuration::settings_for_checks(&text, request, host)?;
@@ -194,8 +195,6 @@ pub async fn run(request: &Request, context: &Context<'_>) -> Result<InstallRepo
     }
     let enables_prune = request.prunes && report.instructions.is_empty();
     report.schedule = report::describe_schedule(&config, enables_prune);
-    let saved: Vec<_> = config.files.iter().map(PathBuf::from).collect();
-    let saved: Vec<_> = host_files::collect(&saved).files.into_values().collect();
     report.instructions.extend(report::missing_files_note(request, host, &saved));
     if !request.is_confirmed {
         return Ok(report);

@@ -1,4 +1,4 @@
-//! Finds the files that the flags of etcd and kube-apiserver name.
+//! Finds the files that the flags of etcd and other Go programs name.
 
 use std::collections::BTreeMap;
 
@@ -68,6 +68,22 @@ pub(crate) fn may_name_file(name: &str) -> bool {
     suffixes.iter().any(|suffix| name.ends_with(suffix))
         && !name.contains("log")
         && !REPEATABLE_FLAGS.contains(&name)
+}
+
+/// Splits `--name=value` or `--name`. Go's flag parser also accepts a single dash.
+pub(crate) fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
+    let flag = word.strip_prefix('-')?.trim_start_matches('-');
+    Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
+}
+
+/// Returns the name and value of each flag in a command line. A flag without a value is `true`.
+/// Kubernetes reads `_` in a name as `-`.
+pub(crate) fn parse_flags(words: &[String]) -> impl Iterator<Item = (String, String)> {
+    words.iter().enumerate().filter_map(|(index, word)| {
+        let (name, value) = split_flag(word)?;
+        let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
+        Some((name.replace('_', "-"), value.or(next).unwrap_or("true").to_owned()))
+    })
 }
 
 fn files_in<'a>(name: &str, value: &'a str) -> Vec<&'a str> {

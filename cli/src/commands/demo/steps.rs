@@ -11,6 +11,7 @@ use etcdr_node::{
     Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls,
 };
 use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_operations::host_files::FileSelection;
 use etcdr_operations::restore as operation;
 use etcdr_operations::stop::StopFlag;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};
@@ -176,7 +177,7 @@ async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manif
         signing_key: None,
         nonce: u32::from_le_bytes(context::random_bytes()?),
         tool_version: context::VERSION.to_owned(),
-        files: Vec::new(),
+        files: FileSelection::default(),
         trigger: None,
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),

@@ -4,7 +4,6 @@
 //! This needs no local state, so restarting an agent does not trigger a snapshot.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use etcdr_repository::{Error as RepositoryError, Repository};
@@ -12,7 +11,7 @@ use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::collect;
+use super::{FileSelection, collect};
 use crate::Error;
 
 /// The number of recent snapshots to search. Older ones are ignored, so that a recovery finds every
@@ -54,10 +53,10 @@ impl Coverage {
         &mut self,
         repository: &Repository,
         cluster: &ClusterName,
-        paths: Vec<PathBuf>,
+        selection: FileSelection,
         min_pause: Duration,
     ) -> Result<bool, Error> {
-        let collected = spawn_blocking(move || collect(&paths)).await?;
+        let collected = spawn_blocking(move || collect(selection)).await?;
         if collected.files.is_empty() {
             return Ok(false);
         }

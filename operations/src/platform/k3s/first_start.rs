@@ -9,7 +9,7 @@ use etcdr_restore_engine::durable;
 use super::health::TOMBSTONE;
 use super::server::{NAME_FILE, Server};
 use crate::Error;
-use crate::platform::collection::collect;
+use crate::platform::collection::{FileSelection, collect};
 use crate::platform::host_file;
 use crate::platform::layout::host_file_error;
 use crate::platform::systemd::control::{remove_synced, write_synced};
@@ -18,7 +18,8 @@ use crate::support::process_settings::StartCommand;
 /// Makes the server accept whatever CAs and keys its new data has. It replaces a file that differs
 /// only if that file is older, and exits otherwise. A copy of each goes to `journal_dir`.
 pub(super) fn prepare_files(server: &Server, journal_dir: &Path) -> Result<(), Error> {
-    let collected = collect(&["tls", "cred"].map(|name| server.path(name)));
+    let collected =
+        collect(FileSelection::of_paths(&["tls", "cred"].map(|name| server.path(name))));
     let files: Vec<_> = collected.files.into_values().collect();
     let mut copies = (1..u16::MAX).map(|number| journal_dir.join(format!("credentials-{number}")));
     if let Some(copy) = copies.find(|path| !path.exists()) {

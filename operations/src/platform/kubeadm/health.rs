@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_node::ProcessFilter;
 
+use super::kubelet::is_drop_in;
 use super::obstacles::{duplicate_manifest, stopped_kubelet};
 use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
@@ -22,9 +23,10 @@ pub(super) fn examine_files(
     check_kubeadm_host(health, host, now);
     health.missing_files.retain(|path| saved.is_none_or(|saved| saved.content(path).is_none()));
 
+    let is_kubelet_stopped = health.stopped_manager.is_some();
     let is_needed = |path: &PathBuf| {
         let is_kubelet_file = path.ends_with("kubelet.conf") || path.ends_with("config.yaml");
-        path.starts_with(manifests) || is_kubelet_file
+        path.starts_with(manifests) || is_kubelet_file || is_kubelet_stopped && is_drop_in(path)
     };
     let is_named_by_flag = host.missing_files().len() > health.missing_files.len();
     health.needs_restorable_files =

@@ -1,4 +1,4 @@
-//! Follows the paths in a static pod's flags, and those in the configuration files that they name.
+//! Follows the paths in a component's flags, and those in the configuration files that they name.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -15,34 +15,74 @@ const MAX_FILES: usize = 200;
 const PATH_FIELD_ENDINGS: [&str; 8] =
     ["path", "file", "config", "certificate", "cert", "key", "authority", "bundle"];
 
-/// How a pod refers to a file.
+/// How a component refers to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Naming {
+    /// A flag, or another setting whose value is always a file.
     Flag,
     /// A field has an absolute path within the pod's volumes.
     AbsolutePath,
-    /// A field has a word, which is a relative path only if the file exists.
+    /// A value that is the path of a needed file only if that file exists.
     Word,
 }
 
-/// Calls `read` once with the host path of each file that `pod` names. It returns the contents.
-pub(crate) fn visit(pod: &StaticPod, mut read: impl FnMut(&Path, Naming) -> Option<Vec<u8>>) {
-    let mut level: Vec<_> =
-        pod.referenced_paths().map(|it| (it.to_owned(), Naming::Flag)).collect();
+/// Calls `read` once with the host path of each file that the flags of `pod` name. It returns the
+/// contents. Returns the YAML files that cannot be parsed.
+pub(crate) fn visit(
+    pod: &StaticPod,
+    read: impl FnMut(&Path, Naming) -> Option<Vec<u8>>,
+) -> Vec<PathBuf> {
+    follow(named_by_flags(pod), |path| pod.host_path(path), read)
+}
+
+/// Like [`visit`], for a container of any program, whose flags etcdr does not know.
+pub(crate) fn visit_container(
+    container: &StaticPod,
+    read: impl FnMut(&Path, Naming) -> Option<Vec<u8>>,
+) -> Vec<PathBuf> {
+    let mut paths = named_by_flags(container);
+    for path in container.mentioned_paths() {
+        let is_file = container.host_path(path).is_some_and(|it| container.mounts_file(&it));
+        paths.push((path.to_owned(), if is_file { Naming::Flag } else { Naming::Word }));
+    }
+    follow(paths, |path| container.host_path(&normalize(path)), read)
+}
+
+fn named_by_flags(pod: &StaticPod) -> Vec<(PathBuf, Naming)> {
+    pod.referenced_paths().map(|it| (it.to_owned(), Naming::Flag)).collect()
+}
+
+/// Like [`visit`], starting with the paths in `level`.
+pub(crate) fn follow(
+    mut level: Vec<(PathBuf, Naming)>,
+    to_host: impl Fn(&Path) -> Option<PathBuf>,
+    mut read: impl FnMut(&Path, Naming) -> Option<Vec<u8>>,
+) -> Vec<PathBuf> {
     let mut visited = BTreeSet::new();
+    let mut unparsed = Vec::new();
     for _ in 0..MAX_DEPTH {
         for (path, naming) in std::mem::take(&mut level) {
-            let Some(host_path) = pod.host_path(&path) else { continue };
+            let Some(host_path) = to_host(&path) else { continue };
             if visited.len() >= MAX_FILES || !visited.insert(host_path.clone()) {
                 continue;
             }
-            let text = read(&host_path, naming).and_then(|it| String::from_utf8(it).ok());
-            let text = text.filter(|text| !text.starts_with("-----BEGIN"));
-            if let Some(document) = text.as_deref().and_then(go_yaml::parse) {
-                find_paths(&document, path.parent().unwrap_or(&path), &mut level);
+            let Some(bytes) = read(&host_path, naming) else { continue };
+            if bytes.starts_with(b"-----BEGIN") {
+                continue;
+            }
+            match str::from_utf8(&bytes).ok().and_then(go_yaml::parse) {
+                Some(document) => find_paths(&document, path.parent().unwrap_or(&path), &mut level),
+                None if has_yaml_extension(&path) => unparsed.push(host_path),
+                // Flags also name files in CSV, TOML and other formats.
+                None => {}
             }
         }
     }
+    unparsed
+}
+
+pub(crate) fn has_yaml_extension(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
 }
 
 /// Adds the values that may be paths. The parser has bounded the depth of `value`.
@@ -63,7 +103,7 @@ fn find_paths(value: &Value, directory: &Path, found: &mut Vec<(PathBuf, Naming)
 }
 
 /// Resolves `..`, so that a path cannot leave a volume once it is mapped to the host.
-fn normalize(path: &Path) -> PathBuf {
+pub(crate) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {

@@ -4,10 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use super::certificates::{KUBECONFIGS, find_due};
+use super::kubelet;
 use super::pods::StaticPods;
 use super::status::{KUBELET_CONFIG, KUBELET_FLAGS};
 use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host};
 use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
+use crate::platform::systemd::units::{UnitError, UnitFiles};
 
 const MANIFESTS: [&str; 4] =
     [ETCD, API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];
@@ -20,6 +22,14 @@ pub(super) fn plan_move(
     let mut paths = Vec::from(MANIFESTS.map(|name| pods.manifests_dir.join(name)));
     paths.extend(KUBECONFIGS.map(|name| pods.kubernetes_dir().join(format!("{name}.conf"))));
     paths.extend([KUBELET_CONFIG, KUBELET_FLAGS].map(PathBuf::from));
+    let units = UnitFiles { saved: planned.saved, ..UnitFiles::on_disk(planned.name) };
+    let unreadable =
+        |error: UnitError| MoveObstacle::new(error.to_string(), "Make the file readable.");
+    for (path, _) in kubelet::own_files(&units).map_err(unreadable)? {
+        if path.is_absolute() && !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
 
     let mut changes = FileChanges::default();
     for path in paths {

@@ -21,5 +21,5 @@ pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
 pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint, service_of};
 pub(crate) use service::{Service, defining_files};
-pub(crate) use syntax::split_words;
+pub(crate) use syntax::{parse_environment_file, split_words};
 pub(crate) use unit::{Unit, missing_mount, real};

@@ -9,10 +9,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use etcdr_repository::HostFile;
 use etcdr_schemas::config::Config;
 use serde_json::Value;
-
-use crate::backup::host_files;
 
 /// The directories that many programs share. A file directly in one of them is mounted alone.
 const SHARED_DIRECTORIES: [&str; 11] = [
@@ -92,11 +91,15 @@ pub(super) struct Views {
 }
 
 impl Views {
-    /// Finds the files that `config` names. Both services also need the `storage` files.
-    pub(super) fn read(config: &Config, storage: &[PathBuf], program: &Path) -> Self {
-        let host_files: Vec<PathBuf> = config.files.iter().map(Into::into).collect();
-        let mut needed: Vec<_> = host_files::collect(&host_files).files.into_keys().collect();
-        needed.extend(host_files.into_iter().chain(storage.iter().cloned()));
+    /// Finds the files that `config` names, or has `saved`. Both services need the `storage` files.
+    pub(super) fn read(
+        config: &Config,
+        saved: &[HostFile],
+        storage: &[PathBuf],
+        program: &Path,
+    ) -> Self {
+        let mut needed: Vec<_> = saved.iter().map(|file| file.path.clone()).collect();
+        needed.extend(config.files.iter().map(PathBuf::from).chain(storage.iter().cloned()));
 
         let mut document = serde_json::to_value(config).unwrap_or_default();
         if let Some(sections) = document.as_object_mut().filter(|_| config.drills.cron.is_none()) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use etcdr_repository::{Location, PublicKey, Recipients, SigningKey};
+use etcdr_repository::{HostFile, Location, PublicKey, Recipients, SigningKey};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, key_text};
 
@@ -20,6 +20,7 @@ use super::storage::{Credentials, installed_variables, read_secret};
 use super::units::{AGENT_UNIT, Program, unit_path};
 use super::{Context, Request, Sandbox};
 use crate::Error;
+use crate::backup::host_files::{FileSelection, collect};
 use crate::platform::agent_config::CONFIG_PATH;
 use crate::platform::member::LocalMember;
 use crate::platform::observed::record::RECORD_PATH;
@@ -64,6 +65,16 @@ impl HostFacts {
     /// Returns `true` if an update lists the host files again, unless the user has chosen none.
     pub(super) fn renews_host_files(&self) -> bool {
         self.needs_token() || matches!(self.record, RecordPlan::Write(_) | RecordPlan::Remove)
+    }
+
+    /// Reads the host files that an agent with `config` would save.
+    pub(super) fn read_host_files(&self, config: &Config) -> Vec<HostFile> {
+        let settings = Settings { config: config.clone(), ..Settings::default() };
+        let mut selection = FileSelection::of(&settings);
+        if let RecordPlan::Write(record) = &self.record {
+            selection.planned_record = Some((**record).clone());
+        }
+        collect(selection).files.into_values().collect()
     }
 
     /// Returns the configuration that this host's agent runs with.

@@ -14,6 +14,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
 use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_operations::export::{self, Destination};
+use etcdr_operations::host_files::FileSelection;
 use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::prune::{self, Mode, Rules};
 use etcdr_operations::settings::Settings;
@@ -292,7 +293,7 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         signing_key: None,
         nonce: 8,
         tool_version: "test".to_owned(),
-        files: Vec::new(),
+        files: FileSelection::default(),
         trigger: None,
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),

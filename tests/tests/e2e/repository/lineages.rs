@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use etcdr_node::ConnectOptions;
 use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_operations::host_files::FileSelection;
 use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::{NoProgress, Progress};
@@ -55,7 +56,7 @@ fn save_with_clock_skew(backup: &BackupFixture, cluster: &Cluster, seconds: i64)
             signing_key: None,
             nonce: u32::try_from(seconds.unsigned_abs()).unwrap(),
             tool_version: "test".to_owned(),
-            files: Vec::new(),
+            files: FileSelection::default(),
             trigger: None,
             pace: None,
             agreement: AgreementPolicy::new(&AgreementConfig::default(), true),

@@ -16,6 +16,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_operations::capture::{
     self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest,
 };
+use etcdr_operations::host_files::FileSelection;
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
 use etcdr_schemas::config::{AgreementConfig, BackOff, CaptureConfig, DefragmentConfig};
 use etcdr_schemas::units::{Size, Span};
@@ -60,7 +61,7 @@ async fn save(
         signing_key: None,
         nonce: NEXT_NONCE.fetch_add(1, Ordering::Relaxed),
         tool_version: "test".to_owned(),
-        files: Vec::new(),
+        files: FileSelection::default(),
         trigger: None,
         pace: Some(Arc::clone(pace)),
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),

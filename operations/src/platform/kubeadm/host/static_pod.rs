@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
-use crate::support::file_flags;
+use crate::support::file_flags::{self, parse_flags, split_flag};
 use crate::support::go_yaml;
 use crate::support::process_settings::flag_of_variable;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+const MAX_CONTAINERS: usize = 16;
 /// Limits what `$(VARIABLE)` references can expand to.
 const MAX_EXPANDED_ARG_BYTES: usize = 64 << 10;
 /// The names of kubeadm's containers, which are also the names of their executables.
@@ -63,10 +64,23 @@ impl StaticPod {
 
     /// Parses a manifest in YAML or JSON. Returns `None` if the text is neither.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let source = text.trim_start_matches('\u{feff}');
-        let document: Value =
-            serde_json::from_str(source).ok().or_else(|| go_yaml::parse(source))?;
+        let document = go_yaml::parse(text)?;
         let pointer = main_container_pointer(&document);
+        Some(Self::of_container(text, document, pointer))
+    }
+
+    /// Returns a view for each container that mounts a volume, with it as the main container.
+    pub(crate) fn containers_with_mounts(&self) -> impl Iterator<Item = Self> {
+        let pointers = ["containers", "initContainers"].into_iter().flat_map(|list| {
+            let containers = array_items(&self.parsed_manifest["spec"][list]).enumerate();
+            let containers = containers.filter(|(_, it)| it["volumeMounts"][0].is_object());
+            containers.map(move |(index, _)| format!("/spec/{list}/{index}"))
+        });
+        let view = |pointer| Self::of_container(&self.text, self.parsed_manifest.clone(), pointer);
+        pointers.take(MAX_CONTAINERS).map(view)
+    }
+
+    fn of_container(text: &str, document: Value, pointer: String) -> Self {
         let container = document.pointer(&pointer).unwrap_or(&Value::Null);
 
         let variables: Vec<_> = array_items(&container["env"])
@@ -80,13 +94,13 @@ impl StaticPod {
         });
         let flags = from_environment.chain(parse_flags(&words)).collect();
 
-        Some(Self {
+        Self {
             text: text.to_owned(),
             parsed_manifest: document,
             container_json_pointer: pointer,
             command_line: words,
             flags,
-        })
+        }
     }
 
     /// Returns the text of the manifest.
@@ -105,6 +119,12 @@ impl StaticPod {
     /// Returns the arguments that the container's process is started with.
     pub(crate) fn arguments(&self) -> Vec<String> {
         self.command_line.iter().skip(1).cloned().collect()
+    }
+
+    /// Returns `false` for a document of another kind.
+    pub(crate) fn is_pod(&self) -> bool {
+        let spec = &self.parsed_manifest["spec"];
+        self.name().is_some() || !self.command_line.is_empty() || spec["containers"].is_array()
     }
 
     /// Returns the name of the pod.
@@ -152,6 +172,29 @@ impl StaticPod {
     pub(crate) fn referenced_paths(&self) -> impl Iterator<Item = &Path> {
         let others = self.flags.iter().filter(|(name, _)| file_flags::may_name_file(name));
         self.required_paths().into_iter().chain(others.map(|(_, it)| it.as_str())).map(Path::new)
+    }
+
+    /// Returns every absolute path in the container's arguments, variables and mount points, except
+    /// those of its logs.
+    pub(crate) fn mentioned_paths(&self) -> Vec<&Path> {
+        let container =
+            self.parsed_manifest.pointer(&self.container_json_pointer).unwrap_or(&Value::Null);
+        let fields =
+            |list, field| array_items(&container[list]).filter_map(move |it| it[field].as_str());
+        let is_log =
+            |text: &str| self.flags.iter().any(|(name, it)| it == text && name.contains("log"));
+
+        let words = self.command_line.iter().chain(self.flags.iter().map(|(_, value)| value));
+        let texts = words.map(String::as_str).chain(fields("env", "value"));
+        let texts = texts.chain(fields("volumeMounts", "mountPath"));
+        texts.filter(|text| text.starts_with('/') && !is_log(text)).map(Path::new).collect()
+    }
+
+    /// Returns `true` if the pod cannot start unless `host_path` is a regular file.
+    pub(crate) fn mounts_file(&self, host_path: &Path) -> bool {
+        self.volumes().map(|volume| &volume["hostPath"]).any(|volume| {
+            volume["type"] == "File" && volume["path"].as_str().map(Path::new) == Some(host_path)
+        })
     }
 
     /// Like [`Self::referenced_paths`], as paths on the host.
@@ -279,22 +322,6 @@ fn expand_variables(word: &str, variables: &[(&str, &str)]) -> String {
         );
     }
     expanded
-}
-
-/// Splits `--name=value` or `--name`. Go's flag parser also accepts a single dash.
-fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
-    let flag = word.strip_prefix('-')?.trim_start_matches('-');
-    Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
-}
-
-/// Returns the name and value of each flag in a command line. A flag without a value is `true`.
-/// Kubernetes reads `_` in a name as `-`.
-fn parse_flags(words: &[String]) -> impl Iterator<Item = (String, String)> {
-    words.iter().enumerate().filter_map(|(index, word)| {
-        let (name, value) = split_flag(word)?;
-        let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
-        Some((name.replace('_', "-"), value.or(next).unwrap_or("true").to_owned()))
-    })
 }
 
 /// Sets a flag wherever the container defines it. etcd exits if a flag is set both in its

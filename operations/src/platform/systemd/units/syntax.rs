@@ -8,7 +8,7 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 /// The variables of a process, by name.
-pub(super) type Environment = BTreeMap<String, String>;
+pub(crate) type Environment = BTreeMap<String, String>;
 
 /// The maximum length of a word after its variables have been replaced.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
@@ -45,7 +45,7 @@ pub(super) fn parse_unit_file(text: &str) -> Vec<(String, String)> {
 
 /// Returns the variables that an `EnvironmentFile=` assigns. Like systemd, this ignores invalid
 /// lines, including those that start with `export`.
-pub(super) fn parse_environment_file(text: &str) -> Environment {
+pub(crate) fn parse_environment_file(text: &str) -> Environment {
     let mut variables = Environment::new();
     let mut rest = text.chars().peekable();
 

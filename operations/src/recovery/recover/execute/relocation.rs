@@ -191,12 +191,12 @@ impl RecoveryRun<'_> {
         let fence = format!("Keep the old machine, which had {from}, powered off");
         let announced = self.announce(host, (from, to), journal.began_at).await;
 
-        let mut paths = host.profile.existing_host_files();
-        paths.extend(
+        let mut selection = host_files::FileSelection::of(self.context.settings);
+        selection.paths.extend(host.profile.existing_host_files());
+        selection.paths.extend(
             FILES_WITH_ADDRESS.into_iter().chain([agent_config::CONFIG_PATH]).map(Into::into),
         );
-        paths.extend(self.context.settings.config.files.iter().map(Into::into));
-        let mut files = host_files::collect(&paths).files;
+        let mut files = host_files::collect(selection).files;
         files.retain(|path, file| {
             !path.starts_with(&host.profile.layout.journal_dir)
                 && contains_address(&text_of(file), from)

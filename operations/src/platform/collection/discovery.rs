@@ -1,0 +1,323 @@
+//! Adds the files of every static pod, of the kubelet, and of the member's container.
+//!
+//! etcdr does not know these programs, so it takes only regular files that look like settings, and
+//! only into the space that the other host files have left.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use etcdr_repository::HostFile;
+use etcdr_schemas::{Message, message};
+
+use super::own_secrets::OwnSecrets;
+use super::{COMPONENTS, CollectedHostFiles, FileSelection, MAX_VISITED_PATHS};
+use crate::platform::agent_config::CONFIG_DIR;
+use crate::platform::kubeadm::host::StaticPod;
+use crate::platform::kubeadm::named_files::{self, Naming, has_yaml_extension};
+use crate::platform::kubeadm::{find_pod, kubelet};
+use crate::platform::layout::ETCD;
+use crate::platform::observed::definition;
+use crate::platform::observed::record::{RECORD_PATH, Record};
+use crate::platform::saved::regular_file_content;
+use crate::platform::systemd::units::UnitFiles;
+
+/// A larger file is data or a program.
+const MAX_FILE_BYTES: u64 = 256 << 10;
+/// The paths that every machine has of its own, or that last only until a reboot.
+const MACHINE_PATHS: [&str; 21] = [
+    "/dev",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/log",
+    "/var/run",
+    "/lib",
+    "/usr/lib",
+    "/usr/share",
+    "/etc/group",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/nsswitch.conf",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/shadow",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/certs/ca-certificates.crt",
+];
+/// The extensions of the files that a running program creates.
+const RUNTIME_EXTENSIONS: [&str; 5] = ["lock", "log", "pid", "sock", "socket"];
+
+struct Discovery<'a> {
+    collected: &'a mut CollectedHostFiles,
+    secrets: OwnSecrets,
+}
+
+/// Adds the files that the `listed` manifests and the member's record lead to.
+pub(super) fn add_further_files(
+    collected: &mut CollectedHostFiles,
+    listed: &[HostFile],
+    selection: &FileSelection,
+    units: &UnitFiles<'_>,
+) {
+    let mut discovery = Discovery { collected, secrets: selection.secrets.read() };
+    let mut unparsed = Vec::new();
+
+    let planned = selection.planned_record.clone().filter(|_| !listed.is_empty());
+    match planned.map_or_else(|| Record::find(listed), |record| Ok(Some(record))) {
+        Ok(Some(record)) => {
+            unparsed = definition::visit(&record, units, |path, it| discovery.add(path, it));
+        }
+        Ok(None) => {}
+        Err(error) => discovery.report_definition(RECORD_PATH, &error),
+    }
+
+    if find_pod(listed, ETCD).is_some() {
+        match kubelet::own_files(units) {
+            Ok(files) => {
+                let on_host = |path: &Path| Some(path.to_owned());
+                unparsed.extend(named_files::follow(files, on_host, |path, it| {
+                    discovery.add(path, it)
+                }));
+            }
+            Err(error) => discovery.report_definition(kubelet::KUBELET_UNIT, &error),
+        }
+    }
+
+    for file in find_manifests(listed) {
+        let Some(pod) = StaticPod::from_host_file(file) else {
+            unparsed.extend(has_yaml_extension(&file.path).then(|| file.path.clone()));
+            continue;
+        };
+        for container in pod.containers_with_mounts().filter(|it| !runs_etcdr(it)) {
+            unparsed.extend(named_files::visit_container(&container, |path, it| {
+                discovery.add(path, it)
+            }));
+        }
+    }
+
+    for path in unparsed {
+        collected.report_unparsed(&path);
+    }
+}
+
+/// Returns the files that the kubelet reads as manifests. Copies in other directories do not count.
+fn find_manifests(listed: &[HostFile]) -> impl Iterator<Item = &HostFile> {
+    let parents = listed.iter().filter_map(|file| file.path.parent());
+    let mut directories: BTreeSet<_> = parents.filter(|it| it.ends_with("manifests")).collect();
+    for name in COMPONENTS.iter().chain([&ETCD]) {
+        let first = listed.iter().find(|file| file.path.ends_with(name));
+        directories.extend(first.and_then(|file| file.path.parent()));
+    }
+
+    listed.iter().filter(move |file| {
+        regular_file_content(file).is_some()
+            && file.path.parent().is_some_and(|parent| directories.contains(parent))
+            && !file.path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."))
+    })
+}
+
+fn runs_etcdr(container: &StaticPod) -> bool {
+    let image = container.image().and_then(|image| image.rsplit('/').next());
+    image.and_then(|it| it.split([':', '@']).next()) == Some("etcdr")
+}
+
+fn is_excluded(path: &Path) -> bool {
+    let real = path.canonicalize().unwrap_or_else(|_| PathBuf::from(path));
+    !path.is_absolute()
+        || [path, &real].iter().any(|it| it.starts_with(CONFIG_DIR))
+        || MACHINE_PATHS.iter().any(|it| path.starts_with(it))
+        || RUNTIME_EXTENSIONS.iter().any(|it| path.extension() == Some(it.as_ref()))
+}
+
+impl Discovery<'_> {
+    /// Adds a file or a warning about it, and returns its contents.
+    fn add(&mut self, path: &Path, naming: Naming) -> Option<Vec<u8>> {
+        if is_excluded(path) {
+            return None;
+        }
+        if !self.collected.files.contains_key(path)
+            && let Err(error) = self.read(path, naming)
+        {
+            let text = message![
+                format!("cannot save host file {}, which a saved file names: ", path.display()),
+                format!("{error}. To save it, make it readable and list it in "),
+                Message::code("files")
+            ];
+            self.collected.report(path, text);
+        }
+        self.collected.content(path)
+    }
+
+    fn read(&mut self, path: &Path, naming: Naming) -> io::Result<()> {
+        let is_certain = match naming {
+            Naming::Flag => true,
+            // A directory that the agent cannot see looks like a missing file.
+            Naming::AbsolutePath => path.extension().is_some(),
+            Naming::Word => false,
+        };
+        let metadata = match fs::metadata(path) {
+            Err(error) if is_certain || error.kind() == io::ErrorKind::PermissionDenied => {
+                return Err(error);
+            }
+            Ok(metadata) if metadata.is_file() => metadata,
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        if metadata.len() > MAX_FILE_BYTES {
+            let error = io::Error::other(format!("it is larger than {} KiB", MAX_FILE_BYTES >> 10));
+            return if is_certain { Err(error) } else { Ok(()) };
+        }
+        if self.collected.files.len() >= MAX_VISITED_PATHS {
+            return Err(io::Error::other(format!("there are more than {MAX_VISITED_PATHS} files")));
+        }
+
+        self.collected.read_path(path, &metadata)?;
+        let content = self.collected.content(path).unwrap_or_default();
+        if self.secrets.are_in(path, &content) {
+            self.collected.files.remove(path);
+            self.collected.inodes_and_ctimes.remove(path);
+            self.collected.total_bytes -= content.len() as u64;
+            return Err(io::Error::other("it has a private key or the credentials of etcdr"));
+        }
+        Ok(())
+    }
+
+    fn report_definition(&mut self, name: &str, error: &dyn std::error::Error) {
+        let text = format!("cannot save the files that {name} names: {error}");
+        self.collected.report(name.as_ref(), text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::super::collect;
+    use super::*;
+    use crate::setup::settings::Settings;
+
+    /// Collects `manifests/NAME`. Returns the other saved files, then the reported ones with `!`.
+    fn collect_with(root: &Path, name: &str, manifest: &str, mut settings: Settings) -> String {
+        let directory = root.join("manifests");
+        drop(fs::remove_dir_all(&directory));
+        fs::create_dir(&directory).unwrap();
+        fs::write(directory.join(name), manifest).unwrap();
+        settings.config.files.push(directory.display().to_string());
+
+        let collected = collect(FileSelection::of(&settings));
+        let saved = collected.files.keys().filter(|path| !path.starts_with(&directory));
+        let relative = |path: &Path| path.strip_prefix(root).unwrap().display().to_string();
+        let reported = collected.reported.iter().map(|path| relative(path) + "!");
+        assert_eq!(collected.reported.len(), collected.warnings.len());
+        saved.map(|path| relative(path)).chain(reported).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns a manifest in which `/in` is `root`, and whose second container has the `fields`.
+    fn pod(root: &Path, fields: &str) -> String {
+        let root = root.display();
+        format!(
+            "spec:
+              containers: [{{}}, {{volumeMounts: [{{name: a, mountPath: /in}}], {fields}}}]
+              volumes:
+              - {{name: a, hostPath: {{path: {root}}}}}
+              - {{name: b, hostPath: {{path: {root}/key}}}}
+              - {{name: c, hostPath: {{path: {root}/lost, type: File}}}}\n---\n"
+        )
+    }
+
+    #[test]
+    fn files_of_any_static_pod_are_saved_or_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let large = "x".repeat(300 << 10);
+        for (name, text) in [
+            ("config", "{keyFile: key, socketPath: /in/kms.sock, dataPath: /in/data}\n---\n"),
+            ("key", "x"),
+            ("broken.yaml", "["),
+            ("other.toml", "[a]\nb = ["),
+            ("large", &large),
+        ] {
+            fs::write(root.join(name), text).unwrap();
+        }
+
+        let cases = [
+            ("args: [--config=/in/config]", "config key"),
+            ("args: [-config-file-path, /in/key]", "key"),
+            ("args: [serve, /in/key, /in/absent, /in/large, /in]", "key"),
+            ("env: [{name: CREDENTIALS, value: /in/key}]", "key"),
+            ("volumeMounts: [{name: b, mountPath: /b}, {name: c, mountPath: /c}]", "key lost!"),
+            ("args: [--config=/in/lost, --key=/in/large]", "large! lost!"),
+            (
+                "args: [--config=/in/broken.yaml, --file=/in/other.toml]",
+                "broken.yaml other.toml broken.yaml!",
+            ),
+            ("args: [--log-file, /in/key, --pid-file=/in/a.pid, --config=/in/../in2/key]", ""),
+            ("args: [--config=/in/key], image: 'ghcr.io/etcdr/etcdr:1'", ""),
+            ("args: [", "manifests/kms.yaml!"),
+        ];
+        for (fields, expected) in cases {
+            let found = collect_with(root, "kms.yaml", &pod(root, fields), Settings::default());
+            assert_eq!(found, expected, "{fields}");
+        }
+
+        let manifest = pod(root, "args: [--config=/in/key]");
+        for (name, expected) in [(ETCD, "key"), ("kms.json", "key"), (".kms.yaml", "")] {
+            assert_eq!(collect_with(root, name, &manifest, Settings::default()), expected);
+        }
+        let unmounted = format!("spec: {{containers: [args: [--config={}/key]]}}", root.display());
+        assert_eq!(collect_with(root, "kms.yaml", &unmounted, Settings::default()), "");
+    }
+
+    #[test]
+    fn own_secrets_are_saved_only_if_they_are_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let path = |name: &str| root.join(name).display().to_string();
+        let store = format!("AWS_SECRET_ACCESS_KEY=from-a-file\nAWS_TOKEN_FILE={}", path("token"));
+        let signing = etcdr_repository::sign::generate().unwrap();
+        let cases = [
+            ("store.env", store.as_str(), false),
+            ("link", "", false),
+            ("token", "x", false),
+            ("copy", "PASSWORD=from-a-file", false),
+            ("variable", "secret: from-a-variable", false),
+            ("identity", "AGE-SECRET-KEY-1QQ", false),
+            ("signing.key", &signing.secret_file, false),
+            ("signing.pub", &signing.public_file, true),
+            ("kms.env", "AWS_SECRET_ACCESS_KEY=of-the-plug-in", true),
+        ];
+        cases.iter().for_each(|(name, text, _)| fs::write(path(name), text).unwrap());
+        fs::remove_file(path("link")).and_then(|()| symlink("token", path("link"))).unwrap();
+        let mut settings = Settings::default();
+        settings.config.repository.credentials_file = Some(path("store.env"));
+        settings.variables.insert("AZURE_CLIENT_SECRET".into(), "from-a-variable".into());
+
+        for (name, _, is_saved) in cases {
+            let manifest = pod(root, &format!("args: [--config=/in/{name}]"));
+            let expected = if is_saved { name.to_owned() } else { format!("{name}!") };
+            assert_eq!(collect_with(root, "a.yaml", &manifest, settings.clone()), expected);
+
+            let mut listing = settings.clone();
+            listing.config.files.push(path(name));
+            assert_eq!(collect_with(root, "a.yaml", &manifest, listing), name);
+        }
+    }
+
+    #[test]
+    fn discovered_file_displaces_none_of_the_api_server() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        fs::write(root.join("first"), vec![0; 200 << 10]).unwrap();
+        fs::write(root.join("needed"), vec![0; (4 << 20) - (100 << 10)]).unwrap();
+        let api_server = root.join(COMPONENTS[0]);
+        fs::write(&api_server, format!("['--config={}/needed']", root.display())).unwrap();
+        let mut settings = Settings::default();
+        settings.config.files.push(api_server.display().to_string());
+
+        let found = collect_with(root, "a.yaml", &pod(root, "args: [/in/first]"), settings);
+        assert_eq!(found, "kube-apiserver.yaml needed first!");
+    }
+}
