@@ -232,10 +232,7 @@ impl ConfigChecker<'_> {
             Anchor::Signature => "as listed in the signed etcdr.json",
             Anchor::Pin => "as listed in etcdr.json and recorded on this host",
             Anchor::FirstUse => "as listed in etcdr.json, which this host has not used before",
-            Anchor::Nothing => {
-                "as listed in etcdr.json; without repository.recipients or agent.state_dir, anyone \
-                 with write access to the repository can change the list undetected"
-            }
+            Anchor::Nothing => "as listed in etcdr.json, which an agent records on first use",
         };
         let recipient_list = recipients.texts().join(", ");
         self.record_passed(NAME, format!("snapshots are encrypted to {recipient_list}, {origin}"));

@@ -138,6 +138,7 @@ fn etcd_settings(
     files: &UnitFiles<'_>,
 ) -> Result<ProcessSettings, UnitError> {
     let text = files.read(&commands.path(GENERATED_CONFIG))?.unwrap_or_default();
+    // k3s writes this file anew at each start, so a corrupt one must not prevent a recovery.
     let document: Map<String, Value> = go_yaml::parse_as(&text).unwrap_or_default();
     let generated = ProcessSettings::from_document(document);
     let addresses = generated.client_urls().into_iter().filter_map(|url| first_address(&url));

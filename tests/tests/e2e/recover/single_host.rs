@@ -456,3 +456,30 @@ fn recovery_of_an_etcd_with_a_login_ends_with_any_password() {
         }
     });
 }
+
+#[test]
+fn corrupt_signed_snapshot_is_not_replaced_by_an_unsigned_one() {
+    run_isolated(|| {
+        let mut host = Host::new();
+        host.put("unsigned");
+        let unsigned = host.save();
+        wait_for_next_second();
+        host.put("signed");
+        let sign = ["snapshot", "save", "--signing-key", "keys/signing.key"];
+        let signed = run_to_exit(&mut host.etcdr(&sign), &[]).assert_ok().stdout_text();
+
+        let is_data = |key: &String| key.contains("/images/") && key.contains(signed.trim());
+        let image = host.backup.object_keys().into_iter().find(is_data).unwrap();
+        let mut bytes = fs::read(host.backup.object_path(&image)).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(host.backup.object_path(&image), bytes).unwrap();
+        host.power_off();
+        remove_tree(host.backup.path("etcd")).unwrap();
+        host.power_on();
+
+        let refused = host.report(&["--restore", "--yes"], 21);
+        assert!(refused["instructions"].to_string().contains(&unsigned), "{refused}");
+        host.run(&["--to", &unsigned, "--restore", "--yes", "--warnings-ok"]).assert_ok();
+        assert_eq!(host.value(), "unsigned");
+    });
+}

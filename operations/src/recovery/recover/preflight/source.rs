@@ -354,7 +354,12 @@ async fn verify_source(
         file: &create_file,
         progress: &resolver.progress,
     };
-    let resolution = resolver.look_up(&reference, options).await.record_in(skipped);
+    let lookup = resolver.look_up(&reference, options).await;
+    // The diagnosis has checked only the first choice, and not the backup before a corrupt one.
+    if lookup.unverified().is_some() && facts.backups.unverified.is_none() {
+        skipped.push(SkippedData::untrusted(source.name()));
+    }
+    let resolution = lookup.record_in(skipped);
     context.report_warnings(&resolution.notices);
     let built = resolution.result?;
     let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
