@@ -34,7 +34,7 @@ COMPOSE_FILE = """services:
     pull_policy: never
     cap_drop: [MKNOD]
     command: [/usr/bin/etcd, --data-dir=/etcd/data]
-    env_file: [config/etcd.env]
+    env_file: [config/etcd.env, {path: config/withheld.env, required: false}]
     ports: ["2379:2379"]
     volumes: [data:/etcd]
 volumes:
@@ -72,6 +72,7 @@ def container_of_docker_with_a_login():
     run(
         "e1",
         f"""mkdir -p /root/app/config; cd /root/app; echo '{COMPOSE_FILE}' > compose.yaml
+        echo KEY=AGE-SECRET-KEY-1 > config/withheld.env
         echo '{ENV_FILE}' > config/etcd.env; docker compose up --detach""",
     )
     acknowledged.clear()
@@ -81,7 +82,10 @@ def container_of_docker_with_a_login():
     (SHARED / "etcdctl-flags").write_text(f"--user root:{PASSWORD}")
     secrets.append(PASSWORD)
 
-    printed = run("e1", f"{INSTALL} {LOGIN}").stdout.splitlines()
+    installed = run("e1", f"{INSTALL} {LOGIN} --warnings-ok")
+    check("withheld.env" in installed.stderr, "a file with a private key is saved")
+    run("e1", "echo > /root/app/config/withheld.env")
+    printed = installed.stdout.splitlines()
     [recover] = [line.strip() for line in printed if line.strip().startswith("etcdr recover ")]
     check(LOGIN in recover, f"the printed command has no login: {recover}")
     recover = recover.replace(" keys/", " /shared/keys/")

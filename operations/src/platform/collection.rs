@@ -167,15 +167,16 @@ impl CollectedHostFiles {
     }
 
     /// Records a warning, unless `path` already has one.
-    fn report(&mut self, path: &Path, text: impl Into<Message>) {
+    fn report(&mut self, path: &Path, kind: NoticeKind, text: impl Into<Message>) {
         if self.reported.insert(path.to_owned()) {
-            self.warnings.push(NoticeKind::FilesSkipped.with(text.into()));
+            self.warnings.push(kind.with(text.into()));
         }
     }
 
     fn report_unparsed(&mut self, path: &Path) {
         let name = path.display();
-        self.report(path, format!("cannot save the files that {name} names: it is not valid YAML"));
+        let text = format!("cannot save the files that {name} names: it is not valid YAML");
+        self.report(path, NoticeKind::FilesNamedSkipped, text);
     }
 
     /// Moves files whose path leads through a saved symlink to their real path. An archive with an
@@ -205,7 +206,7 @@ impl CollectedHostFiles {
                 Message::code("files"),
                 format!("): {error}")
             ];
-            self.report(path, text);
+            self.report(path, NoticeKind::FilesSkipped, text);
         }
     }
 

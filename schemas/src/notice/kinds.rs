@@ -148,6 +148,8 @@ notice_kinds! {
     FallbackEarlierRevision = "fallback.earlier_revision", Warning;
     /// An earlier snapshot is restored because the requested one is corrupt.
     FallbackEarlierSnapshot = "fallback.earlier_snapshot", Warning;
+    /// A file that another host file names could not be saved, or its references not be followed.
+    FilesNamedSkipped = "files.named_skipped", Warning;
     /// Host files could not be stored.
     FilesNotSaved = "files.not_saved", Warning;
     /// A host file could not be read.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use etcdr_repository::HostFile;
-use etcdr_schemas::{Message, message};
+use etcdr_schemas::{Message, NoticeKind, message};
 
 use super::own_secrets::OwnSecrets;
 use super::{COMPONENTS, CollectedHostFiles, FileSelection, MAX_VISITED_PATHS};
@@ -147,7 +147,7 @@ impl Discovery<'_> {
                 format!("{error}. To save it, make it readable and list it in "),
                 Message::code("files")
             ];
-            self.collected.report(path, text);
+            self.collected.report(path, NoticeKind::FilesNamedSkipped, text);
         }
         self.collected.content(path)
     }
@@ -187,7 +187,7 @@ impl Discovery<'_> {
 
     fn report_definition(&mut self, name: &str, error: &dyn std::error::Error) {
         let text = format!("cannot save the files that {name} names: {error}");
-        self.collected.report(name.as_ref(), text);
+        self.collected.report(name.as_ref(), NoticeKind::FilesNamedSkipped, text);
     }
 }
 

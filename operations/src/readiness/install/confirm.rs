@@ -67,6 +67,7 @@ async fn save_snapshot(
     let (manifests, notices) = wait.run_attempt("the first snapshot", context.agent.save()).await?;
 
     let mut warnings = notices.iter().filter(|notice| notice.is_warning());
+    // A file that was only discovered may be one that nobody can provide.
     if let Some(skipped) = warnings.clone().find(|it| it.is(NoticeKind::FilesSkipped)) {
         return Err(skipped.text.clone());
     }
