@@ -161,8 +161,11 @@ pub async fn assess_recipients(
         },
     };
 
-    let may_be_downgraded =
-        configured.is_none() && listed.recipients.is_empty() && !matches!(kept, PinState::Pin(_));
+    // An invalid signature is refused, because the last snapshot may be forged as well.
+    let may_be_downgraded = configured.is_none()
+        && listed.recipients.is_empty()
+        && !matches!(kept, PinState::Pin(_))
+        && !matches!(signature, InfoSignature::Bad { .. });
     if may_be_downgraded {
         let earlier = Box::pin(downgrade::find_earlier_encryption(settings, repository, now));
         kept = earlier.await?.map_or(kept, PinState::Pin);
