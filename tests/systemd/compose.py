@@ -36,9 +36,21 @@ def prepare_host():
     podman.load_etcdr_image("e1")
 
 
-def follow_the_guide(data, owner):
+def add_login(page, sidecar, config):
+    """Returns the service and the configuration with the guide's settings for a login."""
+    settings = ["user: root", "password_file: /etc/etcdr/password"]
+    check(all(f"`{it}`" in page for it in settings), "the guide has other settings")
+    (SHARED / "password").write_text("secret\n")
+    mount = "    volumes:\n      - /shared/password:/etc/etcdr/password:ro\n"
+    config = config.replace("etcd: {", f"etcd: {{{', '.join(settings)}, ")
+    return sidecar.replace("    volumes:\n", mount), config
+
+
+def follow_the_guide(data, owner, has_login):
     page = (PROJECT / "docs/how-to/back-up-compose.md").read_text()
     sidecar, config = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    if has_login:
+        sidecar, config = add_login(page, sidecar, config)
     start, show, restore = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     check(f"| `{data}` | `{owner}` |" in page, "the guide has other values")
     (SHARED / "compose.yaml").write_text(APP.format(owner=owner, data=data, sidecar=sidecar))
@@ -46,6 +58,10 @@ def follow_the_guide(data, owner):
     run("e1", "mkdir /root/app; cd /root/app; cp /shared/compose.yaml .")
     run("e1", f"{IN_APP}; cp /shared/sidecar.yaml etcdr.yaml\n{start}")
     retry("e1", f"{IN_APP}\n{show.strip()} | grep -- -r0")
+    if has_login:
+        run("e1", "etcdctl user add root:secret; etcdctl auth enable")
+        (SHARED / "etcdctl-flags").write_text("--user root:secret")
+        run("e1", f"{IN_APP}; docker compose exec etcdr etcdr snapshot save")
 
     get_archived = "etcdr snapshot get now /key --repository file:///root/app/backups"
     get_archived += " --identity /root/app/keys/identity.txt"
@@ -54,6 +70,8 @@ def follow_the_guide(data, owner):
         retry("e1", f"{get_archived} | grep {value}")
         printed = run("e1", f"{IN_APP}; {disaster}; DATA={data} OWNER={owner}\n{restore}").stdout
         retry("e1", f"etcdctl get /key | grep {value}")
+        is_open = run("e1", "command etcdctl get /key", None).returncode == 0
+        check(is_open != has_login, "the restore has changed the login")
         receipt = re.search(r"/etcd(/\S*receipt\.txt)", printed)[1]
         volume = "/var/lib/containers/storage/volumes/app_data/_data"
         run("e1", f"test -s {volume}{receipt}")
@@ -62,8 +80,8 @@ def follow_the_guide(data, owner):
 
 def container_sidecar_guide():
     prepare_host()
-    follow_the_guide("/etcd", "0:0")
-    follow_the_guide("/etcd/data", "1001:1001")
+    follow_the_guide("/etcd", "0:0", has_login=False)
+    follow_the_guide("/etcd/data", "1001:1001", has_login=True)
 
 
 def container_examples():

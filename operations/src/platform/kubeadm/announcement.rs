@@ -222,15 +222,17 @@ impl Announcement<'_> {
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
         let mut wait = PollTimer::start(self.moved.on_event);
         loop {
-            let lease = self.get(&path).await.unwrap_or_default();
+            let response = self.get(&path).await;
+            let error = response.as_ref().err().map(|it| format!(" ({it})")).unwrap_or_default();
+            let lease = response.unwrap_or_default();
             let renewed_at = lease["spec"]["renewTime"].as_str().map(str::parse::<DateTime<Utc>>);
             if matches!(renewed_at, Some(Ok(time)) if time > self.moved.since) {
                 return self.checklist.done.push(format!("saw the Node {node} renew its lease"));
             }
             if !wait.sleep_before_retry(LEASE_TIMEOUT, "the kubelet to renew its lease").await {
                 return self.checklist.tasks.push(format!(
-                    "The Node {node} has not renewed its lease. If that remains so once the \
-                     endpoint leads here, run: journalctl -u kubelet -n 50 --no-pager"
+                    "The Node {node} has not renewed its lease{error}. If that remains so once \
+                     the endpoint leads here, run: journalctl -u kubelet -n 50 --no-pager"
                 ));
             }
         }

@@ -97,6 +97,8 @@ pub enum Obstacle {
     AnotherLearner(MemberId),
     /// etcd rejected the membership change. Contains the error message.
     Refused(String),
+    /// The user may not change the membership. Contains the error message.
+    Unauthorized(String),
 }
 
 impl Obstacle {
@@ -107,7 +109,8 @@ impl Obstacle {
             Self::NoCluster(_)
             | Self::TooFew { .. }
             | Self::AnotherLearner(_)
-            | Self::Refused(_) => true,
+            | Self::Refused(_)
+            | Self::Unauthorized(_) => true,
             Self::OtherCluster(_)
             | Self::Alone
             | Self::Alive(_)
@@ -141,7 +144,7 @@ impl fmt::Display for Obstacle {
             }
             Self::UrlsTaken(id) => write!(f, "member {id} already uses this host's peer URLs"),
             Self::AnotherLearner(id) => write!(f, "learner {id} must be promoted or removed first"),
-            Self::Refused(reason) => {
+            Self::Refused(reason) | Self::Unauthorized(reason) => {
                 write!(f, "etcd rejected the membership change for now: {reason}")
             }
         }
@@ -326,7 +329,11 @@ impl OtherMembers {
             Step::Add => membership.add_learner(own.peer_urls.clone()).await.map(drop),
             Step::Start { .. } => Ok(()),
         };
-        result.map_err(|error| Obstacle::Refused(error.to_string()))
+        match result {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_auth_error() => Err(Obstacle::Unauthorized(error.to_string())),
+            Err(error) => Err(Obstacle::Refused(error.to_string())),
+        }
     }
 
     /// Returns the ID of the member that has the name and the peer URLs of `own`. This identifies

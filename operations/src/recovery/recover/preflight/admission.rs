@@ -140,6 +140,10 @@ pub(crate) async fn wait_out_obstacle(
     obstacle: &Obstacle,
 ) -> Result<(), Error> {
     let (timeout, waiting_for) = match obstacle {
+        // Unlike a supervisor, a recovery does not read its login again.
+        Obstacle::Unauthorized(reason) => {
+            return Err(RecoverError::LoginRejected(reason.clone()).into());
+        }
         Obstacle::AnotherLearner(id) => (
             LEARNER_CATCH_UP_TIMEOUT,
             format!("member {id} to finish joining; etcd admits only one learner at a time"),
