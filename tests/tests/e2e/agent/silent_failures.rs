@@ -143,6 +143,19 @@ fn damaged_audit_is_a_warning_until_its_advice_is_followed() {
 #[test]
 #[ignore = "extended: slow"]
 fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its_own() {
+    let backup = archive_across_a_mount(&["env", "XDG_STATE_HOME=/dev/null"]);
+    backup.run(&["audit", "--warnings-ok"]).assert_ok();
+}
+
+/// Local state makes both count as the recorded repository, which lacks the changes in between.
+#[test]
+#[ignore = "extended: slow"]
+fn agent_with_local_state_resumes_in_a_repository_that_is_mounted_over_its_own() {
+    archive_across_a_mount(&[]);
+}
+
+/// Mounts a repository over that of a running agent, and checks that the next change is restorable.
+fn archive_across_a_mount(agent_wrapper: &[&str]) -> BackupFixture {
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     cluster.put("/a", "on the share");
@@ -154,7 +167,7 @@ fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its
     let mut init = backup.command(&["init", "--recipient", &backup.recipient()]);
     run_to_exit(init.env("HOME", backup.path("other-host")), &[]).assert_ok();
     agents[0] = archiving_agent(&backup, "second", cluster.endpoint());
-    agents[0].start(&backup);
+    agents[0].start_wrapped(&backup, agent_wrapper);
     for value in ["in the base snapshot", "in a segment"] {
         cluster.put("/a", value);
         wait_for_archive(&cluster, &agents);
@@ -177,9 +190,9 @@ fn agent_does_not_continue_its_timeline_in_a_repository_that_is_mounted_over_its
     cluster.put("/a", "after the mount");
     agents[0].process().signal("CONT");
     wait_for_archive(&cluster, &agents);
-    backup.run(&["audit", "--warnings-ok"]).assert_ok();
     let value = backup.run(&["snapshot", "get", "now", "/a", "--warnings-ok"]).assert_ok();
     assert!(value.stdout_text().contains("after the mount"), "{value:?}");
+    backup
 }
 
 /// An agent whose own archiver has failed depends on this answer for its heartbeat.

@@ -215,6 +215,7 @@ fn start_agent(backup: &BackupFixture, cluster: &Cluster, member: usize, interva
     let mut agent = archiving_agent(backup, &format!("a{member}"), &cluster.endpoints[member]);
     agent.config["agent"]["takeover"] = TAKEOVER_PERIOD.into();
     agent.config["stream"]["interval"] = interval.into();
+    agent.config["stream"]["spool"] = "0".into();
     agent.write_config();
     agent.start(backup);
     wait_until("the agent archives", || durable_revision(&agent).is_some(), || agent.log());

@@ -530,7 +530,8 @@ fn unsigned_segments_are_rejected_with_public_key() {
     std::fs::create_dir_all(key.parent().unwrap()).unwrap();
     std::fs::write(key, deletion_log.to_string()).unwrap();
     let verify = || backup.run(&["verify", "--stream", "--level", "manifest"]);
-    verify().assert_ok();
+    let all_expired = verify().assert_code(3);
+    assert_eq!(all_expired.stderr, "");
 
     backup.set_env("ETCDR_PUBLIC_KEY", &backup.path("keys/signing.pub"));
     let verify = || backup.run(&["verify", "--stream", "--level", "manifest"]);

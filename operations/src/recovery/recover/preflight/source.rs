@@ -336,15 +336,14 @@ async fn verify_source(
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     let resolver = context.resolver(context.settings);
-    let new_file = context.new_file;
+    let create_file = context.new_file;
     let spare_dir = facts.spare_dir.as_deref();
-    let new_file = move || new_file(spare_dir);
+    let new_file = move || create_file(spare_dir);
 
     let replayed = replay_wal(context, facts, source).await?;
     let reference = to_reference(source, replayed.as_ref());
 
     let data_dir = data_dir.filter(|dir| has_ample_room(context, facts, Some(dir)));
-    let create_file = context.new_file;
     let create_file = move || match data_dir {
         Some(dir) => create_file(Some(dir)),
         None => create_file(spare_dir).map(resolve::encrypted),
