@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, SubsecRound as _, TimeDelta, Utc};
-use etcdr_operations::capture::Gate;
+use etcdr_operations::save::Gate;
 use etcdr_repository::{Claim, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;

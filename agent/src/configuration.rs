@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use etcdr_schemas::config::{Config, Problem};
 
 use crate::schedule;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 
 /// Validates `config` without contacting etcd or the storage backend. `variables` holds the
 /// environment variables for the storage backend.

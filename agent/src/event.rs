@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
-use etcdr_operations::capture::{LineageRemarks, Stages};
-use etcdr_operations::drill_reports::StoredDrills;
-use etcdr_operations::key_pairs::KeyFault;
+use etcdr_operations::reports::drills::StoredDrills;
+use etcdr_operations::save::{LineageRemarks, Stages};
+use etcdr_operations::setup::key_pairs::KeyFault;
 use etcdr_repository::{
     Candidate, Clusters, DeletedSnapshot, ImageBytes, SnapshotStates, StoreWait,
 };

@@ -38,7 +38,7 @@
 //! - **An invalid configuration has no effect.** The previous configuration stays in use.
 //!
 //! To learn the code, follow one scheduled run through `run::capturing`, `claims` and
-//! [`etcdr_operations::capture`].
+//! [`etcdr_operations::save`].
 //!
 //! All agents of a cluster identify a run by its scheduled time, even if their clocks differ:
 //!
@@ -73,7 +73,7 @@ pub mod status;
 pub mod supervisor;
 
 pub use error::Error;
-pub use etcdr_operations::schedule;
+pub use etcdr_operations::support::schedule;
 pub use run::DrillProgram;
 pub use serve::{AgentEnvironment, Notice, serve};
 pub use supervisor::{DesiredState, Supervisor};

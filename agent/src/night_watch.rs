@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::clusters::{self, Sizes, Survey};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::status::{self, Sizes, Survey};
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{ClusterStatus, DrillVerdict, ProblemKind};
@@ -56,7 +56,7 @@ pub async fn serve(
     environment: AgentEnvironment,
     stop: &StopFlag,
 ) -> Result<(), Error> {
-    for repository_settings in clusters::repositories(&settings) {
+    for repository_settings in status::repositories(&settings) {
         if repository_settings.config.repository.has_files() {
             repository_settings.open_reports().await?;
         }
@@ -109,8 +109,8 @@ impl BackupMonitor {
         Arc::new(move || {
             let latest = receiver.borrow().clone()?;
             let LatestRepositoryScan { settings, surveys } = &*latest;
-            let report = clusters::report(surveys, &settings.config, clock());
-            Some(clusters::add_upkeep(report, surveys, &settings.config))
+            let report = status::report(surveys, &settings.config, clock());
+            Some(status::add_upkeep(report, surveys, &settings.config))
         })
     }
 
@@ -127,9 +127,9 @@ impl BackupMonitor {
     async fn run_repository_scan_loop(&self, mut settings: Settings, stop: &StopFlag) {
         let mut hangups = stop.hangups();
         loop {
-            let repositories = clusters::repositories(&settings);
+            let repositories = status::repositories(&settings);
             let surveys =
-                clusters::survey_with_sizes(&repositories, false, Sizes::Hourly, self.now()).await;
+                status::survey_with_sizes(&repositories, false, Sizes::Hourly, self.now()).await;
             for Survey { repository, .. } in &surveys {
                 if let Some(error) = &repository.error {
                     tracing::warn!(

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use etcdr_operations::Clock;
 use etcdr_operations::archive::{ArchiveProgress, SeenRevisions};
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::pause::{SharedPause, find_pause};

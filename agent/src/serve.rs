@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{Clock, Error as OperationError};
 use etcdr_schemas::report::Named as _;
 use etcdr_schemas::{Diagnose, SnapshotId};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::drill_reports::StoredDrills;
+use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{

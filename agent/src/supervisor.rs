@@ -19,10 +19,10 @@ use std::{fs, io};
 
 use etcdr_node::{DataDirHolder, DetachedMember, DetachedMemberSpec, EtcdBinary, MemberStarter};
 use etcdr_operations::Clock;
-use etcdr_operations::member::{
+use etcdr_operations::node::{
     Condition, EtcdSettings, Examination, MemberRecord, NodeFolder, Order, StartMode,
 };
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::{OnDataLoss, OnSupervisorDeath, Validation};
 use etcdr_schemas::diagnose::wrap_in_io_error;
@@ -627,7 +627,7 @@ impl Progress for DataCheckCancellation {
 
     fn go_on(&self) -> io::Result<()> {
         if self.0.load(Ordering::Relaxed) {
-            Err(wrap_in_io_error(etcdr_operations::stop::Interrupted))
+            Err(wrap_in_io_error(etcdr_operations::support::stop::Interrupted))
         } else {
             Ok(())
         }

@@ -38,7 +38,7 @@ mod version;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, Parser, Subcommand};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
 
 use crate::exit::CliError;

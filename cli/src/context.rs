@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::alias;
-use etcdr_operations::write_condition::ProbeWriter;
+use etcdr_operations::setup::alias;
+use etcdr_operations::setup::write_condition::ProbeWriter;
 use etcdr_repository::{Identities, Location, Repository};
 use etcdr_schemas::repository::RepositoryInfo;
 

@@ -7,7 +7,7 @@ use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum as _;
-use etcdr_operations::stop::Interrupted;
+use etcdr_operations::support::stop::Interrupted;
 use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etcdr_operations::files::{ClusterFiles, Error, Fetcher, FileRepository, MAX_FILES};
+use etcdr_operations::lookup::files::{ClusterFiles, Error, Fetcher, FileRepository, MAX_FILES};
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{ClusterName, HasNotices as _, Progress};
 

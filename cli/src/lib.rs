@@ -42,7 +42,7 @@ use std::process;
 use std::time::Duration;
 
 use clap::FromArgMatches as _;
-use etcdr_operations::stop::{Interrupted, StopFlag};
+use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_schemas::{ExitCode, escape};
 use tracing::field::Field;
 use tracing_subscriber::field::MakeExt as _;

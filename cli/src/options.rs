@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use etcdr_node::ConnectOptions;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::units::{Span, UnitError};
 

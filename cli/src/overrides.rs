@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_operations::settings::CommandLineOptions;
+use etcdr_operations::setup::settings::CommandLineOptions;
 use etcdr_schemas::config::SettingOverride;
 use serde::Serialize;
 use serde_json::Value;

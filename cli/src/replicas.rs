@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use etcdr_operations::replicas::{self, SecondarySnapshots};
+use etcdr_operations::lookup::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
     ClusterName, ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message,

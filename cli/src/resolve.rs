@@ -4,11 +4,11 @@ use std::path::Path;
 
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
-use etcdr_operations::resolve::{
+use etcdr_operations::lookup::{
     self, BuildOptions, BuildToRead, DATABASE, Locate, Lookup, Reference, Resolution, Resolver,
     Scope, Selection, Source,
 };
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::History;
 use etcdr_schemas::{ExitCode, Notice, SnapshotId};
@@ -211,7 +211,7 @@ pub(crate) async fn find_snapshot_in(
 ) -> Result<(SnapshotId, ExitCode)> {
     let identities = Identities::none();
     let mut notices = Vec::new();
-    let result = resolve::find_snapshot(
+    let result = lookup::find_snapshot(
         &new_recovery_point_finder(global, repository, &identities),
         name,
         &mut notices,

@@ -18,19 +18,17 @@
 //! *live* segment is a short segment that covers a few seconds, and a *pack* is a merged segment
 //! that replaces several live segments.
 
-mod graph;
+pub(crate) mod graph;
 #[cfg(test)]
 mod model;
-mod reading;
+pub mod reading;
 mod retention;
-mod writing;
+pub mod writing;
 
 pub use crate::Error;
-pub use graph::coverage;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
-pub(crate) use graph::timeline_records;
 pub use reading::builder::WrittenMoment;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
@@ -56,7 +54,6 @@ pub use reading::restorable_periods::{
     random_restorable_second, timeline,
 };
 pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
-pub use reading::{check, finder};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub(crate) use retention::expiration::delete_timelines;
 pub use retention::expiration::{infer_agent_retention, prune};
@@ -70,4 +67,3 @@ pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::deadline::{SeenRevisions, due_by_snapshots, is_archived};
 pub use writing::spool_upload::upload_spool;
-pub use writing::{accounts, archiver, follower};

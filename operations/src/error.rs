@@ -18,9 +18,9 @@ use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, Sna
 use self::recover::RecoverError;
 use self::restore::RestoreRefusal;
 use crate::archive::MomentName;
-use crate::backup::ancestor::LivingAncestor;
-use crate::readiness::install::InstallError;
-use crate::recovery::member::survivor::Survivor;
+use crate::install::InstallError;
+use crate::node::survivor::Survivor;
+use crate::save::ancestor::LivingAncestor;
 use crate::setup::trust::memory::changes::MissingChanges;
 use crate::support::wait::POD_START_STOP_TIMEOUT;
 
@@ -192,7 +192,7 @@ pub enum Error {
     // Maintenance.
     /// Space could not be reclaimed in etcd.
     #[error(transparent)]
-    Reclaim(#[from] crate::recovery::reclaim::Failure),
+    Reclaim(#[from] crate::maintenance::reclaim::Failure),
 
     // Audits.
     /// The audit was stopped before it verified the first snapshot.

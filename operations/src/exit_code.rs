@@ -6,9 +6,9 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
-use crate::management::audit::kinds;
-use crate::management::prune;
-use crate::snapshots::verify;
+use crate::audit::kinds;
+use crate::prune;
+use crate::verify;
 
 /// Returns the exit code of an operation that succeeded with these notices.
 ///

@@ -7,24 +7,22 @@
 //!
 //! # Layers
 //!
-//! The source is grouped into directories, and each directory uses only the directories above it in
-//! this table. The public modules are re-exported at the crate root.
+//! Code that one command uses is in that command's module. Code that several commands use is in a
+//! shared module, and each of these uses only the ones above it in this table.
 //!
-//! | Directory | Responsibility | Start with |
-//! |---|---|---|
-//! | `support` | Schedules, the stop signal, webhooks | [`schedule`] |
-//! | `backup_cache` | Reads the objects that a pure decision asks for | |
-//! | `setup` | Opens a repository and decides whether to trust it | [`settings`] |
-//! | `platform` | Detects and controls what runs etcd on this host | [`LocalControlPlane`] |
-//! | `backup` | Adds snapshots to a repository | [`capture::save`] |
-//! | `archive` | The change archive for point-in-time recovery | [`archive`] |
-//! | `snapshots` | Finds and reads individual snapshots | [`resolve`] |
-//! | `management` | Lists, audits, prunes and copies a repository | [`prune`] |
-//! | `recovery` | Restores data and repairs clusters | [`restore`] |
-//! | `readiness` | Installation, checks and drills | [`drill`] |
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`support`] | Schedules, the stop signal, webhooks |
+//! | `backup_cache` | Reads the objects that a pure decision asks for |
+//! | [`setup`] | Opens a repository and decides whether to trust it |
+//! | [`platform`] | Detects and controls what runs etcd on this host |
+//! | [`save`] | Adds snapshots to a repository |
+//! | [`archive`] | The change archive for point-in-time recovery |
+//! | [`lookup`] | Turns a name or a path into restorable data |
+//! | [`reports`] | Stores and reads the reports of audits and drills |
 //!
-//! [`exit_code`] may use any of these layers. It classifies their reports as a success, a
-//! warning or a failure.
+//! A command may use an earlier command, as [`drill`] uses [`restore`]. [`exit_code`] classifies
+//! the reports of all commands as a success, a warning or a failure.
 //!
 //! # Invariants
 //!
@@ -81,36 +79,41 @@
 
 use chrono::{DateTime, Utc};
 
+// Shared by the commands.
 pub mod archive;
-mod backup;
 mod backup_cache;
 mod error;
 pub mod exit_code;
-mod management;
-mod platform;
-mod readiness;
-mod recovery;
-mod setup;
-mod snapshots;
-mod support;
+pub mod lookup;
+pub mod platform;
+pub mod reports;
+pub mod save;
+pub mod setup;
+pub mod support;
 
-pub use backup::{ancestor, capture, host_files, import};
+// The commands.
+pub mod audit;
+pub mod copy;
+pub mod doctor;
+pub mod drill;
+pub mod export;
+pub mod get;
+pub mod holds;
+pub mod inspect;
+pub mod install;
+pub mod keys;
+pub mod list;
+pub mod maintenance;
+pub mod node;
+pub mod prune;
+pub mod recover;
+pub mod restore;
+pub mod salvage;
+pub mod status;
+pub mod undelete;
+pub mod verify;
+
 pub use error::{Error, OperationKind};
-pub use management::{
-    audit, clusters, copy, data_loss, drill_reports, holds, keys, list, prune, timeline, upkeep,
-};
-pub use platform::LocalControlPlane;
-pub use platform::kubeadm::host as kubeadm;
-pub use platform::systemd::units as systemd;
-pub use readiness::{doctor, drill, install};
-pub use recovery::{
-    maintenance, member, old_cluster, reclaim, recover, restore, salvage, undelete,
-};
-pub use setup::{
-    agent_state, alias, found_keys, key_pairs, settings, state, trust, write_condition,
-};
-pub use snapshots::{export, files, get, inspect, replicas, resolve, verify};
-pub use support::{schedule, stop, this_host, webhook};
 
 /// A function that returns the current time. Operations take a clock as a parameter so that tests
 /// can control the time.

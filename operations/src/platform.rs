@@ -12,22 +12,32 @@ use self::kubeadm::host::Host;
 // What the rest of the crate uses.
 pub(crate) mod accounts;
 pub(crate) mod agent_config;
+pub mod aside;
 pub(crate) mod cluster_keys;
 pub(crate) mod collection;
 pub(crate) mod control;
 pub(crate) mod detect;
+pub(crate) mod egress;
 pub(crate) mod etcd_log;
 pub(crate) mod external_etcd;
+pub(crate) mod file_flags;
 pub(crate) mod file_repairs;
 pub(crate) mod health;
 pub(crate) mod host_file;
+pub(crate) mod host_role;
 pub(crate) mod installation;
+pub(crate) mod instructions;
+pub mod join;
 pub(crate) mod layout;
 pub(crate) mod member;
+pub mod member_record;
+pub(crate) mod mountinfo;
 pub(crate) mod peer_urls;
 pub(crate) mod pki;
 pub(crate) mod process;
+pub(crate) mod process_settings;
 pub(crate) mod profile;
+pub(crate) mod program;
 pub(crate) mod readdress;
 pub(crate) mod rehearsal;
 pub(crate) mod relocation;
@@ -37,12 +47,14 @@ pub(crate) mod server_token;
 pub(crate) mod snapshot_files;
 pub(crate) mod startup;
 pub(crate) mod status;
+pub(crate) mod steps;
 pub(crate) mod swap;
+pub mod this_host;
 
 // The platforms. Only tests and the wrappers of the public API may name one.
 mod k3s;
-pub(crate) mod kubeadm;
-pub(crate) mod systemd;
+pub mod kubeadm;
+pub mod systemd;
 
 // The hosts on which only the operator stops and starts etcd.
 pub(crate) mod manual;

@@ -30,7 +30,7 @@ const KUBE_FILES: &[&str] = &[
     "charts",
     "scripts/kube-packages",
     "operations/src/platform*",
-    "operations/src/recovery/recover/host*",
+    "operations/src/recover/host*",
 ];
 const SYSTEMD_FILES: &[&str] = &[
     "tests/hosts.sh",
@@ -39,7 +39,7 @@ const SYSTEMD_FILES: &[&str] = &[
     "scripts/dist-deb",
     "scripts/dist-root",
     "operations/src/platform*",
-    "operations/src/recovery/recover/host*",
+    "operations/src/recover/host*",
 ];
 
 /// Filters for the tests of `test_each_version!`, and for those that loop over the versions.

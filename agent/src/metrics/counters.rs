@@ -17,7 +17,7 @@ use super::{
     TaskLabels, VerificationLabels, register_default, register_metric, verification_labels,
 };
 use crate::event::{Event, PruneSummary, ScheduleState};
-use etcdr_operations::capture::Stages;
+use etcdr_operations::save::Stages;
 
 /// The maximum number of schedules with their own label. Further schedules share the label `other`.
 const MAX_SCHEDULE_LABELS: usize = 64;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use etcdr_operations::archive;
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::trust::memory::changes::MissingChanges;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::setup::trust::memory::changes::MissingChanges;
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Listing, Repository};
 use tokio::time::Instant;

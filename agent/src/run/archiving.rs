@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::archive::accounts::Accounts;
+use etcdr_operations::archive::writing::accounts::Accounts;
 use etcdr_operations::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle, Error};
 use etcdr_operations::prune;
 use etcdr_schemas::manifest::Member;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::capture::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
-use etcdr_operations::settings::Settings;
+use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_operations::save::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::{Error as OperationError, verify};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
@@ -495,7 +495,7 @@ async fn save_snapshot(
     let failures = shared.upkeep.failed_ancestor_checks.clone();
     let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
     let save =
-        capture::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
+        save::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
     let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;
 
     for snapshot in &saved {

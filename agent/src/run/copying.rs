@@ -14,8 +14,9 @@ use etcdr_operations::copy::{
     self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Error as CopyError, Survey,
     Wanted,
 };
-use etcdr_operations::settings::Settings;
-use etcdr_operations::{alias, replicas};
+use etcdr_operations::lookup::replicas;
+use etcdr_operations::setup::alias;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;

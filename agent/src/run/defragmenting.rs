@@ -17,7 +17,7 @@ use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
 use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
 use crate::schedule::Schedule;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
 /// temporary condition blocks the round.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{HelperProcess, SpawnOptions};
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Repository, Slot};
 use etcdr_schemas::escape;
 use etcdr_schemas::report::ErrorReport;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use etcdr_operations::{archive, webhook};
+use etcdr_operations::archive;
+use etcdr_operations::support::webhook;
 use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Manifest;
 use tokio::time::{Instant, timeout};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::host_files::coverage::Coverage;
-use etcdr_operations::host_files::{FileSelection, find_problems};
+use etcdr_operations::save::host_files::coverage::Coverage;
+use etcdr_operations::save::host_files::{FileSelection, find_problems};
 use etcdr_schemas::{NoProgress, Progress};
 use tokio::sync::watch;
 use tokio::time::sleep;

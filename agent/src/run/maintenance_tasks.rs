@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
+use etcdr_operations::Error as OperationError;
 use etcdr_operations::prune::{self, Rules};
-use etcdr_operations::settings::Error as SettingsError;
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{Error as OperationError, alias};
+use etcdr_operations::setup::alias;
+use etcdr_operations::setup::settings::Error as SettingsError;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::config::{Config, CopyConfig, OnStart};

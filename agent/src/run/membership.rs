@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use etcdr_node::Client;
 use etcdr_operations::Error as OperationError;
-use etcdr_operations::capture::SaveOutcome;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::save::SaveOutcome;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};

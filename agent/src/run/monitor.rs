@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use chrono::DateTime;
 use etcdr_node::{Metrics, certificate_expires, server_certificate_expires};
-use etcdr_operations::member::NodeFolder;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::node::NodeFolder;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::Lineage;
 use etcdr_schemas::config::{Config, NodeConfig};
 use etcdr_schemas::report::CertificateStatus;

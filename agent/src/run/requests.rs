@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::capture::SaveOutcome;
+use etcdr_operations::save::SaveOutcome;
 use etcdr_schemas::Notice;
 use etcdr_schemas::report::Verdict;
 use tokio::task::JoinSet;

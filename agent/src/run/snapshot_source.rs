@@ -8,8 +8,8 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
-use etcdr_operations::capture::SaveRequest;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::save::SaveRequest;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::manifest::Dissent;
 use etcdr_schemas::{MemberId, Revision};
 

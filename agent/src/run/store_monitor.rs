@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::known_recipients;
-use etcdr_operations::write_condition::{self, ProbeWriter};
-use etcdr_operations::{audit, drill_reports};
+use etcdr_operations::audit;
+use etcdr_operations::reports::drills;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::known_recipients;
+use etcdr_operations::setup::write_condition::{self, ProbeWriter};
 use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
@@ -259,14 +260,13 @@ impl RepositoryListingCache {
         let settings = shared.settings();
         let cluster = &settings.config.cluster;
         let now = (shared.clock)();
-        let limit = drill_reports::MAX_REPORTS;
+        let limit = drills::MAX_REPORTS;
 
         let mut cursor = self.drill_cursor;
         let listing = repository.newest_reports_if_changed(cluster, &mut cursor, limit, now);
         if let Some(drills) = listing.await?.filter(|drills| !drills.is_empty()) {
             let keys = settings.drill_public_keys()?;
-            let reports =
-                drill_reports::read(repository, cluster, &drills, &keys, limit, now).await?;
+            let reports = drills::read(repository, cluster, &drills, &keys, limit, now).await?;
             self.has_drill_reports = true;
             let latest = reports.history.drills.first();
             self.drill_passed_at =

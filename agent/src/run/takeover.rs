@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::Error as OperationError;
-use etcdr_operations::ancestor::{AncestorCheck, Initiator, LivingAncestor};
+use etcdr_operations::save::ancestor::{AncestorCheck, Initiator, LivingAncestor};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::key_pairs;
-use etcdr_operations::settings::{Error as SettingsError, Settings};
-use etcdr_operations::trust::memory::changes::MissingChanges;
-use etcdr_operations::trust::memory::{Fault, Memory, Missing};
-use etcdr_operations::trust::{self, RecipientChoice};
+use etcdr_operations::setup::key_pairs;
+use etcdr_operations::setup::settings::{Error as SettingsError, Settings};
+use etcdr_operations::setup::trust::memory::changes::MissingChanges;
+use etcdr_operations::setup::trust::memory::{Fault, Memory, Missing};
+use etcdr_operations::setup::trust::{self, RecipientChoice};
 use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };

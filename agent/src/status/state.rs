@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::drill_reports::StoredDrills;
+use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_repository::{Candidate, Loss};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::ancestor::{FailedChecks, LivingAncestor};
 use etcdr_operations::archive::ForkedChanges;
-use etcdr_operations::settings::Settings;
-use etcdr_operations::upkeep;
+use etcdr_operations::reports::upkeep;
+use etcdr_operations::save::ancestor::{FailedChecks, LivingAncestor};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::Notice;
 use etcdr_schemas::report::{Upkeep, UpkeepRun, WithUpkeep};
 use tokio::sync::{Notify, watch};

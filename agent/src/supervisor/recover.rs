@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::member::examine::mark_disk;
-use etcdr_operations::member::join::{Obstacle, OtherMembers, RejoiningMember, Step};
-use etcdr_operations::member::moment::PointInTimeImport;
-use etcdr_operations::member::recover::{
+use etcdr_operations::node::examine::mark_disk;
+use etcdr_operations::node::moment::PointInTimeImport;
+use etcdr_operations::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::member::{MemberRecord, StartMode, aside};
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::node::{MemberRecord, StartMode};
+use etcdr_operations::platform::aside;
+use etcdr_operations::platform::join::{Obstacle, OtherMembers, RejoiningMember, Step};
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;
 use etcdr_schemas::manifest::Member;

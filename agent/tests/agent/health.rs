@@ -8,7 +8,7 @@ use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause, ObservedMember};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::ArchiveProgress;
-use etcdr_operations::key_pairs::{KeyFault, KeyPair};
+use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
     CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,

@@ -8,7 +8,7 @@ use etcdr_agent::event::{
     MemberState, ObservedMember, PruneSummary, ScheduleState, SnapshotReplication,
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
-use etcdr_operations::capture::{LineageRemarks, Stages};
+use etcdr_operations::save::{LineageRemarks, Stages};
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};

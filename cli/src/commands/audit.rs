@@ -10,9 +10,9 @@ use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Error, Limits, Selection, Stop, kinds,
 };
 use etcdr_operations::exit_code;
-use etcdr_operations::stop::{Interrupted, StopFlag};
-use etcdr_operations::trust::TrustedRecipients;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::trust::TrustedRecipients;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
     ArchiveAudit, AuditOrder, AuditOutcome, AuditSample, AuditSet, AuditState, AuditWithArchive,

@@ -1,6 +1,6 @@
 //! Refuses a name that could mean several recovery points, and prints a command for each.
 
-use etcdr_operations::resolve::{Alternative, AlternativeKind, PinnedPoint, Unverified};
+use etcdr_operations::lookup::{Alternative, AlternativeKind, PinnedPoint, Unverified};
 use etcdr_operations::restore::{Ambiguity, Choice};
 use etcdr_schemas::{ExitCode, Message, Revision, Subcommand, SuggestedCommand, message};
 

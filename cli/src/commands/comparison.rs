@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::FoundMoment;
-use etcdr_operations::resolve::{Locate, Reference, Source};
+use etcdr_operations::lookup::{Locate, Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
 use etcdr_restore_engine::plan::Selection;

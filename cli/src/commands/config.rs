@@ -5,8 +5,8 @@ mod example;
 use std::path::Path;
 
 use etcdr_operations::doctor;
-use etcdr_operations::settings::Settings;
-use etcdr_operations::upkeep::{self, UpkeepReader};
+use etcdr_operations::reports::upkeep::{self, UpkeepReader};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::config::{Config, Problem, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport, WithUpkeep};
 use etcdr_schemas::{ExitCode, NoticeKind};
@@ -134,9 +134,12 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
             let has_member = report.checks.iter().any(|check| check.name == "etcd.members");
             if is_healthy && has_member && !crate::environment::is_systemd_offline() {
                 let endpoint = &settings.config.etcd.endpoint;
-                etcdr_operations::systemd::bootstrap_note(endpoint, &super::agent::host_name())
-                    .iter()
-                    .for_each(output::print_notice);
+                etcdr_operations::platform::systemd::units::bootstrap_note(
+                    endpoint,
+                    &super::agent::host_name(),
+                )
+                .iter()
+                .for_each(output::print_notice);
             }
         }
         Ok(_) => {}

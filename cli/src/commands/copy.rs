@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use clap::ArgGroup;
-use etcdr_operations::alias::{self, Relation};
 use etcdr_operations::copy::{
     self, Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
 };
-use etcdr_operations::{exit_code, key_pairs, trust};
+use etcdr_operations::exit_code;
+use etcdr_operations::setup::alias::{self, Relation};
+use etcdr_operations::setup::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::Span;

@@ -9,7 +9,7 @@ use etcdr_operations::drill::defects::{self, Defect, DefectFacts};
 use etcdr_operations::drill::{
     self, Caller, Choice, DrillRequest, DrillResult, EtcdChoice, ExpectedPrefix, Limits, Probes,
 };
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::DrillsConfig;
 use etcdr_schemas::report::{DefectOutcome, DrillDefects, DrillScenario};

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_operations::settings::Error;
-use etcdr_operations::write_condition::unconditional_note;
-use etcdr_operations::{alias, trust};
+use etcdr_operations::setup::settings::Error;
+use etcdr_operations::setup::write_condition::unconditional_note;
+use etcdr_operations::setup::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
 use etcdr_schemas::report::InitReport;
 use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::resolve::Reference;
+use etcdr_operations::lookup::Reference;
 use etcdr_operations::salvage;
 use etcdr_restore_engine::inspect::Options;
 use etcdr_schemas::report::WithAssumptions;

@@ -3,7 +3,8 @@
 mod change;
 mod rotate;
 
-use etcdr_operations::{keys, trust};
+use etcdr_operations::keys;
+use etcdr_operations::setup::trust;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{KeyListReport, KeyTestReport};
 

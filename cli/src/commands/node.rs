@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use etcdr_agent::{DesiredState, Notice, Supervisor};
 use etcdr_node::{Error as NodeError, EtcdBinary, HelperProcess, SpawnOptions};
-use etcdr_operations::member::EtcdSettings;
-use etcdr_operations::settings::Settings;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::node::EtcdSettings;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::{NodeConfig, Problem};
 use sd_notify::NotifyState;

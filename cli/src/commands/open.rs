@@ -8,7 +8,7 @@ use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
 use etcdr_operations::restore::{self, OpenedSource};
-use etcdr_operations::stop::{Interrupted, StopFlag};
+use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_restore_engine::quote;
 use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use etcdr_operations::exit_code;
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{

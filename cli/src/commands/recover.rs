@@ -12,13 +12,13 @@ use std::time::Instant;
 
 use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_operations::kubeadm::MANIFESTS;
+use etcdr_operations::lookup::LeftBehind;
+use etcdr_operations::platform::kubeadm::host::MANIFESTS;
 use etcdr_operations::recover::{
     self, Action, AgentFailure, Conclusion, Context, JoinOptions, LeaseChoice, Mode, Options,
     Request,
 };
-use etcdr_operations::resolve::LeftBehind;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::RecoverWithCause;

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::trust::memory::{Memory, Missing};
-use etcdr_operations::trust::recipients::{Anchor, PinState};
-use etcdr_operations::trust::{self, Accepted, NotAccepted};
+use etcdr_operations::setup::trust::memory::{Memory, Missing};
+use etcdr_operations::setup::trust::recipients::{Anchor, PinState};
+use etcdr_operations::setup::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcommand, message};

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use clap::ArgGroup;
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::exit_code;
-use etcdr_operations::resolve::{BuildOptions, Reference, Resolution, Source};
+use etcdr_operations::lookup::{BuildOptions, Reference, Resolution, Source};
 use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
@@ -628,7 +628,11 @@ fn unit_note(plan: &RestorePlan) -> Option<Notice> {
     let data_dir =
         member.data_dir.as_deref().filter(|_| !crate::environment::is_systemd_offline())?;
     let wal_dir = member.wal_dir.as_deref().map(Path::new);
-    etcdr_operations::systemd::restore_note(data_dir.as_ref(), wal_dir, &super::agent::host_name())
+    etcdr_operations::platform::systemd::units::restore_note(
+        data_dir.as_ref(),
+        wal_dir,
+        &super::agent::host_name(),
+    )
 }
 
 /// Returns `true` if the replay left the source's data as it was.

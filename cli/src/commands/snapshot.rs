@@ -11,7 +11,7 @@ mod show;
 mod status;
 
 use clap::Subcommand;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
 
 use super::restore::etcdutl_compat;

@@ -8,7 +8,7 @@ use chrono::{DateTime, Utc};
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_agent::pages::format::{last_passed_drill, relative, span, upkeep_run};
 use etcdr_agent::status::health;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask, WithUpkeep,

@@ -1,7 +1,9 @@
 //! `etcdr timeline`: lists the recovery points of a cluster.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::{archive, drill_reports, timeline};
+use etcdr_operations::archive;
+use etcdr_operations::list::timeline;
+use etcdr_operations::reports::drills;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -42,15 +44,9 @@ impl Args {
         let timeline::Backups { mut periods, breaks, .. } =
             timeline::read_backups(&global.settings, &repository, now).await?;
 
-        let max_reports = drill_reports::MAX_REPORTS;
-        match drill_reports::read_for_cluster(
-            &global.settings,
-            &repository,
-            cluster,
-            max_reports,
-            now,
-        )
-        .await
+        let max_reports = drills::MAX_REPORTS;
+        match drills::read_for_cluster(&global.settings, &repository, cluster, max_reports, now)
+            .await
         {
             Ok(drills) => archive::note_drills(&mut periods, &drills.history),
             Err(error) => output::print_notice(

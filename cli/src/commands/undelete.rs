@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcdr_operations::LocalControlPlane;
 use etcdr_operations::exit_code;
-use etcdr_operations::get::EncryptionConfig;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::lookup::key_reader::EncryptionConfig;
+use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::undelete::{self, Options, Outcome, Plan, Planned, Rejection};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::units::Span;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::resolve::{BuildOptions, BuildToRead, Query, Reference, Source};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::lookup::{BuildOptions, BuildToRead, Query, Reference, Source};
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{Error, exit_code, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{FileState, Finding, History, Level, VerifyReport};

@@ -21,7 +21,7 @@ use crate::backup_cache::UncachedObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod chains;
-pub mod coverage;
+pub(crate) mod coverage;
 pub(super) mod ends;
 pub(super) mod evidence;
 pub(super) mod forks;

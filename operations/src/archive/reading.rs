@@ -9,7 +9,7 @@ pub(super) mod builder;
 pub mod check;
 pub(super) mod deletions;
 pub(super) mod fallback;
-pub mod finder;
+pub(super) mod finder;
 pub(super) mod forks;
 pub(super) mod gaps;
 pub(super) mod joins;

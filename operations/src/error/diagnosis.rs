@@ -15,11 +15,11 @@ use etcdr_schemas::{
 
 use super::Error;
 use crate::archive::MomentName;
-use crate::backup::ancestor::LivingAncestor;
 use crate::error::recover::NOTHING_DELETED_NOTE;
+use crate::save::ancestor::LivingAncestor;
 use crate::setup::trust::memory::changes::MissingChanges;
-use crate::snapshots::verify::use_another;
 use crate::support::stop;
+use crate::verify::use_another;
 
 /// A kind of operation that gives stronger guarantees after a failure than the underlying library
 /// error states.
@@ -686,6 +686,6 @@ mod tests {
 
     #[test]
     fn the_advice_of_findings_matches_its_typed_form() {
-        assert_eq!(use_another().to_string(), crate::snapshots::verify::USE_ANOTHER);
+        assert_eq!(use_another().to_string(), crate::verify::USE_ANOTHER);
     }
 }

@@ -15,7 +15,7 @@ use super::health::HostHealth;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::support::steps::StepRecorder;
+use crate::platform::steps::StepRecorder;
 use crate::support::wait::EventCallback;
 
 /// The time between SIGTERM and SIGKILL for etcd, which needs to flush its database.

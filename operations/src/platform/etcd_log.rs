@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::layout::list_paths_with_prefix;
-use crate::support::process_settings::flag_of_variable;
+use crate::platform::process_settings::flag_of_variable;
 
 /// The number of bytes that are read from the end of a pod's log.
 const MAX_LOG_BYTES: u64 = 256 << 10;

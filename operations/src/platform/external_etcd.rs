@@ -8,7 +8,7 @@ use super::kubeadm::pods::StaticPods;
 use super::kubeadm::{control_plane_files, find_pod};
 use super::layout::host_file_error;
 use crate::Error;
-use crate::support::this_host;
+use crate::platform::this_host;
 
 /// The way in which this host's API server reaches etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use etcdr_schemas::message::quote;
 use super::health::HostHealth;
 use super::member::LocalMember;
 use super::status::ServiceCommands;
-use crate::support::instructions::quote_paths;
+use crate::platform::instructions::quote_paths;
 
 /// Returns the advice and the command for files that no snapshot has.
 pub(crate) fn missing_files(

@@ -10,7 +10,7 @@ use super::installation::OtherInstallation;
 use super::pki::is_shared_across_hosts;
 use super::server_token::is_k3s_or_rke2_token;
 use super::status::StartObstacle;
-use crate::support::instructions::format_paths;
+use crate::platform::instructions::format_paths;
 
 /// The free space in bytes below which a disk is considered full.
 pub const MIN_FREE_BYTES: u64 = 64 << 20;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::layout::host_file_error;
 use crate::Error;
 use crate::error::recover::RecoverError;
+use crate::platform::program::run_program;
 use crate::setup::state;
-use crate::support::program::run_program;
 
 /// Not in the directory of a unit's journal, because the unit itself may have been set aside.
 const RECORD: &str = "/var/lib/etcdr-recovery/set-aside.json";

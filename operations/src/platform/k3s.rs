@@ -42,7 +42,7 @@ use super::systemd::status;
 use super::systemd::units::{UnitFiles, UnitProblem, UnitSearch, serves_endpoint};
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::support::instructions::instruction_without_host;
+use crate::platform::instructions::instruction_without_host;
 use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 
 const CAVEAT: &str = "Recovery on k3s is experimental: it is tested with a stand-in around a real \

@@ -9,7 +9,7 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::server_commands::ServerCommands;
-use crate::support::instructions::{host_instruction, instruction_without_host};
+use crate::platform::instructions::{host_instruction, instruction_without_host};
 
 /// The inputs for describing a restore that the operator runs manually.
 pub(crate) struct ManualRestore<'a> {

@@ -14,8 +14,8 @@ use super::peer_urls::{
     format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
 };
 use super::profile::Profile;
-use crate::support::process_settings::{ProcessSettings, is_true};
-use crate::support::this_host;
+use crate::platform::process_settings::{ProcessSettings, is_true};
+use crate::platform::this_host;
 
 /// This host's member.
 #[derive(Debug, Clone)]

@@ -36,9 +36,9 @@ use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::support::process_settings::ProcessSettings;
-use crate::support::program::run_program;
-use crate::support::this_host::port_of;
+use crate::platform::process_settings::ProcessSettings;
+use crate::platform::program::run_program;
+use crate::platform::this_host::port_of;
 use crate::support::wait::EventCallback;
 
 const JOURNAL_DIR: &str = "/var/lib/etcdr-recovery/member";

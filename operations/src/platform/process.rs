@@ -12,8 +12,8 @@ use etcdr_schemas::{ClusterId, MemberId};
 use self::paths::host_paths;
 pub(super) use self::paths::{rebase, resolve_in_root};
 use super::layout::DATABASE;
-use crate::support::mountinfo::parse_mounts;
-use crate::support::process_settings::{ProcessSettings, flag_of_variable};
+use crate::platform::mountinfo::parse_mounts;
+use crate::platform::process_settings::{ProcessSettings, flag_of_variable};
 use crate::support::text_file::read_text;
 
 /// The maximum number of a process's descriptors that are examined. etcd opens its database before

@@ -23,7 +23,7 @@ use super::readdress::first_address;
 use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use super::systemd::search::saved_unit;
-use crate::support::this_host;
+use crate::platform::this_host;
 
 /// A host that a new machine can take over.
 #[derive(Debug, Clone)]

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use etcdr_schemas::message::quote;
 
-use crate::support::instructions::format_abbreviated_list;
-use crate::support::instructions::quote_paths;
+use crate::platform::instructions::format_abbreviated_list;
+use crate::platform::instructions::quote_paths;
 
 /// The settings of one server that its commands depend on.
 #[derive(Debug, Clone)]

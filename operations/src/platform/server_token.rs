@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use super::layout::{host_file_error, list_paths_with_prefix};
 use super::snapshot_files::{SavedFileSearch, Searched};
 use crate::Error;
-use crate::support::instructions::quote_paths;
+use crate::platform::instructions::quote_paths;
 use crate::support::text_file::read_text;
 
 /// The reason why data without a bootstrap key does not fit a server.

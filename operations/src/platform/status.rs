@@ -6,8 +6,8 @@ use std::time::Duration;
 use etcdr_node::ProcessStatus;
 use etcdr_schemas::message::quote;
 
-use crate::support::instructions::quote_paths;
-use crate::support::program::run_program;
+use crate::platform::instructions::quote_paths;
+use crate::platform::program::run_program;
 use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.

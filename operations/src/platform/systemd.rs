@@ -30,7 +30,7 @@ use super::readdress::first_address;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::support::this_host::lacks_address;
+use crate::platform::this_host::lacks_address;
 use crate::support::wait::EventCallback;
 
 #[derive(Debug)]

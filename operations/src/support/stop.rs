@@ -134,3 +134,13 @@ impl Diagnose for Interrupted {
         )
     }
 }
+
+/// A guard that stops the work on a blocking thread when the future that awaits it is dropped.
+#[derive(Default)]
+pub(crate) struct StopOnDrop(pub(crate) StopFlag);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.raise();
+    }
+}

@@ -9,8 +9,8 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
 };
-use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{
     AuditReportName, Identities, Location, PublicKey, Repository, SigningKey, StoreOptions, layout,
     sign,
@@ -37,7 +37,7 @@ static NONCE: AtomicU32 = AtomicU32::new(1);
 
 pub(crate) fn request(selection: Selection) -> AuditRequest {
     AuditRequest {
-        recipients: etcdr_operations::trust::TrustedRecipients::default(),
+        recipients: etcdr_operations::setup::trust::TrustedRecipients::default(),
         memory: Memory::from_settings(&Settings::default()),
         cluster: ClusterName::default(),
         selection,

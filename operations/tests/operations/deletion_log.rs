@@ -2,7 +2,7 @@
 
 use chrono::TimeDelta;
 use etcdr_operations::prune::delete_expired_changes;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Repository, StoreOptions};
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::stream::HistoryId;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use chrono::{DateTime, TimeDelta, TimeZone as _, Utc};
-use etcdr_operations::drill_reports::{self, StoredDrills};
-use etcdr_operations::settings::Settings;
+use etcdr_operations::reports::drills::{self, StoredDrills};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Location, PublicKey, Repository, SigningKey, StoreOptions, layout, sign};
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Named as _};
 use etcdr_schemas::{ClusterName, DrillId};
@@ -77,9 +77,7 @@ impl Fixture {
     ) -> StoredDrills {
         let cluster = ClusterName::default();
         let listed = repository.reports(&cluster).await.unwrap();
-        drill_reports::read(repository, &cluster, &listed, keys, max_reports, self.now)
-            .await
-            .unwrap()
+        drills::read(repository, &cluster, &listed, keys, max_reports, self.now).await.unwrap()
     }
 }
 
@@ -244,7 +242,7 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
 
         let before = requests.lock().unwrap().len();
         let report = serde_json::from_value(report).unwrap();
-        let concluded = drill_reports::conclude(&settings, &repository, report, &|| 9).await;
+        let concluded = drills::conclude(&settings, &repository, report, &|| 9).await;
 
         assert_eq!(requests.lock().unwrap().len() - before, calls, "{verdict} at {minute}");
         assert_eq!(concluded.report.notified.map(DrillVerdict::name), notified);
@@ -254,8 +252,7 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
     }
 
     let cluster = ClusterName::default();
-    let stored =
-        drill_reports::read_for_cluster(&settings, &repository, &cluster, 20, now).await.unwrap();
+    let stored = drills::read_for_cluster(&settings, &repository, &cluster, 20, now).await.unwrap();
     assert_eq!((stored.history.drills.len(), stored.history.doubtful.len()), (6, 0));
 
     let requests = requests.lock().unwrap();
@@ -286,7 +283,6 @@ async fn failure_to_store_or_notify_does_not_change_the_verdict() {
     bad["verdict"] = "backup_bad".into();
     let bad: DrillReport = serde_json::from_value(bad).unwrap();
 
-    let concluded =
-        drill_reports::conclude(&settings, &fixture.repository, bad.clone(), &|| 9).await;
+    let concluded = drills::conclude(&settings, &fixture.repository, bad.clone(), &|| 9).await;
     assert_eq!((concluded.report, concluded.warnings.len()), (bad, 2), "{:?}", concluded.warnings);
 }

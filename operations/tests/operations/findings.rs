@@ -8,7 +8,7 @@ fn every_command_in_the_advice_of_a_finding_is_typed() {
     let tables = [
         audit::kinds::ALL,
         &verify::KINDS,
-        &archive::check::KINDS,
+        &archive::reading::check::KINDS,
         findings::ALL,
         semantic::kinds::ALL,
     ];

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use etcdr_operations::clusters::Survey;
-use etcdr_operations::member::{MemberRecord, Order};
+use etcdr_operations::node::{MemberRecord, Order};
 use etcdr_operations::recover::Journal;
+use etcdr_operations::status::Survey;
 use etcdr_schemas::report::{NodeStatus, Report, RestoreReceipt, UndeleteReport};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

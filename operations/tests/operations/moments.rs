@@ -15,7 +15,7 @@ mod world;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Error, Finder, FoundMoment, Gaps, HistoryQuestion};
-use etcdr_operations::resolve::{Query, Stored};
+use etcdr_operations::lookup::{Query, Stored};
 use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningKey, sign};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::{Level, PeriodKind};
@@ -711,7 +711,7 @@ async fn unsigned_record_that_no_segment_confirms_is_used_with_a_note() {
     let identities = Identities::none();
     let finder = Finder::new(&fixture.repository, &fixture.cluster, &identities, world::now());
     let progress = std::sync::Arc::new(NoProgress) as _;
-    let report = archive::check::check(&finder, Level::Manifest, &progress).await.unwrap();
+    let report = archive::reading::check::check(&finder, Level::Manifest, &progress).await.unwrap();
     assert!(report.ok);
     assert!(report.findings.iter().map(|finding| &finding.code).eq(["stream.record_unverified"]));
 }

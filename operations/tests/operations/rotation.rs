@@ -12,8 +12,8 @@ use std::sync::Arc;
 use chrono::Utc;
 use etcdr_operations::keys::{Error, RotateRequest, Rotated};
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::keys::{AgePair, generate};
 use etcdr_repository::{
     Identities, Location, Recipients, Repository, SealOptions, SigningKey, sign,

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::upkeep::UpkeepReader;
+use etcdr_operations::reports::upkeep::UpkeepReader;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::{Error, audit, exit_code};
 use etcdr_repository::layout::{self, KeyKind};
 use etcdr_repository::{AuditReportName, Repository};

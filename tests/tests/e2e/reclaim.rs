@@ -4,8 +4,8 @@ use std::sync::Mutex;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_operations::Error;
-use etcdr_operations::reclaim::{Failure, Outcome, Request, reclaim};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::maintenance::reclaim::{Failure, Outcome, Request, reclaim};
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::{Diagnose as _, Revision};
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::test_each_version;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::capture::parse_alarm;
+use etcdr_operations::save::parse_alarm;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{CertificateStatus, QuotaStatus};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
-use etcdr_operations::key_pairs::{KeyFault, KeyPair};
+use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;

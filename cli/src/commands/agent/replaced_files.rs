@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 
 use crate::environment::non_empty_variable;
 

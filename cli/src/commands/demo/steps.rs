@@ -10,10 +10,10 @@ use std::time::Duration;
 use etcdr_node::{
     Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls,
 };
-use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
-use etcdr_operations::host_files::FileSelection;
 use etcdr_operations::restore as operation;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};
 use etcdr_restore_engine::check;
 use etcdr_restore_engine::membership::InitialCluster;
@@ -183,7 +183,7 @@ async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manif
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
     let saved =
-        capture::save(repository, request, &context::now, &no_progress(), &AlwaysCommit).await?;
+        save::save(repository, request, &context::now, &no_progress(), &AlwaysCommit).await?;
     let saved = saved.into_iter().next().context("no snapshot was saved")?;
 
     let image = &saved.manifest.image;

@@ -1,8 +1,9 @@
 //! `etcdr drill --all-clusters`: runs a drill for each cluster in turn.
 
 use etcdr_operations::drill::{self, Caller, DrillRequest};
-use etcdr_operations::stop::StopFlag;
-use etcdr_operations::{drill_reports, exit_code};
+use etcdr_operations::exit_code;
+use etcdr_operations::reports::drills;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DrillReport, DrillSet};
 use etcdr_schemas::{ExitCode, HasNotices as _};
@@ -58,8 +59,7 @@ async fn drill_cluster(
     if args.clusters.shard.is_some() {
         let repository = settings.open_reports_or_empty().await?;
         let now = context::now();
-        let last =
-            drill_reports::read_for_cluster(settings, &repository, cluster, 1, now).await?.newest;
+        let last = drills::read_for_cluster(settings, &repository, cluster, 1, now).await?.newest;
         let is_reusable = |last: &DrillReport| {
             args.repeat.is_report_recent(last.ended_at) && request.is_covered_by(last)
         };

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use etcdr_agent::pages;
 use etcdr_agent::pages::format::{moment, seconds};
-use etcdr_operations::drill_reports::{self, StoredDrills};
 use etcdr_operations::exit_code;
+use etcdr_operations::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
 use etcdr_schemas::{ClusterName, ExitCode, HasNotices as _, NoticeKind, Subcommand, message};
@@ -80,7 +80,7 @@ impl ReportFlags {
 
         let random = || context::random_bytes().map_or(0, u32::from_le_bytes);
         let settings = &global.settings;
-        let concluded = drill_reports::conclude(settings, &repository, report, &random).await;
+        let concluded = drills::conclude(settings, &repository, report, &random).await;
         output::print_notices(&concluded.notices(), false);
         concluded.report
     }
@@ -129,9 +129,8 @@ pub(super) async fn print_drill_history(global: &Global) -> Result<ExitCode> {
 async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDrills> {
     let repository = global.open_reports_repository().await?;
     let now = context::now();
-    let max_reports = drill_reports::MAX_REPORTS;
-    Ok(drill_reports::read_for_cluster(&global.settings, &repository, cluster, max_reports, now)
-        .await?)
+    let max_reports = drills::MAX_REPORTS;
+    Ok(drills::read_for_cluster(&global.settings, &repository, cluster, max_reports, now).await?)
 }
 
 /// Atomically replaces `file`, and prints its path to stderr.

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use etcdr_operations::keys::{RotateRequest, Rotated};
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{OperationKind, exit_code, trust};
+use etcdr_operations::setup::trust;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::{OperationKind, exit_code};
 use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::exit_code;
-use etcdr_operations::member::join::OtherMembers;
-use etcdr_operations::member::moment::PointInTimeImport;
-use etcdr_operations::member::recover::{
+use etcdr_operations::node::moment::PointInTimeImport;
+use etcdr_operations::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::member::{NodeFolder, Order};
-use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::node::{NodeFolder, Order};
+use etcdr_operations::platform::join::OtherMembers;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
 use etcdr_schemas::{

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use etcdr_operations::restore::Error;
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::plan::Bump;

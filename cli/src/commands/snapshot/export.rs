@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use etcdr_operations::archive::BuiltMoment;
 use etcdr_operations::export::{self, Destination, Exported};
-use etcdr_operations::host_files;
-use etcdr_operations::resolve::{Reference, Source, StoredSnapshot};
+use etcdr_operations::lookup::{Reference, Source, StoredSnapshot};
 use etcdr_operations::restore::{Choice, export_with_bumped_revision};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::save::host_files;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;

@@ -3,10 +3,10 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
-use etcdr_operations::LocalControlPlane;
-use etcdr_operations::get::{
+use etcdr_operations::lookup::key_reader::{
     EncryptionConfig, KeyMatches, Values, Version, find_saved_encryption_configs,
 };
+use etcdr_operations::platform::LocalControlPlane;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};

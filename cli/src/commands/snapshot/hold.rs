@@ -3,7 +3,7 @@
 use chrono::{DateTime, Duration, Utc};
 use etcdr_operations::archive::{self, HoldEntry};
 use etcdr_operations::holds::{Release, Target};
-use etcdr_operations::resolve::{Reference, Source};
+use etcdr_operations::lookup::{Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::report::HoldReport;

@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::capture::SaveOutcome;
-use etcdr_operations::import::{self, ImportRequest, TakenAt};
-use etcdr_operations::stop::StopFlag;
-use etcdr_operations::{OperationKind, files, trust};
+use etcdr_operations::OperationKind;
+use etcdr_operations::lookup::files;
+use etcdr_operations::save::SaveOutcome;
+use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
+use etcdr_operations::setup::trust;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;

@@ -1,8 +1,8 @@
 //! `etcdr snapshot list`: prints a table of a cluster's snapshots.
 
 use etcdr_operations::list::{self, Listed};
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::{clusters, verify};
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::{status, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -179,7 +179,7 @@ async fn list_external_snapshots(
     files: &ExternalSnapshots<'_>,
 ) -> Result<ExitCode> {
     let mut listing = files.list_cluster_files(&global.cluster).await?;
-    clusters::mark_files(&global.settings, &mut listing, context::now()).await?;
+    status::mark_files(&global.settings, &mut listing, context::now()).await?;
     let time_conflict = listing.latest_time_conflict();
     let disorder = files.fetcher().order_for_name(&mut listing, &SnapshotName::latest()).await;
 

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use etcdr_operations::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::capture::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
-use etcdr_operations::key_pairs;
-use etcdr_operations::trust::memory::Memory;
-use etcdr_operations::trust::{self, RecipientChoice};
+use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
+use etcdr_operations::setup::key_pairs;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::setup::trust::{self, RecipientChoice};
 use etcdr_operations::{Error, OperationKind};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
@@ -189,7 +189,7 @@ impl Args {
         let mut saved = loop {
             let error = match try_save_snapshot(&repository, global, agreement).await? {
                 Ok(saved) => break saved,
-                Err(error) if !capture::may_retry(&error) => {
+                Err(error) if !save::may_retry(&error) => {
                     return Err(Failure::during_operation(OperationKind::Save)(error));
                 }
                 Err(error) => error,
@@ -207,7 +207,7 @@ impl Args {
         };
 
         if !is_signed && let Some(first) = saved.first_mut() {
-            let warning = capture::unsigned_warning(&repository, &first.manifest).await;
+            let warning = save::unsigned_warning(&repository, &first.manifest).await;
             first.add_notices(warning);
         }
         report_saved_snapshots(global, saved, is_signed)
@@ -256,15 +256,8 @@ pub(in crate::commands) async fn try_save_snapshot(
     let check = AncestorCheck::new(&global.settings, Initiator::Operator);
     tasks.spawn(async move {
         let check = Some(&check);
-        capture::save_with_check(
-            &repository,
-            request,
-            check,
-            &context::now,
-            &progress,
-            &AlwaysCommit,
-        )
-        .await
+        save::save_with_check(&repository, request, check, &context::now, &progress, &AlwaysCommit)
+            .await
     });
 
     let saved = tasks

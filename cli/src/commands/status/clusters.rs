@@ -5,8 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run};
-use etcdr_operations::clusters::{self, Sizes};
 use etcdr_operations::exit_code;
+use etcdr_operations::status::{self, Sizes};
 use etcdr_schemas::report::{ClusterStatus, ClustersWithUpkeep, ProblemKind, Upkeep};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
@@ -87,7 +87,7 @@ impl ClustersFlags {
         let mut repositories = if global.has_explicit_repository() {
             vec![(*global.settings).clone()]
         } else {
-            clusters::repositories(&global.settings)
+            status::repositories(&global.settings)
         };
         if repositories.is_empty() {
             global.repository_location()?;
@@ -105,12 +105,12 @@ impl ClustersFlags {
 
         let sizes = if self.no_size { Sizes::Omitted } else { Sizes::Current };
         let mut surveys =
-            clusters::survey_with_sizes(&repositories, !self.refresh, sizes, started_at).await;
+            status::survey_with_sizes(&repositories, !self.refresh, sizes, started_at).await;
         if let Some(primary) = surveys.first_mut().filter(|_| !global.has_explicit_repository()) {
-            clusters::add_secondaries(primary, &global.settings, started_at).await;
+            status::add_secondaries(primary, &global.settings, started_at).await;
         }
 
-        let mut report = clusters::report(&surveys, &config, context::now());
+        let mut report = status::report(&surveys, &config, context::now());
         let has_selected_problem =
             |cluster: &ClusterStatus| self.only.iter().any(|kind| cluster.has(*kind));
         report.clusters.retain(|cluster| self.only.is_empty() || has_selected_problem(cluster));
@@ -129,7 +129,7 @@ impl ClustersFlags {
         }
 
         let code = exit_code::of_clusters(&report);
-        Ok((clusters::add_upkeep(report, &surveys, &config), code))
+        Ok((status::add_upkeep(report, &surveys, &config), code))
     }
 }
 

@@ -4,9 +4,9 @@
 use etcdr_agent::admin;
 use etcdr_agent::pages::format::{moment, span};
 use etcdr_operations::install::upkeep;
+use etcdr_operations::list::timeline;
 use etcdr_operations::maintenance::{Members, Probe, quorum_of};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::timeline;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::EtcdConfig;
 use etcdr_schemas::manifest::{Alarm, Encryption};

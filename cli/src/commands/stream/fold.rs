@@ -2,8 +2,8 @@
 
 use etcdr_operations::archive::MomentName;
 use etcdr_operations::holds::hold_folded;
-use etcdr_operations::resolve::{Reference, Source};
-use etcdr_operations::stop::StopFlag;
+use etcdr_operations::lookup::{Reference, Source};
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{ExitCode, Subcommand, message};
 

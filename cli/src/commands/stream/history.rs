@@ -7,7 +7,7 @@ use etcdr_operations::archive::{
     Deletion, Finder, HistoryQuestion, key_history, key_history_without_noise, last_deletion,
     last_mass_deletion,
 };
-use etcdr_operations::get::{self, KeyMatches, KeySource, Values};
+use etcdr_operations::lookup::key_reader::{self, KeyMatches, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
@@ -177,14 +177,15 @@ fn matches_all_resource_kinds(selector: &Selector) -> bool {
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<KeyMatches>, get::Error> {
+) -> Result<Option<KeyMatches>, key_reader::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
-        get::read(KeySource::snapshot(finder, &id).await?, selector.clone(), Values::Single).await
+        key_reader::read(KeySource::snapshot(finder, &id).await?, selector.clone(), Values::Single)
+            .await
     };
     match read.await {
-        Err(error @ get::Error::Ambiguous(_)) => Err(error),
+        Err(error @ key_reader::Error::Ambiguous(_)) => Err(error),
         result => Ok(result.ok()),
     }
 }

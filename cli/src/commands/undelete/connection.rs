@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use etcdr_node::{Client, ConnectOptions, Status};
-use etcdr_operations::LocalControlPlane;
+use etcdr_operations::platform::LocalControlPlane;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::config::Config;
 

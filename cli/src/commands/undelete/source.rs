@@ -5,8 +5,9 @@ use std::path::Path;
 
 use etcdr_node::Client;
 use etcdr_operations::exit_code;
-use etcdr_operations::get::EncryptionConfig;
-use etcdr_operations::resolve::{DATABASE, Keys, Reference};
+use etcdr_operations::get::Keys;
+use etcdr_operations::lookup::key_reader::EncryptionConfig;
+use etcdr_operations::lookup::{DATABASE, Reference};
 use etcdr_operations::undelete::{self, Objects};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use etcdr_operations::LocalControlPlane;
+use etcdr_operations::platform::LocalControlPlane;
 use etcdr_operations::undelete::{Reversal, WrongCluster};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;

@@ -1,6 +1,6 @@
 //! `etcdr verify --stream`: verifies the change archive.
 
-use etcdr_operations::archive::check::{UNCHECKED, check};
+use etcdr_operations::archive::reading::check::{UNCHECKED, check};
 use etcdr_operations::exit_code;
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;

@@ -15,7 +15,11 @@ use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
 /// The range also includes the last merged segment that starts at or before `base`, because that
 /// segment may extend beyond `base`.
 #[must_use]
-pub fn candidate_segments(listed: &[ListedSegment], base: Revision, to: Revision) -> Range<usize> {
+pub(crate) fn candidate_segments(
+    listed: &[ListedSegment],
+    base: Revision,
+    to: Revision,
+) -> Range<usize> {
     let end = listed.partition_point(|segment| segment.first <= to);
     let after_base = listed.partition_point(|segment| segment.first <= base);
     let earlier = listed.get(..after_base).unwrap_or_default();
@@ -24,24 +28,14 @@ pub fn candidate_segments(listed: &[ListedSegment], base: Revision, to: Revision
 }
 
 /// The first and last revision of a segment or of a contiguous range of segments.
-pub type RevisionSpan = (Revision, Revision);
-
-/// Returns the index of the range that contains `revision` and extends farthest. `ranges` must be
-/// sorted by first revision.
-#[must_use]
-pub fn next(ranges: &[RevisionSpan], revision: Revision) -> Option<usize> {
-    let started_count = ranges.partition_point(|(first, _)| *first <= revision);
-    let containing =
-        ranges.iter().enumerate().take(started_count).filter(|(_, (_, last))| *last >= revision);
-    containing.max_by_key(|(_, (_, last))| *last).map(|(index, _)| index)
-}
+pub(crate) type RevisionSpan = (Revision, Revision);
 
 /// Returns the indexes of the ranges that cover the revisions after `base` and up to `to`, in
 /// order.
 ///
 /// # Errors
 /// Returns the last reachable revision if a gap follows it.
-pub fn find_path(
+pub(crate) fn find_path(
     ranges: &[RevisionSpan],
     base: Revision,
     to: Revision,
@@ -180,7 +174,9 @@ impl Positions {
 
 /// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.
 #[must_use]
-pub fn contiguous_ranges(ranges: impl IntoIterator<Item = RevisionSpan>) -> Vec<RevisionSpan> {
+pub(crate) fn contiguous_ranges(
+    ranges: impl IntoIterator<Item = RevisionSpan>,
+) -> Vec<RevisionSpan> {
     let mut merged = Vec::<RevisionSpan>::new();
     for (first, last) in ranges {
         match merged.last_mut() {

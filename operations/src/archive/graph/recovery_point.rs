@@ -11,9 +11,9 @@ use etcdr_schemas::stream::{AccountsState, HistoryId, Position, SegmentHead};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
-use crate::backup::import::TakenAt;
+use crate::save::import::TakenAt;
 
-pub use crate::backup_cache::NextChange;
+use crate::backup_cache::NextChange;
 
 /// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,11 +9,12 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
 use super::base_snapshots::{Candidates, find_base_snapshot};
-use super::recovery_point::{MomentName, NextChange};
+use super::recovery_point::MomentName;
 use super::rivals::{is_contradicted, segments_containing_revision};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
+use crate::backup_cache::NextChange;
 use crate::backup_cache::{
     ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
     is_unavailable,

@@ -22,7 +22,7 @@ use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::writing::placement::{AppendDecision, Trail, decide_append, position_after};
 use crate::archive::writing::timeline_join::{StartRecords, decide_join, has_start, start_records};
-use crate::backup::member_records::RecordComparison;
+use crate::save::member_records::RecordComparison;
 
 pub(super) struct Agent {
     name: &'static str,

@@ -8,8 +8,8 @@ use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
 
 use super::etcd::Etcd;
 use super::store::{Host, Segment, Snapshot, Store};
-use crate::backup::member_records::{RecordComparison, first_difference};
-use crate::backup::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
+use crate::save::member_records::{RecordComparison, first_difference};
+use crate::save::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 
 /// The number of matching records that a save takes for proof.
 pub(super) const CONCLUSIVE_RECORDS: i64 = 16;

@@ -22,7 +22,7 @@ use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 use crate::support::skipped::SkippedData;
 
-pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentName, NextChange};
+pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentName};
 
 /// The outcome of a search that chooses data.
 #[must_use]

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::archiver::{Archiver, SeenAccounts, newest_timeline};
 use super::auth_state::AuthStateSource;
 use crate::Error;
-use crate::backup::member_records::read_last_segments;
+use crate::save::member_records::read_last_segments;
 
 pub use crate::archive::reading::accounts::stale_accounts_warning;
 

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::changes::WatchReader;
 use crate::archive::reading::records::read_timeline_record;
-use crate::backup::capture::{AgreementPolicy, connect_to_member};
-use crate::backup::watch_gate::{WatchGate, watch_new_changes};
+use crate::save::watch_gate::{WatchGate, watch_new_changes};
+use crate::save::{AgreementPolicy, connect_to_member};
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::archiver::Archiver;
 use super::changes::{MvccRecordBuffer, WatchReader};
 use crate::Error;
-use crate::backup::member_records::timeline_watch_gate;
+use crate::save::member_records::timeline_watch_gate;
 use crate::setup::settings::Settings;
 use crate::setup::state;
 

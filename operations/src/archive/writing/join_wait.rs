@@ -12,7 +12,7 @@ use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition}
 use super::timeline_join::current_revision_from;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
-use crate::backup::member_records::read_last_segments;
+use crate::save::member_records::read_last_segments;
 
 /// The number of intervals in which the other agent must store a revision. The last of three agents
 /// waits as long before it takes over.

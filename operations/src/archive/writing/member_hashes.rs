@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
-use crate::backup::capture::policy::HashTiming;
-use crate::backup::capture::{
+use crate::save::policy::HashTiming;
+use crate::save::{
     ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, caches_compaction_hashes, compare_hashes,
     connect_to_member, hash_at,
 };

@@ -20,7 +20,7 @@ use super::placement::position_after;
 use super::spool::{LaterChanges, SegmentSpool};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
-use crate::backup::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};
+use crate::save::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};
 use crate::setup::trust;
 
 /// The time after which a repository that has not opened yet counts as unavailable.

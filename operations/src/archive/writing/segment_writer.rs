@@ -33,8 +33,8 @@ use crate::Error;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
 use crate::archive::reading::metadata::CompactionLog;
 use crate::archive::reading::records::read_timeline_record;
-use crate::backup::capture::caches_compaction_hashes;
-use crate::backup::capture::policy::HashTiming;
+use crate::save::caches_compaction_hashes;
+use crate::save::policy::HashTiming;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust::memory::Memory;
 

@@ -17,12 +17,12 @@ use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::Timeline;
-use crate::backup::capture::policy::HashTiming;
-use crate::backup::member_records::{
+use crate::save::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,
     read_earlier_headers, read_last_segments, timeline_watch_gate,
 };
-use crate::backup::watch_gate::WatchGate;
+use crate::save::policy::HashTiming;
+use crate::save::watch_gate::WatchGate;
 
 /// The timeout for reading the last records of a snapshot from the member.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::archiver::{ArchiveSession, Archiver, other_voting_members};
 use crate::Error;
-use crate::backup::member_records::timeline_watch_gate;
+use crate::save::member_records::timeline_watch_gate;
 
 /// The time for which one member serves as the witness before the next member takes over.
 const MEMBER_ROTATION_INTERVAL: Duration = Duration::from_secs(3600);

@@ -12,8 +12,8 @@ use crate::Error;
 use crate::platform::collection::{FileSelection, collect};
 use crate::platform::host_file;
 use crate::platform::layout::host_file_error;
+use crate::platform::process_settings::StartCommand;
 use crate::platform::systemd::control::{remove_synced, write_synced};
-use crate::support::process_settings::StartCommand;
 
 /// Makes the server accept whatever CAs and keys its new data has. It replaces a file that differs
 /// only if that file is older, and exits otherwise. A copy of each goes to `journal_dir`.

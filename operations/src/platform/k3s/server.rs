@@ -8,13 +8,13 @@ use etcdr_schemas::Sha256Digest;
 use serde_json::{Map, Value};
 
 use super::settings::ServerSettings;
+use crate::platform::process_settings::ProcessSettings;
 use crate::platform::readdress::first_address;
 use crate::platform::server_commands::ServerCommands;
 use crate::platform::server_token::Token;
 use crate::platform::systemd::units::{Service, Unit, UnitError, UnitFiles};
+use crate::platform::this_host::default_address;
 use crate::support::go_yaml;
-use crate::support::process_settings::ProcessSettings;
-use crate::support::this_host::default_address;
 
 /// The files in which a server records its member's name and settings.
 pub(super) const NAME_FILE: &str = "db/etcd/name";

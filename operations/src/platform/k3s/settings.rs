@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::platform::process_settings::is_true;
 use crate::platform::systemd::units::{Service, UnitError, UnitFiles};
 use crate::support::go_yaml;
-use crate::support::process_settings::is_true;
 
 /// The variables that a recovery depends on, without their prefix, each with its setting.
 const VARIABLES: [(&str, &str); 11] = [

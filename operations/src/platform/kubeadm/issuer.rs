@@ -17,9 +17,9 @@ use super::pods::StaticPods;
 use crate::Error;
 use crate::platform::kubeadm::host::Host;
 use crate::platform::layout::host_file_error;
+use crate::platform::program::run_program;
 use crate::platform::readdress::replace_addresses;
 use crate::platform::relocation::{Move, MoveObstacle, text_of, with_text};
-use crate::support::program::run_program;
 use crate::support::text_file::read_text;
 
 /// The first minor version of kubeadm that reads `v1beta4`.

@@ -7,9 +7,9 @@ use super::named_files::Naming;
 use super::status::KUBELET_CONFIG;
 use crate::Error;
 use crate::error::recover::RecoverError;
+use crate::platform::file_flags::{may_name_file, parse_flags};
+use crate::platform::program::run_program;
 use crate::platform::systemd::units::{Service, UnitError, UnitFiles, defining_files};
-use crate::support::file_flags::{may_name_file, parse_flags};
-use crate::support::program::run_program;
 
 pub(crate) const KUBELET_UNIT: &str = "kubelet.service";
 

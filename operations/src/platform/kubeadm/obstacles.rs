@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::host::ETCD;
+use crate::platform::instructions::quote_paths;
 use crate::platform::status::{Persistence, Removal, StartObstacle, search_command};
-use crate::support::instructions::quote_paths;
 
 pub(crate) fn stopped_kubelet() -> StartObstacle {
     StartObstacle {

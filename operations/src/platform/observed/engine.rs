@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::cgroup::Engine;
 use super::record::{Compose, Container};
 use crate::platform::process::rebase;
+use crate::platform::program::run_program;
 use crate::platform::status::{QUERY_TIMEOUT, query};
-use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
 
 /// The output of `container inspect` for one container.

@@ -10,11 +10,11 @@ use super::record::{DIRECTORY_SETTINGS, Record, Starter, VERSION};
 use super::starter::find_starter;
 use crate::Error;
 use crate::platform::process::{EtcdProcess, Process};
+use crate::platform::process_settings::ProcessSettings;
 use crate::platform::readdress::first_address;
 use crate::platform::status::query;
 use crate::platform::systemd::units::{UnitFiles, defining_files};
-use crate::support::process_settings::ProcessSettings;
-use crate::support::this_host::{has_address, has_url, port_of};
+use crate::platform::this_host::{has_address, has_url, port_of};
 
 /// The settings that are recorded as they are. Any other may be a secret.
 const PLAIN_SETTINGS: [&str; 6] = [

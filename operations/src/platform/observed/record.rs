@@ -11,9 +11,9 @@ use super::cgroup::Engine;
 use crate::Error;
 use crate::platform::layout::host_file_error;
 use crate::platform::process::resolve_in_root;
+use crate::platform::process_settings::ProcessSettings;
 use crate::platform::saved::regular_file_content;
 use crate::support::go_yaml;
-use crate::support::process_settings::ProcessSettings;
 use crate::support::text_file::read_text;
 
 /// It is outside `/etc/etcdr`, where a second saved file would make a recovery restore the agent's

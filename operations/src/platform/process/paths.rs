@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::support::mountinfo::Mount;
+use crate::platform::mountinfo::Mount;
 
 /// The number of symbolic links that Linux follows in one path.
 const MAX_LINKS: usize = 40;
@@ -57,7 +57,7 @@ pub(crate) fn rebase(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::support::mountinfo::parse_mounts;
+    use crate::platform::mountinfo::parse_mounts;
 
     #[test]
     fn links_do_not_lead_out_of_the_root() {

@@ -21,11 +21,11 @@ use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::control::ETCD_GRACE_PERIOD;
 use crate::platform::layout::host_file_error;
+use crate::platform::process_settings::StartCommand;
+use crate::platform::program::run_program;
 use crate::platform::systemd::units::{
     RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template,
 };
-use crate::support::process_settings::StartCommand;
-use crate::support::program::run_program;
 use crate::support::wait::{EventCallback, PollTimer};
 
 /// The maximum number of times that a failing etcd is started.

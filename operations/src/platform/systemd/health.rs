@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use crate::error::recover::RecoverError;
 use crate::platform::SavedFiles;
 use crate::platform::health::HostHealth;
+use crate::platform::process_settings::ProcessSettings;
 use crate::platform::systemd::units::{Unit, replaces_template};
-use crate::support::process_settings::ProcessSettings;
 
 /// Adapts the findings about saved files to a host whose etcd runs as `unit`.
 pub(super) fn examine_files(health: &mut HostHealth, unit: &Unit, saved: Option<&SavedFiles>) {

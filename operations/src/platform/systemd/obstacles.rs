@@ -5,10 +5,10 @@ use std::path::Path;
 
 use etcdr_schemas::message::quote;
 
+use crate::platform::instructions::quote_paths;
+use crate::platform::program::run_program;
 use crate::platform::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle, query};
 use crate::platform::systemd::units::Unit;
-use crate::support::instructions::quote_paths;
-use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
 
 const PROPERTIES: &str = "--property=LoadState,ActiveState,Result,Requires,Requisite,BindsTo,\

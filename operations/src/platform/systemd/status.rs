@@ -10,11 +10,11 @@ use etcdr_schemas::message::quote;
 use super::obstacles::{find_start_obstacle, masked_unit, missing_user};
 use crate::platform::etcd_log::last_error_in_journal;
 use crate::platform::layout::DATABASE;
+use crate::platform::program::run_program;
 use crate::platform::status::{
     ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceCommands, ServiceStatus, query,
 };
 use crate::platform::systemd::units::Unit;
-use crate::support::program::run_program;
 use crate::support::response_timeout::response_timeout;
 
 /// The time before a restart within which an error counts as that of the previous attempt.

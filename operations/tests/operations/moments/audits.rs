@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use etcdr_operations::archive::{Finder, check};
+use etcdr_operations::archive::Finder;
+use etcdr_operations::archive::reading::check;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Selection, Stop};
-use etcdr_operations::upkeep::UpkeepReader;
+use etcdr_operations::reports::upkeep::UpkeepReader;
 use etcdr_repository::Identities;
 use etcdr_schemas::report::{
     ArchiveAudit, AuditReport, AuditSample, AuditState, AuditVerdict, Finding, Level, Severity,

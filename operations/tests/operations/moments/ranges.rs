@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Finder, MomentName};
-use etcdr_operations::resolve::{BuildOptions, Query};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::timeline::read_backups;
+use etcdr_operations::list::timeline::read_backups;
+use etcdr_operations::lookup::{BuildOptions, Query};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::{History, PeriodKind, TimelinePeriod};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_operations::archive::{self, Finder, HistoryQuestion, MomentName};
-use etcdr_operations::resolve::Query;
-use etcdr_operations::settings::Settings;
-use etcdr_operations::timeline::read_backups;
+use etcdr_operations::list::timeline::read_backups;
+use etcdr_operations::lookup::Query;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Identities, Location, Repository};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::NoProgress;

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{
     Identities, Location, PackedBlocks, Repository, SealOptions, SealedSegment, SigningKey,
 };

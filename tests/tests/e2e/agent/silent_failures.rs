@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use etcdr_operations::archive::is_archived;
-use etcdr_operations::settings::Settings;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ClusterId, Revision};
 use etcdr_tests::backup::BackupFixture;

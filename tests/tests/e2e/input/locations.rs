@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use etcdr_operations::settings::Settings;
-use etcdr_operations::state::StateFolder;
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::state::StateFolder;
 use etcdr_schemas::ClusterName;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;

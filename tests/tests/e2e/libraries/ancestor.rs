@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use etcdr_operations::Error;
-use etcdr_operations::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::capture::{self, AlwaysCommit, SaveRequest};
-use etcdr_operations::settings::Settings;
+use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_operations::save::{self, AlwaysCommit, SaveRequest};
+use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Recipients, Repository, StoreOptions};
 use etcdr_schemas::{NoProgress, Progress};
 use etcdr_tests::backup::BackupFixture;
@@ -89,7 +89,7 @@ async fn save_snapshot(
     let request = SaveRequest::new(settings, Some(recipients), 1, "test", clock()).unwrap();
     let check = AncestorCheck::new(settings, initiator);
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    capture::save_with_check(&repository, request, Some(&check), &clock, &progress, &AlwaysCommit)
+    save::save_with_check(&repository, request, Some(&check), &clock, &progress, &AlwaysCommit)
         .await
         .map(drop)
 }

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use chrono::{DateTime, Duration, Utc};
 use etcdr_node::ConnectOptions;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
-use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_operations::export::{self, Destination};
-use etcdr_operations::host_files::FileSelection;
-use etcdr_operations::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::prune::{self, Mode, Rules};
-use etcdr_operations::settings::Settings;
-use etcdr_operations::stop::StopFlag;
-use etcdr_operations::trust::memory::Memory;
+use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
+use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{doctor, inspect, restore, verify};
 use etcdr_repository::{
     Identities, Location, Recipients, Repository, SealOptions, SnapshotName, StoreOptions, keys,
@@ -298,13 +298,12 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved =
-        capture::save(repository, request, &now, &no_progress(), &AlwaysCommit).await.unwrap();
+    let saved = save::save(repository, request, &now, &no_progress(), &AlwaysCommit).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
 
     let request = AuditRequest {
-        recipients: etcdr_operations::trust::TrustedRecipients::default(),
+        recipients: etcdr_operations::setup::trust::TrustedRecipients::default(),
         memory: Memory::from_settings(&Settings::default()),
         cluster: cluster.clone(),
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_node::ConnectOptions;
-use etcdr_operations::capture::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
-use etcdr_operations::host_files::FileSelection;
+use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::{NoProgress, Progress};
@@ -65,7 +65,7 @@ fn save_with_clock_skew(backup: &BackupFixture, cluster: &Cluster, seconds: i64)
         let clock = move || chrono::Utc::now() + chrono::Duration::seconds(seconds);
         let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let saved =
-            capture::save(&repository, request, &clock, &progress, &AlwaysCommit).await.unwrap();
+            save::save(&repository, request, &clock, &progress, &AlwaysCommit).await.unwrap();
         saved[0].manifest.id.to_string()
     })
 }

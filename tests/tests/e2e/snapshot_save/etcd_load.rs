@@ -13,10 +13,8 @@ use chrono::Utc;
 use etcdr_agent::event::Event;
 use etcdr_agent::maintenance::{self, Members, RoundConditions};
 use etcdr_node::ConnectOptions;
-use etcdr_operations::capture::{
-    self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest,
-};
-use etcdr_operations::host_files::FileSelection;
+use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest};
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
 use etcdr_schemas::config::{AgreementConfig, BackOff, CaptureConfig, DefragmentConfig};
 use etcdr_schemas::units::{Size, Span};
@@ -68,7 +66,7 @@ async fn save(
     };
 
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    let saved = capture::save(&repository, request, &Utc::now, &progress, &AlwaysCommit).await?;
+    let saved = save::save(&repository, request, &Utc::now, &progress, &AlwaysCommit).await?;
     Ok(saved.into_iter().next().unwrap())
 }
 

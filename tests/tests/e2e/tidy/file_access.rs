@@ -84,8 +84,7 @@ fn archive_graph_does_no_io() {
 #[test]
 fn only_the_platform_module_names_a_platform() {
     let mut sources = [read_files("operations/src", ".rs"), read_files("cli/src", ".rs")].concat();
-    // The last two keep the public API for static pods.
-    let exempt = ["src/platform", "tests", "host/static_pods", "operations/src/lib.rs"];
+    let exempt = ["src/platform", "tests", "host/static_pods"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["platform::kubeadm", "Host::read", "find_on_host", "\"k3s\"", "\"rke2\""];
@@ -98,7 +97,7 @@ fn only_the_platform_module_names_a_platform() {
 
 #[test]
 fn recover_names_no_platform() {
-    let mut sources = read_files("operations/src/recovery/recover", ".rs");
+    let mut sources = read_files("operations/src/recover", ".rs");
     // The public API has such names.
     let exempt = ["tests", "host/static_pods", "api.rs"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etcdr_operations::get::{EncryptionConfig, KeyMatches};
+use etcdr_operations::lookup::key_reader::{EncryptionConfig, KeyMatches};
 use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding, to_manifest};
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, Subcommand, message};

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
-use crate::support::file_flags::{self, parse_flags, split_flag};
+use crate::platform::file_flags::{self, parse_flags, split_flag};
+use crate::platform::process_settings::flag_of_variable;
 use crate::support::go_yaml;
-use crate::support::process_settings::flag_of_variable;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const MAX_CONTAINERS: usize = 16;

@@ -4,7 +4,7 @@ use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;
 use super::unit::Unit;
-use crate::support::this_host::port_of;
+use crate::platform::this_host::port_of;
 
 /// Returns the etcd unit that listens on the port of `address` when it runs, if there is one.
 #[must_use]

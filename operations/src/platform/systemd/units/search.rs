@@ -10,8 +10,8 @@ use etcdr_schemas::config::Config;
 use super::files::UnitFiles;
 use super::unit::{Unit, real};
 use crate::platform::process::Process;
-use crate::support::process_settings::ProcessSettings;
-use crate::support::this_host::{self, port_of};
+use crate::platform::process_settings::ProcessSettings;
+use crate::platform::this_host::{self, port_of};
 
 /// The units that are assumed to run etcd, even if their command does not show it.
 const WELL_KNOWN_UNITS: [&str; 2] = ["etcd.service", "etcdr-node.service"];

@@ -7,7 +7,7 @@ use super::files::{LOCAL_UNITS_DIR, UnitError, UnitFiles, mount_points};
 use super::service::{Service, is_script};
 use super::specifiers::check_known;
 use super::syntax;
-use crate::support::process_settings::{ProcessSettings, StartCommand};
+use crate::platform::process_settings::{ProcessSettings, StartCommand};
 
 /// The settings, apart from paths, that a recovery depends on.
 const MEMBER_SETTINGS: [&str; 6] = [

@@ -1,0 +1,391 @@
+//! Audits all backups of a cluster in a repository, while saves and prunes continue.
+//!
+//! ```text
+//! listing ─▶ every manifest ─▶ compare with the stored objects and with each other
+//!         ─▶ verify the selected snapshots and segments, at the requested level ─▶ report
+//! ```
+//!
+//! The steps on the first line read no snapshot data and no segment bodies, so every run performs
+//! them for all snapshots and timelines.
+//! Decisions are made by pure functions, in submodules such as `choose` and `compare`.
+//!
+//! An audit ends early only on a stop signal, when its budget is exhausted, or when the storage
+//! backend stops responding. The report then lists the remaining snapshots. Self-contained reports
+//! are also written as checkpoints, so a killed audit can resume from the last one. Progress is
+//! therefore stored in the repository, and needs no local disk.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration as StdDuration;
+
+use chrono::{DateTime, Duration, Utc};
+use etcdr_repository::{
+    AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
+    VerificationStatus, layout,
+};
+use etcdr_schemas::report::{
+    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding, Level,
+};
+use etcdr_schemas::{ClusterName, Progress, SnapshotId};
+use futures_util::Stream;
+use tokio::sync::watch;
+
+use crate::Clock;
+pub use crate::Error;
+use crate::archive::Finder;
+use crate::lookup::replicas::SecondarySnapshots;
+use crate::reports;
+use crate::setup::trust::TrustedRecipients;
+use crate::setup::trust::memory::Memory;
+use crate::support::fan_out::fan_out;
+use baseline::PreparedAudit;
+use checkpoints::AuditCheckpointWriter;
+use segments::SegmentVerifier;
+use sharing::Reverification;
+use turns::{Turn, Turns};
+use verifier::AuditVerifier;
+
+pub use checkpoints::Destination;
+pub use choose::{Budget, Selection};
+pub use files::run_on_files;
+pub use sequence::Limits;
+
+mod baseline;
+mod checkpoints;
+mod choose;
+mod compare;
+mod files;
+mod findings;
+mod history;
+pub mod kinds;
+mod manifest_facts;
+mod recipients;
+mod reuse;
+mod secondaries;
+mod segment_queue;
+mod segments;
+mod sequence;
+mod sharing;
+mod turns;
+mod verifier;
+
+/// The longest wait for the audit of another host, and the interval at which its reports are read.
+const OTHER_AUDIT_TIMEOUT: Duration = Duration::hours(1);
+const OTHER_AUDIT_POLL_INTERVAL: StdDuration = StdDuration::from_secs(10);
+
+/// The maximum number of clusters that are audited concurrently. Each uses up to 16 connections.
+const MAX_CONCURRENT_AUDITS: usize = 16;
+
+/// The parameters of an audit.
+#[derive(Debug)]
+pub struct AuditRequest {
+    /// The name of the cluster in the repository.
+    pub cluster: ClusterName,
+    /// The verification level, order and sample.
+    pub selection: Selection,
+    /// Whether to resume the newest audit that matches `selection`, if that audit is unfinished.
+    pub resume: bool,
+    /// The age limits for snapshots and orphaned objects.
+    pub limits: Limits,
+    /// The recipients that snapshots are expected to be encrypted to.
+    pub recipients: TrustedRecipients,
+    /// This host's local state, which reveals snapshots that have disappeared.
+    pub memory: Memory,
+    /// The snapshots in the secondary repositories. They can satisfy `limits`, but are not
+    /// verified.
+    pub secondaries: Vec<SecondarySnapshots>,
+    /// The decryption keys, which are needed at level `content` and deeper.
+    pub identities: Identities,
+    /// The directory for temporary data. See [`crate::verify::VerifyOptions::scratch_dir`].
+    pub scratch_dir: Option<PathBuf>,
+    /// The location to which reports are written.
+    pub destination: Destination,
+    /// The minimum interval between two checkpoint reports.
+    pub checkpoint: Duration,
+    /// The random part of a new audit's ID.
+    pub nonce: u32,
+    /// The random seed for a new audit's sample, used if `selection` has no seed.
+    pub seed: u64,
+    /// The etcdr version to record in reports.
+    pub tool_version: String,
+}
+
+/// A signal that stops a running audit.
+#[derive(Debug, Clone)]
+pub struct Stop(watch::Receiver<bool>);
+
+impl Stop {
+    /// Creates a signal that is raised when `true` is sent on the channel.
+    #[must_use]
+    pub const fn new(receiver: watch::Receiver<bool>) -> Self {
+        Self(receiver)
+    }
+
+    /// Waits until the signal is raised. Never returns if the sender is dropped first.
+    async fn wait(&mut self) {
+        if self.0.wait_for(|is_raised| *is_raised).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// The result of an audit.
+#[derive(Debug)]
+pub struct Audited {
+    /// The final report. If it could not be stored, it has an additional finding about that
+    /// failure.
+    pub report: AuditReport,
+    /// Whether an earlier audit was resumed.
+    pub resumed: bool,
+    /// The object key of the report, or `None` if it was not stored in the repository.
+    pub key: Option<String>,
+}
+
+/// Like [`run_with_archive`], without the totals for the change archive.
+///
+/// # Errors
+/// Returns the same errors as [`run_with_archive`].
+pub async fn run(
+    repository: &Repository,
+    request: &AuditRequest,
+    budget: &mut Budget,
+    clock: &Clock,
+    stop: &mut Stop,
+    progress: &Arc<dyn Progress>,
+) -> Result<Audited, Error> {
+    Ok(Box::pin(run_with_archive(repository, request, budget, clock, stop, progress)).await?.0)
+}
+
+/// Audits the snapshots and the change archive of one cluster.
+///
+/// # Errors
+/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
+/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
+/// errors.
+pub async fn run_with_archive(
+    repository: &Repository,
+    request: &AuditRequest,
+    budget: &mut Budget,
+    clock: &Clock,
+    stop: &mut Stop,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Audited, Option<ArchiveAudit>), Error> {
+    Box::pin(run_shared(repository, request, None, budget, clock, stop, progress)).await
+}
+
+/// Like [`run_with_archive`]. With a `reverify` period, it takes over the results of earlier audits
+/// from any host, and reads an object that has passed only once per period.
+///
+/// # Errors
+/// Returns the same errors as [`run_with_archive`].
+pub async fn run_shared(
+    repository: &Repository,
+    request: &AuditRequest,
+    reverify: Option<StdDuration>,
+    budget: &mut Budget,
+    clock: &Clock,
+    stop: &mut Stop,
+    progress: &Arc<dyn Progress>,
+) -> Result<(Audited, Option<ArchiveAudit>), Error> {
+    let prepare = Box::pin(prepare_in_turn(repository, request, reverify, budget, clock));
+    let prepared = tokio::select! {
+        biased;
+        () = stop.wait() => return Err(Error::AuditInterrupted),
+        prepared = prepare => prepared?,
+    };
+    let PreparedAudit { baseline, mut queue, mut segments } = prepared;
+    let started_at = baseline.listed_at;
+
+    let verifier = AuditVerifier {
+        repository,
+        cluster: &request.cluster,
+        level: baseline.settings.level,
+        identities: &request.identities,
+        scratch_dir: request.scratch_dir.as_deref(),
+        audited_snapshots: &baseline.facts,
+        clock,
+        progress,
+    };
+    let finder = Finder::new(repository, &request.cluster, &request.identities, started_at);
+    let segment_verifier = SegmentVerifier { finder, level: verifier.level, clock, progress };
+    let AuditRequest { destination, checkpoint, .. } = request;
+    let sequence = baseline.last_report_number;
+    let mut checkpoints =
+        AuditCheckpointWriter::new(repository, destination, *checkpoint, started_at, sequence);
+    if reverify.is_some() && !queue.pending.is_empty() {
+        // This checkpoint makes the audits of other hosts wait.
+        let report = baseline.build_report(&queue, &segments, AuditState::Running, clock());
+        checkpoints.save_progress(report, clock()).await;
+    }
+
+    let sizes = queue.pending.iter().map(|id| verifier.bytes_to_read(id));
+    progress.begin("auditing", Some(sizes.fold(segments.total_bytes(), u64::saturating_add)));
+    let mut turns = Turns::new(budget);
+    let state = loop {
+        let used = budget.used;
+        let has_ended = match turns.next(segments.is_next_urgent()) {
+            Turn::End(state) => break state,
+            Turn::Snapshot => {
+                let end = verifier.verify_next(&mut queue, budget, stop).await;
+                turns.snapshots.record(end, budget.used - used)
+            }
+            Turn::Segments => {
+                let snapshot = queue.pending.front().map(|id| verifier.bytes_to_read(id));
+                let limit = (turns.segment_allowance(budget, snapshot), &mut *budget);
+                let end = segment_verifier.verify_next(&mut segments, &mut queue, limit, stop);
+                turns.segments.record(end.await, budget.used - used)
+            }
+        };
+        if let Some(now) = (!has_ended).then(clock).filter(|now| checkpoints.is_due(*now)) {
+            let report = baseline.build_report(&queue, &segments, AuditState::Running, now);
+            checkpoints.save_progress(report, now).await;
+        }
+    };
+    progress.end();
+
+    let report = baseline.build_report(&queue, &segments, state, clock());
+    let (report, key) =
+        write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
+    Ok((Audited { report: report.report, resumed: sequence > 0, key }, report.archive))
+}
+
+/// Calls `audit` for each of `clusters`, and yields the results in that order.
+///
+/// Audits at level `manifest` run concurrently, because they mostly wait for small requests and use
+/// no bytes of a [`Budget`]. At any other level, each starts after the previous result was taken.
+pub fn for_each_cluster<F: Future>(
+    repository: &Repository,
+    clusters: Vec<ClusterName>,
+    level: Option<Level>,
+    audit: impl Fn(ClusterName) -> F,
+) -> impl Stream<Item = F::Output> {
+    let concurrency = if level == Some(Level::Manifest) { MAX_CONCURRENT_AUDITS } else { 1 };
+    fan_out(clusters, concurrency, || repository.throttled_requests(), audit)
+}
+
+/// Prepares the audit. A new shared audit first waits for a running one, whose results it needs,
+/// but keeps half of its time limit for its own work.
+async fn prepare_in_turn(
+    repository: &Repository,
+    request: &AuditRequest,
+    reverify: Option<StdDuration>,
+    budget: &Budget,
+    clock: &Clock,
+) -> Result<PreparedAudit, Error> {
+    if reverify.is_some() && !request.resume {
+        let spare = budget.until.map_or(OTHER_AUDIT_TIMEOUT, |until| (until - clock()) / 2);
+        let wait = async {
+            while let Ok((other, _)) = last(repository, &request.cluster).await
+                && sharing::is_running(&other, clock())
+            {
+                tracing::info!(audit = %other.audit, "waiting for another audit to finish");
+                tokio::time::sleep(OTHER_AUDIT_POLL_INTERVAL).await;
+            }
+        };
+        let limit = spare.min(OTHER_AUDIT_TIMEOUT).to_std().unwrap_or_default();
+        let _ = tokio::time::timeout(limit, wait).await;
+    }
+
+    let now = clock();
+    let schedule = reverify.map(|period| Reverification { period, now });
+    baseline::prepare_audit(repository, request, schedule, now).await
+}
+
+/// Writes the last report of a run. Returns the report and, if it was stored, its object key.
+async fn write_final_report(
+    mut full_report: AuditWithArchive,
+    request: &AuditRequest,
+    is_budget_too_small: bool,
+    mut checkpoints: AuditCheckpointWriter<'_>,
+) -> (AuditWithArchive, Option<String>) {
+    if is_budget_too_small {
+        let message = "the audit's size or time limit is too small to check even one snapshot";
+        let finding = kinds::BUDGET.at(request.cluster.to_string(), message);
+        add_finding(&mut full_report.report, finding);
+    }
+
+    let written = checkpoints.write_report(full_report.clone()).await;
+    let report = &mut full_report.report;
+    let mut key = None;
+    match written {
+        Ok(sequence) => {
+            report.sequence = sequence;
+            let name = AuditReportName { audit: report.audit, sequence };
+            let is_stored = matches!(request.destination, Destination::Repository(_));
+            key = is_stored.then(|| layout::report(&request.cluster, name).to_string());
+        }
+        Err(error) => {
+            let place = layout::reports::<AuditReportName>(&request.cluster).to_string();
+            add_finding(report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
+        }
+    }
+    (full_report, key)
+}
+
+/// Like [`last_with_archive`], without the totals for the change archive.
+///
+/// # Errors
+/// Returns the same errors as [`last_with_archive`].
+pub async fn last(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<(AuditReport, String), Error> {
+    last_with_archive(repository, cluster).await.map(|(last, key)| (last.report, key))
+}
+
+/// Returns a cluster's newest audit report and its object key.
+///
+/// # Errors
+/// Returns [`Error::NoReport`] if there is no report, and [`Error::BadReport`] if the newest report
+/// is corrupt or lacks a valid signature.
+pub async fn last_with_archive(
+    repository: &Repository,
+    cluster: &ClusterName,
+) -> Result<(AuditWithArchive, String), Error> {
+    for (name, _) in repository.reports(cluster).await? {
+        let key = layout::report(cluster, name).to_string();
+        match reports::read(repository, cluster, name, &[]).await {
+            Ok(Some(report)) => return Ok((report, key)),
+            Ok(None) => {}
+            Err(error) => {
+                let (kind, message) = history::classify_report_error(error)?;
+                return Err(Error::BadReport { key, kind, message });
+            }
+        }
+    }
+    Err(Error::NoReport { cluster: cluster.clone() })
+}
+
+/// Returns the result of the last audit of each snapshot: either verified at level `object` or
+/// deeper, or corrupt.
+///
+/// The result may include snapshots that no longer exist.
+///
+/// # Errors
+/// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
+pub async fn read_snapshot_results(
+    repository: &Repository,
+    cluster: &ClusterName,
+    objects: &ClusterObjects,
+    now: DateTime<Utc>,
+) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
+    let query =
+        history::EarlierAuditsQuery { snapshot_ids: &objects.ids, selection_to_resume: None, now };
+    let names = objects.reports.iter().rev().copied();
+    match history::read(repository, cluster, names, query).await {
+        Ok(history) => Ok(history.verification_statuses()),
+        Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Adds a warning to a finished report, and updates the counts and the verdict.
+fn add_finding(report: &mut AuditReport, finding: Finding) {
+    let count = report.counts.entry(finding.code.clone()).or_default();
+    *count = count.saturating_add(1);
+    if report.verdict == AuditVerdict::Good {
+        report.verdict = AuditVerdict::Warnings;
+    }
+    report.findings.push(finding);
+}

@@ -1,0 +1,236 @@
+//! Reads earlier audit reports to find each snapshot's last result and any unfinished audit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::newest::STORE_SKEW;
+use etcdr_repository::{
+    AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
+};
+use etcdr_schemas::report::{
+    AuditOutcome, AuditReport, AuditResult, AuditState, AuditWithArchive, Finding, FindingKind,
+    Level,
+};
+use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
+
+use super::choose::Selection;
+use super::kinds;
+use super::segment_queue::EarlierPass;
+use super::sharing::Reverification;
+use crate::archive::reading::check;
+use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError};
+
+/// The maximum number of reports to read, newest first. A snapshot that appears only in older
+/// reports is treated as never verified.
+const MAX_REPORTS_TO_READ: usize = 200;
+
+/// The minimum number of reports to read, even if every snapshot already has a result. An audit
+/// that started earlier may have ended later.
+const MIN_REPORTS_TO_READ: usize = 8;
+
+/// The results of earlier audits.
+#[derive(Debug, Default)]
+pub(super) struct EarlierAudits {
+    /// The time at which each snapshot last passed an audit at level `object` or deeper.
+    pub(super) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
+    /// The newest result with which each snapshot passed, for each of those levels.
+    passed_results: BTreeMap<(SnapshotId, Level), AuditResult>,
+    /// The time at which each snapshot was last found corrupt.
+    last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
+    /// The report of the newest audit that matches the selection to resume, if it is unfinished.
+    pub(super) resumable_report: Option<AuditReport>,
+    /// The newest results for the change archive at each level.
+    pub(super) archive_passes: BTreeMap<Level, EarlierPass>,
+    /// The keys of the segments that a recent audit found damaged, at any level.
+    pub(super) damaged_segments: BTreeSet<String>,
+    /// The findings about reports that are corrupt or lack a valid signature.
+    pub(super) findings: Vec<Finding>,
+}
+
+/// Reads the newest report of each audit, which includes the results of that audit's earlier
+/// reports. If a report is invalid, the preceding report is used instead.
+///
+/// # Errors
+/// Fails if the storage backend fails.
+pub(super) async fn read(
+    repository: &Repository,
+    cluster: &ClusterName,
+    names: impl Iterator<Item = AuditReportName>,
+    query: EarlierAuditsQuery<'_>,
+) -> Result<EarlierAudits, RepositoryError> {
+    let mut history = EarlierAudits::default();
+    let mut is_resume_decided = query.selection_to_resume.is_none();
+    let mut last_audit: Option<AuditId> = None;
+    let mut remaining = MAX_REPORTS_TO_READ;
+
+    for name in names {
+        let has_read_enough =
+            is_resume_decided && remaining <= MAX_REPORTS_TO_READ - MIN_REPORTS_TO_READ;
+        let is_settled = |id: &SnapshotId| {
+            history.last_verified_at.contains_key(id) || is_saved_after(id, name.audit, query.now)
+        };
+        if remaining == 0 || (has_read_enough && query.snapshot_ids.iter().all(is_settled)) {
+            break;
+        }
+        if last_audit == Some(name.audit) {
+            continue;
+        }
+
+        remaining = remaining.saturating_sub(1);
+        let (report, archive) = match reports::read(repository, cluster, name, &[]).await {
+            Ok(Some(AuditWithArchive { report, archive, .. })) => (report, archive),
+            Ok(None) => continue,
+            Err(error) => {
+                let (kind, message) = classify_report_error(error)?;
+                let key = layout::report(cluster, name).to_string();
+                history.findings.push(kind.at(key, message));
+                continue;
+            }
+        };
+
+        last_audit = Some(name.audit);
+        if let Some(archive) = archive {
+            let started_at = report.started_at;
+            let pass = || EarlierPass { archive, findings: report.findings.clone(), started_at };
+            history.archive_passes.entry(report.settings.level).or_insert_with(pass);
+        }
+        let damaged = report.findings.iter().filter(|finding| finding.code == check::DAMAGED.code);
+        history.damaged_segments.extend(damaged.map(|finding| finding.place.clone()));
+        history.record_passed_results(&report, query.now);
+        record_latest_result_times(
+            &mut history.last_verified_at,
+            &report,
+            query.now,
+            passed_data_verification,
+        );
+        record_latest_result_times(
+            &mut history.last_found_corrupt_at,
+            &report,
+            query.now,
+            is_damaged,
+        );
+        if !is_resume_decided
+            && query
+                .selection_to_resume
+                .is_some_and(|selection| selection.matches(&report.settings))
+        {
+            is_resume_decided = true;
+            history.resumable_report = (report.state != AuditState::Complete).then_some(report);
+        }
+    }
+    Ok(history)
+}
+
+/// Returns `true` if the snapshot did not exist when `audit` selected its snapshots, so that
+/// neither this audit nor an earlier one can have a result for it.
+fn is_saved_after(id: &SnapshotId, audit: AuditId, now: DateTime<Utc>) -> bool {
+    // An ID in the future comes from a wrong clock, and is no evidence of the snapshot's age.
+    id.time() > audit.time() + STORE_SKEW && id.time() <= now + STORE_SKEW
+}
+
+/// The information to look for in earlier audit reports.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EarlierAuditsQuery<'a> {
+    /// The snapshots whose last verification is needed.
+    pub(super) snapshot_ids: &'a [SnapshotId],
+    /// The selection that an audit must match to be resumed, or `None` to resume no audit.
+    pub(super) selection_to_resume: Option<&'a Selection>,
+    /// The current time. Later timestamps in reports are clamped to it.
+    pub(super) now: DateTime<Utc>,
+}
+
+impl EarlierAudits {
+    /// Returns the result that makes it unnecessary to verify a snapshot at `level`, if any.
+    pub(super) fn current_result(
+        &self,
+        id: SnapshotId,
+        level: Level,
+        schedule: Reverification,
+    ) -> Option<AuditResult> {
+        let result = self.passed_results.get(&(id, level))?;
+        let is_refuted = self.last_found_corrupt_at.get(&id).is_some_and(|at| *at >= result.at);
+        let is_current = !is_refuted && !schedule.is_due(&id.to_string(), result.at);
+        is_current.then(|| AuditResult { bytes: 0, ..result.clone() })
+    }
+
+    /// Ignores results from the future, which would take precedence over damage found since.
+    fn record_passed_results(&mut self, report: &AuditReport, now: DateTime<Utc>) {
+        let passed = report.results.iter().filter(|result| passed_data_verification(result));
+        for result in passed.filter(|result| result.at <= now) {
+            let key = (result.id, report.settings.level);
+            if self.passed_results.get(&key).is_none_or(|known| known.at < result.at) {
+                self.passed_results.insert(key, result.clone());
+            }
+        }
+    }
+
+    /// Returns the result of the last audit that checked each snapshot.
+    pub(super) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
+        let good = self.last_verified_at.keys().map(|id| (*id, VerificationStatus::Audited));
+        let damaged = self.last_found_corrupt_at.iter().filter(|(id, damaged_at)| {
+            // If both results have the same time, treat the snapshot as corrupt.
+            self.last_verified_at.get(id).is_none_or(|verified_at| verified_at <= *damaged_at)
+        });
+        good.chain(damaged.map(|(id, _)| (*id, VerificationStatus::Damaged))).collect()
+    }
+}
+
+/// Records in `times` the latest time at which each snapshot had a result that matches `predicate`.
+fn record_latest_result_times(
+    times: &mut BTreeMap<SnapshotId, DateTime<Utc>>,
+    report: &AuditReport,
+    now: DateTime<Utc>,
+    predicate: fn(&AuditResult) -> bool,
+) {
+    for result in report.results.iter().filter(|result| predicate(result)) {
+        let checked_at = result.at.min(now);
+        let entry = times.entry(result.id).or_insert(checked_at);
+        *entry = (*entry).max(checked_at);
+    }
+}
+
+/// Returns `true` if the snapshot passed at level `object` or deeper.
+fn passed_data_verification(result: &AuditResult) -> bool {
+    result.outcome == AuditOutcome::Good
+        && result.passed.is_some_and(|level| level >= Level::Object)
+}
+
+fn is_damaged(result: &AuditResult) -> bool {
+    result.outcome == AuditOutcome::Damaged
+}
+
+impl PersistedReport for AuditReport {
+    type Name = AuditReportName;
+
+    fn origin(&self) -> ReportLocation<'_, AuditReportName> {
+        ReportLocation {
+            name: AuditReportName { audit: self.audit, sequence: self.sequence },
+            cluster: &self.cluster,
+            repository_id: &self.repository_id,
+        }
+    }
+}
+
+impl PersistedReport for AuditWithArchive {
+    type Name = AuditReportName;
+
+    fn origin(&self) -> ReportLocation<'_, AuditReportName> {
+        self.report.origin()
+    }
+}
+
+/// Converts the error for an invalid report into a finding kind and a message.
+///
+/// # Errors
+/// Returns the storage backend's error if the report could not be read at all.
+pub(super) fn classify_report_error(
+    error: ReportReadError,
+) -> Result<(FindingKind, String), RepositoryError> {
+    let text = error.to_string();
+    Ok(match error {
+        ReportReadError::Store(error) => return Err(error),
+        ReportReadError::BadSignature(_) => (kinds::REPORT_SIGNATURE, text),
+        ReportReadError::Unsigned => (kinds::REPORT_UNSIGNED, text),
+        ReportReadError::Damaged(_) => (kinds::REPORT_DAMAGED, text),
+    })
+}

@@ -1,0 +1,386 @@
+//! Copies the change archive to another repository byte for byte.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use etcdr_repository::{
+    Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError,
+};
+use etcdr_schemas::report::CopiedChanges;
+use etcdr_schemas::repository::CopyRecord;
+use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
+
+use super::Error;
+use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
+use crate::archive::read_timeline_record;
+use crate::archive::{
+    MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
+};
+use crate::backup_cache::{BackupCacheLoader, merge_listings};
+
+/// The parameters of a copy of a cluster's change archive.
+pub struct CopyChanges<'a> {
+    /// The source repository.
+    pub from: &'a Repository,
+    /// The destination repository.
+    pub to: &'a Repository,
+    /// The name of the cluster.
+    pub cluster: &'a ClusterName,
+}
+
+/// The position up to which the newest timeline has been copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CopiedUntil {
+    /// The ID of the timeline.
+    pub history: HistoryId,
+    /// The last revision that has been copied.
+    pub last: Revision,
+    /// Whether the newest segment is encrypted, which determines the object key of the next
+    /// segment.
+    is_newest_segment_encrypted: bool,
+}
+
+impl CopyChanges<'_> {
+    /// Copies the timelines and segments that the destination lacks, oldest first. Segments that
+    /// are corrupt in the source are skipped.
+    ///
+    /// The returned position is `None` if there is no timeline, or if `should_continue` stopped the
+    /// copy.
+    ///
+    /// # Errors
+    /// Fails if either repository fails. Segments that were already copied are complete, and the
+    /// next run copies the rest.
+    pub async fn copy_all(
+        &self,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+    ) -> Result<(CopiedChanges, Option<CopiedUntil>), Error> {
+        self.copy(should_continue, false).await.map_err(|error| self.map_transfer_error(error))
+    }
+
+    /// Reports what [`CopyChanges::copy_all`] would copy.
+    ///
+    /// # Errors
+    /// Fails if either repository cannot be read.
+    pub async fn plan(&self) -> Result<CopiedChanges, Error> {
+        let planned = self.copy(&|| true, true).await;
+        planned.map(|(planned, _)| planned).map_err(|error| self.map_transfer_error(error))
+    }
+
+    /// Copies the segments that follow `until`, in order, and advances `until`. This needs no
+    /// listing.
+    ///
+    /// # Errors
+    /// Fails if either repository fails or a segment is corrupt.
+    pub async fn copy_new_segments(&self, until: &mut CopiedUntil) -> Result<CopiedChanges, Error> {
+        let mut copied = CopiedChanges::default();
+        loop {
+            let first = Revision(until.last.0.saturating_add(1));
+            let next = self.from.live_segment(
+                self.cluster,
+                until.history,
+                first,
+                until.is_newest_segment_encrypted,
+            );
+            let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
+            let result = self.copy_segment(&next, &mut copied).await;
+            let head = result.map_err(|error| self.map_transfer_error(error))?;
+            until.last = head.last;
+        }
+    }
+
+    async fn copy(
+        &self,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        dry_run: bool,
+    ) -> Result<(CopiedChanges, Option<CopiedUntil>), TransferError> {
+        let Self { from, to, cluster } = *self;
+        let mut copied = CopiedChanges::default();
+        let mut until = None;
+        let histories = from.histories(cluster).await.map_err(TransferError::Source)?;
+        if histories.is_empty() {
+            return Ok((copied, None));
+        }
+
+        let source_log = from.ledger(cluster).await.map_err(TransferError::Source)?;
+        let target_log = to.ledger(cluster).await.map_err(TransferError::Target)?;
+        for history in histories {
+            let source_record = read_timeline_record(from, cluster, history)
+                .await
+                .map_err(TransferError::Source)?;
+            let Some(ResolvedTimelineRecord { record, .. }) = source_record else { continue };
+
+            // Once a timeline differs between the repositories, so do all later timelines of that
+            // etcd cluster.
+            if copied.apart.iter().any(|diverged| diverged.cluster_id == history.cluster_id) {
+                copied.apart.push(history);
+                continue;
+            }
+            // An existing timeline record in the destination is never overwritten.
+            if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
+                let target_record = read_timeline_record(to, cluster, history)
+                    .await
+                    .map_err(TransferError::Target)?;
+                if target_record.is_some_and(|existing| existing.record.base != record.base) {
+                    copied.apart.push(history);
+                    continue;
+                }
+            }
+
+            if !dry_run {
+                self.log_expired_changes(history, &source_log, &target_log).await?;
+            }
+
+            let last = self.copy_timeline(history, should_continue, dry_run, &mut copied).await?;
+            let Some(last) = last else { return Ok((copied, None)) };
+            until = Some(CopiedUntil { last: last.last.max(record.base.revision()), ..last });
+        }
+
+        let is_complete = Box::pin(self.copy_forks(should_continue, dry_run, &mut copied)).await?;
+        Ok((copied, until.filter(|_| is_complete)))
+    }
+
+    /// Copies the forks, which may be the only copy of one side of a split brain. Returns `false`
+    /// if `should_continue` stopped the copy.
+    async fn copy_forks(
+        &self,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        dry_run: bool,
+        copied: &mut CopiedChanges,
+    ) -> Result<bool, TransferError> {
+        let Self { from, to, cluster } = *self;
+        for fork in from.forks(cluster).await.map_err(TransferError::Source)? {
+            let source = read_timeline_record(from, cluster, fork).await;
+            let Some(ResolvedTimelineRecord { record, .. }) =
+                source.map_err(TransferError::Source)?
+            else {
+                continue;
+            };
+            if record.after.as_ref().is_some_and(|after| copied.apart.contains(&after.history)) {
+                continue;
+            }
+
+            // The destination may have given the same ID to a fork of its own.
+            if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
+                let target = read_timeline_record(to, cluster, fork).await;
+                let target = target.map_err(TransferError::Target)?;
+                let start = record.after.as_ref().map(|after| (after.history, after.agreed_until));
+                if target.is_some_and(|ResolvedTimelineRecord { record: other, .. }| {
+                    let other_start = other.after.map(|after| (after.history, after.agreed_until));
+                    other.by != record.by || other_start != start
+                }) {
+                    copied.apart.push(fork);
+                    continue;
+                }
+            }
+            if self.copy_timeline(fork, should_continue, dry_run, copied).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Copies the segments of one timeline, and returns its end. Returns `None` if
+    /// `should_continue` stopped the copy.
+    async fn copy_timeline(
+        &self,
+        history: HistoryId,
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        dry_run: bool,
+        copied: &mut CopiedChanges,
+    ) -> Result<Option<CopiedUntil>, TransferError> {
+        let Self { from, cluster, .. } = *self;
+        let packs = from.segments_of(cluster, history, SegmentKind::Pack).await;
+        let packs = packs.map_err(TransferError::Source)?;
+        let mut last_short = None;
+
+        let mut passes = ShortSegmentPasses::new(from, cluster, history);
+        while let Some(pass) = passes.next().await.map_err(TransferError::Source)? {
+            let listed = merge_listings([pass.own_packs(&packs), &pass.short]);
+            let missing = self.segments_to_copy(history, &listed).await?;
+            let short: Vec<_> =
+                missing.iter().copied().filter(|it| it.kind == SegmentKind::Live).collect();
+            let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
+            let merged = find_merged_segments(from, &packs, &short, &known_ends, check).await;
+            let merged = merged.map_err(TransferError::Source)?;
+
+            // The short segments of a merged segment that cannot be copied replace it.
+            let mut is_pack_damaged = false;
+            for segment in missing {
+                let is_short = segment.kind == SegmentKind::Live;
+                is_pack_damaged &= is_short;
+                if is_short && !is_pack_damaged && merged.contains(&segment.first) {
+                    continue;
+                }
+                if !should_continue() {
+                    return Ok(None);
+                }
+                if dry_run {
+                    add_to_totals(copied, segment);
+                } else if !self.copy_if_intact(segment, copied).await? {
+                    is_pack_damaged |= !is_short;
+                }
+            }
+            last_short = pass.short.last().cloned().or(last_short);
+        }
+
+        let last = merge_listings([last_short.as_slice(), packs.last().cloned().as_slice()]);
+        Ok(Some(CopiedUntil {
+            history,
+            last: last_revision(from, &last).await?,
+            is_newest_segment_encrypted: last.last().is_some_and(ListedSegment::is_encrypted),
+        }))
+    }
+
+    /// Copies a listed segment. Returns `false` if it is corrupt in the source.
+    async fn copy_if_intact(
+        &self,
+        segment: &ListedSegment,
+        copied: &mut CopiedChanges,
+    ) -> Result<bool, TransferError> {
+        match self.copy_segment(segment, copied).await {
+            Err(TransferError::Source(error)) if is_corruption(&error) => {
+                copied.damaged.push(segment.key().to_owned());
+                return Ok(false);
+            }
+            // The segment was merged or has expired since the listing. The next run copies the
+            // merged segment.
+            Err(TransferError::Source(error))
+                if error.store_fault() == Some(StoreFault::Missing) => {}
+            Ok(head) if head.kind == SegmentKind::Pack => {
+                let (timeline, pack) = ((self.cluster, head.history), (segment, head.last));
+                // A leftover short segment is harmless.
+                let _ = delete_merged_segments(self.to, timeline, pack, &BTreeMap::new()).await;
+            }
+            result => drop(result?),
+        }
+        Ok(true)
+    }
+
+    /// Copies one segment and returns its header. The segment is added to `copied` if it was
+    /// written.
+    async fn copy_segment(
+        &self,
+        segment: &ListedSegment,
+        copied: &mut CopiedChanges,
+    ) -> Result<SegmentHead, TransferError> {
+        let received = match self.to.receive_segment(self.from, segment).await {
+            // The destination has no copy record for the segment's origin yet.
+            Err(TransferError::Target(RepositoryError::OtherRepository {
+                found: origin_id,
+                ..
+            })) => {
+                let record = CopyRecord {
+                    copy_of: origin_id,
+                    repository_id: self.to.id().to_owned(),
+                    cluster: self.cluster.clone(),
+                    written_at: segment.modified,
+                };
+                let recorded = self.to.record_copy(&record, self.to.signer()).await;
+                recorded.map_err(TransferError::Target)?;
+                self.to.receive_segment(self.from, segment).await
+            }
+            received => received,
+        };
+
+        let (head, written) = received?;
+        if written {
+            add_to_totals(copied, segment);
+        }
+        Ok(head)
+    }
+
+    /// Copies the deletion log entry for a timeline's expired changes, so that they are not
+    /// reported as missing in the destination.
+    async fn log_expired_changes(
+        &self,
+        history: HistoryId,
+        source_log: &Ledger,
+        target_log: &Ledger,
+    ) -> Result<(), TransferError> {
+        let Self { to, cluster, .. } = *self;
+        let Some(mut changes) = source_log.changes_of(history).cloned() else { return Ok(()) };
+        // Do not log changes as expired if the destination still has them.
+        let in_target = BackupCacheLoader::decide(to, cluster, |cache| {
+            cache.next_segments(history, Revision(0))
+        });
+        let in_target = in_target.await.map_err(TransferError::Target)?;
+        let first = in_target.first().map_or(Revision(i64::MAX), |first| first.first);
+        changes.until = changes.until.min(Revision(first.0 - 1));
+        if changes.until > target_log.changes_until(history).unwrap_or_default() {
+            to.record_old_changes(cluster, changes).await.map_err(TransferError::Target)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the segments that the destination lacks, or has with outdated recipients.
+    async fn segments_to_copy<'s>(
+        &self,
+        history: HistoryId,
+        listed: &'s [ListedSegment],
+    ) -> Result<Vec<&'s ListedSegment>, TransferError> {
+        let mut in_target = BTreeSet::new();
+        for kind in [SegmentKind::Pack, SegmentKind::Live] {
+            // The destination may have far more segments than the source.
+            let of_kind = || listed.iter().filter(|it| it.kind == kind).map(|it| it.first);
+            let Some((first, last)) = of_kind().min().zip(of_kind().max()) else { continue };
+            let starts = first..=last;
+            let stored = self.to.list_segments(self.cluster, history, kind, starts, None).await;
+            in_target
+                .extend(stored.map_err(TransferError::Target)?.iter().map(|it| (kind, it.first)));
+        }
+
+        let is_in_target =
+            |segment: &&ListedSegment| in_target.contains(&(segment.kind, segment.first));
+        let copied: Vec<_> = listed.iter().filter(is_in_target).collect();
+
+        // A key rotation rewrites all segments in order, so it is enough to check the first and the
+        // last.
+        let mut was_rotated = false;
+        for segment in copied.first().into_iter().chain(copied.last()) {
+            was_rotated |= self.has_outdated_recipients(segment).await?;
+        }
+
+        Ok(listed.iter().filter(|segment| was_rotated || !is_in_target(segment)).collect())
+    }
+
+    /// Returns `true` if the destination's copy of a segment is still encrypted to the recipients
+    /// from before a key rotation.
+    async fn has_outdated_recipients(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<bool, TransferError> {
+        let source_head = match self.from.segment_head(segment).await {
+            Err(error) if error.is_permanent() => return Ok(false),
+            source_head => source_head.map_err(TransferError::Source)?,
+        };
+        let target_head = self.to.segment_head(segment).await;
+        Ok(target_head.is_ok_and(|target_head| self.from.is_rotated(&source_head, &target_head)))
+    }
+
+    fn map_transfer_error(&self, error: TransferError) -> Error {
+        match error {
+            TransferError::Source(error) => Error::CopySource(error),
+            TransferError::Target(error) => Error::from_copy_target_error(self.to, error),
+        }
+    }
+}
+
+fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {
+    copied.segments += 1;
+    copied.bytes = copied.bytes.saturating_add(segment.size);
+}
+
+/// Returns the last revision in these segments, ignoring corrupt ones.
+async fn last_revision(
+    from: &Repository,
+    segments: &[ListedSegment],
+) -> Result<Revision, TransferError> {
+    let mut last = Revision(0);
+    for segment in segments {
+        match from.segment_head(segment).await {
+            Err(error) if is_corruption(&error) => {}
+            head => last = last.max(head.map_err(TransferError::Source)?.last),
+        }
+    }
+    Ok(last)
+}

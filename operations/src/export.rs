@@ -1,0 +1,186 @@
+//! Writes a plain snapshot file in the format of `etcdctl snapshot save`, either from a backup or,
+//! with [`live()`], from a running cluster.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcdr_repository::{Identities, Repository, unpack};
+use etcdr_restore_engine::outfile::OutFile;
+use etcdr_restore_engine::stream::as_snapshot_file;
+use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest, SnapshotId};
+use tokio::task::spawn_blocking;
+
+pub use crate::Error;
+use crate::lookup::files::FetchedFile;
+use crate::support::stop::StopFlag;
+
+pub use live::{LiveRequest, SavedLive, live};
+
+mod live;
+
+/// The file or stream that an export writes to.
+pub struct Destination(ExportSink);
+
+enum ExportSink {
+    NewFile(PathBuf),
+    ReplacedFile(PathBuf),
+    Stream(Box<dyn Write + Send>),
+}
+
+impl Destination {
+    /// Creates a destination for a new file with mode 0600. The file appears only once it is
+    /// complete.
+    ///
+    /// # Errors
+    /// Returns [`Error::Exists`] if `path` already exists.
+    pub fn file(path: PathBuf) -> Result<Self, Error> {
+        if path.symlink_metadata().is_ok() {
+            Err(Error::Exists { path })
+        } else {
+            Ok(Self(ExportSink::NewFile(path)))
+        }
+    }
+
+    /// Creates a destination that replaces the file at `path`. The old file remains until the new
+    /// one is complete.
+    #[must_use]
+    pub const fn in_place_of(path: PathBuf) -> Self {
+        Self(ExportSink::ReplacedFile(path))
+    }
+
+    /// Returns the path of the file, or `None` for a stream.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.0 {
+            ExportSink::NewFile(path) | ExportSink::ReplacedFile(path) => Some(path),
+            ExportSink::Stream(_) => None,
+        }
+    }
+
+    /// Creates a destination that writes to `out`. The output must not be used until the export has
+    /// succeeded.
+    #[must_use]
+    pub fn stream(out: Box<dyn Write + Send>) -> Self {
+        Self(ExportSink::Stream(out))
+    }
+}
+
+/// The result of a successful export.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exported {
+    /// The ID of the exported snapshot.
+    pub id: SnapshotId,
+    /// The number of bytes written.
+    pub size: u64,
+    /// The SHA-256 of the written bytes. For a stored snapshot, it was verified against the
+    /// manifest.
+    pub sha256: Sha256Digest,
+}
+
+/// Decrypts and decompresses a snapshot into `destination`, verifying every recorded checksum.
+///
+/// `stop` is checked between chunks.
+///
+/// # Errors
+/// Fails if the snapshot cannot be read, is corrupt, or cannot be written. The destination file is
+/// then not created, but a stream may have received all but the last bytes.
+pub async fn snapshot(
+    repository: &Repository,
+    cluster: &ClusterName,
+    id: SnapshotId,
+    identities: &Identities,
+    destination: Destination,
+    progress: &Arc<dyn Progress>,
+    stop: &StopFlag,
+) -> Result<Exported, Error> {
+    let image = repository.manifest(cluster, &id).await?.manifest.image;
+    let chunks = stop.guard(repository.open_image(&image, identities).await?.chunks());
+
+    progress.begin("exporting", Some(image.plain_size));
+    let progress = Arc::clone(progress);
+    let size =
+        spawn_blocking(move || write_chunks(chunks, destination, progress.as_ref())).await??;
+    Ok(Exported { id, size, sha256: image.plain_sha256 })
+}
+
+/// Writes an external snapshot as a plain snapshot file, verifying its checksum. For a raw
+/// database, appends the checksum that `etcdutl snapshot restore` expects.
+///
+/// # Errors
+/// Fails in the same cases as [`snapshot`].
+pub async fn external(
+    file: FetchedFile,
+    destination: Destination,
+    stop: &StopFlag,
+) -> Result<Exported, Error> {
+    local_file(&file.path(), file.file.facts.id, destination, stop).await
+}
+
+/// Writes a snapshot file or a raw database that was made from the snapshot `id`.
+pub(crate) async fn local_file(
+    path: &Path,
+    id: SnapshotId,
+    Destination(sink): Destination,
+    stop: &StopFlag,
+) -> Result<Exported, Error> {
+    let chunks = stop.guard(unpack::open(path)?);
+
+    let export = move || {
+        let mut hasher = RunningSha256::new();
+        let mut size = 0;
+        sink.write_with(|out| {
+            as_snapshot_file(chunks, &mut |bytes| {
+                hasher.update(&bytes);
+                size += bytes.len() as u64;
+                out.write_all(&bytes)
+            })?;
+            Ok(out.flush()?)
+        })?;
+        Ok(Exported { id, size, sha256: hasher.finish() })
+    };
+    spawn_blocking(export).await?
+}
+
+impl ExportSink {
+    /// Calls `write` with the output. A file is written under a temporary name, synced, and then
+    /// renamed.
+    fn write_with<T>(
+        self,
+        write: impl FnOnce(&mut dyn Write) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut file = match self {
+            Self::Stream(mut out) => return write(&mut out),
+            Self::NewFile(path) => OutFile::create(&path)?,
+            Self::ReplacedFile(path) => OutFile::in_place_of(&path)?,
+        };
+        let result = write(&mut file)?;
+        file.commit()?;
+        Ok(result)
+    }
+}
+
+fn write_chunks(
+    chunks: impl Iterator<Item = io::Result<Bytes>>,
+    Destination(sink): Destination,
+    progress: &dyn Progress,
+) -> Result<u64, Error> {
+    sink.write_with(|out| Ok(copy_chunks(chunks, out, progress)?))
+}
+
+fn copy_chunks(
+    chunks: impl Iterator<Item = io::Result<Bytes>>,
+    out: &mut dyn Write,
+    progress: &dyn Progress,
+) -> io::Result<u64> {
+    let mut size = 0;
+    for chunk in chunks {
+        let chunk = chunk?;
+        out.write_all(&chunk)?;
+        size += chunk.len() as u64;
+        progress.advance(chunk.len() as u64);
+    }
+    out.flush()?;
+    progress.end();
+    Ok(size)
+}

@@ -1,0 +1,145 @@
+//! The work that a lookup does for a point in time: locating, verifying or building it.
+
+use std::sync::Arc;
+
+use etcdr_schemas::report::History;
+use etcdr_schemas::stream::StreamHash;
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
+use futures_util::future::BoxFuture;
+
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, Search, SearchScope};
+
+/// Makes a lookup only locate a point in time, without reading its records.
+#[derive(Debug, Clone, Copy)]
+pub struct Locate;
+
+/// Makes a lookup check the records of a point in time and their HashKV, without writing them.
+pub(crate) struct Verify<'a>(pub(crate) &'a Arc<dyn Progress>);
+
+/// The options for building the database of a point in time.
+#[derive(Clone, Copy)]
+pub struct BuildOptions<'a> {
+    /// The revisions to keep.
+    pub history: History,
+    /// The function that creates the database file.
+    pub file: &'a MakeFile<'a>,
+    /// The receiver of progress updates.
+    pub progress: &'a Arc<dyn Progress>,
+}
+
+/// Makes a lookup build a database that is only read or exported, which takes less work than one
+/// that is restored.
+#[derive(Clone, Copy)]
+pub struct BuildToRead<'a>(pub BuildOptions<'a>);
+
+/// A way to obtain a point in time as a `P`.
+pub(crate) trait Depth<P> {
+    /// Whether the caller reads the same objects again, so that the source keeps the downloads.
+    const KEEPS_DOWNLOADS: bool = false;
+
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<P>>>;
+
+    fn found(point: &P) -> &FoundMoment;
+}
+
+/// A point in time, with what its preparation has to report.
+pub(crate) struct Prepared<P> {
+    pub(super) point: P,
+    /// The note about the check of its records, if they were read.
+    pub(super) verification: Option<Notice>,
+    pub(super) notices: Vec<Notice>,
+}
+
+impl Depth<FoundMoment> for Locate {
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<FoundMoment>>> {
+        Box::pin(async move {
+            let search = finder.find_in_scope(name, scope).await;
+            search.map(|point| Prepared { verification: None, notices: point.notices(), point })
+        })
+    }
+
+    fn found(point: &FoundMoment) -> &FoundMoment {
+        point
+    }
+}
+
+impl Depth<FoundMoment> for Verify<'_> {
+    const KEEPS_DOWNLOADS: bool = true;
+
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<FoundMoment>>> {
+        Box::pin(async move {
+            finder.verify_in_scope(name, scope, self.0).await.map(|verified| Prepared {
+                verification: Some(describe_verification(verified.output.as_ref())),
+                notices: [verified.notices, verified.found.notices()].concat(),
+                point: verified.found,
+            })
+        })
+    }
+
+    fn found(point: &FoundMoment) -> &FoundMoment {
+        point
+    }
+}
+
+impl Depth<BuiltMoment> for BuildOptions<'_> {
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
+        Box::pin(async move {
+            let search = finder.build_in_scope(name, scope, self.history, self.file, self.progress);
+            search.await.map(|built| Prepared {
+                verification: Some(describe_verification(built.written.proven.as_ref())),
+                notices: built.notices(),
+                point: built,
+            })
+        })
+    }
+
+    fn found(built: &BuiltMoment) -> &FoundMoment {
+        &built.found
+    }
+}
+
+impl Depth<BuiltMoment> for BuildToRead<'_> {
+    fn search<'a>(
+        &'a self,
+        finder: &'a Finder<'_>,
+        name: MomentName,
+        scope: SearchScope,
+    ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
+        Box::pin(async move { self.0.search(&finder.without_summary(), name, scope).await })
+    }
+
+    fn found(built: &BuiltMoment) -> &FoundMoment {
+        &built.found
+    }
+}
+
+fn describe_verification(matching_hash: Option<&StreamHash>) -> Notice {
+    match matching_hash {
+        Some(recorded) => NoticeKind::PitrHashVerified.with(format!(
+            "the HashKV at revision {} matches the one recorded from a live member",
+            recorded.revision
+        )),
+        None => NoticeKind::PitrChecksumsVerified
+            .with("segment checksums match; no HashKV had been recorded yet for comparison"),
+    }
+}

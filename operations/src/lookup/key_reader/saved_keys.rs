@@ -1,0 +1,43 @@
+//! Finds the keys of encrypted values among the host files of the snapshots.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::{EncryptionConfig, Error, KeyMatches};
+use crate::platform::snapshot_files::SavedFileSearch;
+use crate::save::host_files::needs;
+use crate::setup::settings::Settings;
+
+/// Returns the saved configurations that decrypt the values in `matches` which `known` cannot, as
+/// after a rotation of the key.
+///
+/// # Errors
+/// Fails if a key is not found and some host files cannot be read.
+pub async fn find_saved_encryption_configs(
+    settings: &Settings,
+    matches: &KeyMatches,
+    known: &EncryptionConfig,
+) -> Result<Vec<EncryptionConfig>, Error> {
+    let unreadable = matches.keys.iter().filter(|(key, it)| known.open(key, &it.value).is_none());
+    let values: Arc<[_]> =
+        unreadable.clone().map(|(key, it)| (key.to_vec(), it.value.to_vec())).collect();
+    let mut needs = needs::of_values(&values, &[]);
+    needs.retain(needs::Need::is_irreplaceable);
+    // All of these values existed when the last one was written, and so did their keys.
+    let revision = unreadable.map(|(_, version)| version.at.main).max();
+    let repository = &settings.config.repository;
+    let has_host_files = !repository.url.is_empty() && !repository.has_files();
+    let Some(revision) = revision.filter(|_| has_host_files && !needs.is_empty()) else {
+        return Ok(Vec::new());
+    };
+
+    let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+    let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
+    let scanned = Arc::clone(&values);
+    let rescan = move |configs: &[_]| Ok(needs::of_values(&scanned, configs));
+    let mut configs = search.provide(needs, revision, rescan).await?.configs;
+    configs.retain(|config| {
+        values.iter().any(|(key, value)| matches!(config.open(key, value), Some(Cow::Owned(_))))
+    });
+    Ok(configs)
+}

@@ -1,0 +1,244 @@
+//! Determines the settings of an etcd process from its flags, variables and configuration file.
+//!
+//! With a configuration file, etcd ignores all flags and variables.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value};
+
+use super::file_flags::required_files;
+use crate::support::go_yaml;
+
+/// The settings with which a member without data finds its cluster.
+const BOOTSTRAP_SETTINGS: [&str; 5] = [
+    "initial-cluster",
+    "initial-cluster-state",
+    "discovery",
+    "discovery-srv",
+    "discovery-endpoints",
+];
+/// The TLS sections of the configuration file, each with the prefix of the equivalent flags.
+const TLS_SECTIONS: [(&str, &str); 2] =
+    [("client-transport-security", ""), ("peer-transport-security", "peer-")];
+
+/// The settings that an etcd process starts with.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ProcessSettings {
+    /// The effective settings, by the name of their flag.
+    values: BTreeMap<String, String>,
+    /// The flags on the command line, in order.
+    flags: Vec<(String, String)>,
+    /// The content of the configuration file.
+    document: Option<Map<String, Value>>,
+    config_file: Option<PathBuf>,
+    working_dir: PathBuf,
+}
+
+/// The way to start etcd with changed settings.
+#[derive(Debug)]
+pub(crate) struct StartCommand {
+    pub(crate) arguments: Vec<String>,
+    /// The variables to remove, because etcd exits if both a flag and its variable are set.
+    pub(crate) unset_variables: Vec<String>,
+    /// The content of the configuration file that `arguments` refers to, if any.
+    pub(crate) config_file: Option<String>,
+}
+
+impl ProcessSettings {
+    /// Creates the settings of a process that has only these flags.
+    pub(crate) fn from_flags(flags: Vec<(String, String)>) -> Self {
+        let values = flags.iter().cloned().collect();
+        Self { values, flags, document: None, config_file: None, working_dir: PathBuf::new() }
+    }
+
+    /// Creates the settings of a process whose configuration file has this content.
+    pub(crate) fn from_document(document: Map<String, Value>) -> Self {
+        let values = flatten_config_file(&document);
+        Self { values, document: Some(document), ..Self::from_flags(Vec::new()) }
+    }
+
+    /// Reads the settings of a process with these arguments and variables. `read_file` returns the
+    /// text of a file, or `None` if it does not exist.
+    pub(crate) fn read<E: From<String>>(
+        arguments: &[String],
+        environment: &BTreeMap<String, String>,
+        working_dir: PathBuf,
+        read_file: impl Fn(&Path) -> Result<Option<String>, E>,
+    ) -> Result<Self, E> {
+        let flags = parse_flags(arguments)?;
+        let variables = environment
+            .iter()
+            .filter_map(|(name, value)| Some((flag_of_variable(name)?, value.clone())));
+        let values = variables.chain(flags.clone()).collect();
+        let mut settings = Self { values, working_dir, ..Self::from_flags(flags) };
+
+        if let Some(path) = settings.path("config-file") {
+            let text = read_file(&path)?.ok_or(format!("{} does not exist", path.display()))?;
+            let Some(Value::Object(document)) = go_yaml::parse(&text) else {
+                return Err(format!("{} is not a valid YAML mapping", path.display()).into());
+            };
+            settings.values = flatten_config_file(&document);
+            (settings.config_file, settings.document) = (Some(path), Some(document));
+        }
+        Ok(settings)
+    }
+
+    /// Returns the last value of a flag on the command line.
+    pub(crate) fn argument(&self, name: &str) -> Option<&str> {
+        self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the value of a setting, or `None` if it is missing or empty.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Returns `true` if a Boolean setting is enabled.
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
+        self.get(name).is_some_and(is_true)
+    }
+
+    /// Returns the absolute path in a setting.
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.working_dir.join(self.get(name)?).components().collect())
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.get("name").unwrap_or("default")
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        let default = || self.working_dir.join(format!("{}.etcd", self.name()));
+        self.path("data-dir").unwrap_or_else(default)
+    }
+
+    /// Returns the directory that contains the WAL files.
+    pub(crate) fn wal_dir(&self) -> PathBuf {
+        self.path("wal-dir").unwrap_or_else(|| self.data_dir().join("member/wal"))
+    }
+
+    /// Returns `true` if the peer URLs are set. Otherwise, no other host can be a member.
+    pub(crate) fn has_peer_urls(&self) -> bool {
+        self.get("initial-advertise-peer-urls").is_some()
+    }
+
+    /// Returns the advertised peer URLs, separated by commas.
+    pub(crate) fn peer_urls(&self) -> String {
+        self.urls("initial-advertise-peer-urls", "http://localhost:2380").join(",")
+    }
+
+    /// Returns the advertised client URLs, followed by those that etcd listens on.
+    pub(crate) fn client_urls(&self) -> Vec<String> {
+        let listening = self.urls("listen-client-urls", "http://localhost:2379").into_iter();
+        let listening = listening.map(|url| url.replace("//0.0.0.0:", "//127.0.0.1:"));
+        self.urls("advertise-client-urls", "").into_iter().chain(listening).collect()
+    }
+
+    /// Returns the URLs in a comma-separated setting, or else those in `default`.
+    pub(crate) fn urls(&self, name: &str, default: &str) -> Vec<String> {
+        let urls = self.get(name).unwrap_or(default).split(',').map(str::trim);
+        urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// Returns the client, peer and metrics URLs that etcd listens on, without etcd's defaults.
+    pub(crate) fn listen_urls(&self) -> Vec<String> {
+        let names = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
+        names.iter().flat_map(|name| self.urls(name, "")).collect()
+    }
+
+    pub(crate) fn config_file(&self) -> Option<&Path> {
+        self.config_file.as_deref()
+    }
+
+    /// Returns the certificates and keys that etcd reads.
+    pub(crate) fn referenced_files(&self) -> Vec<PathBuf> {
+        let paths = required_files(self.values.iter().map(|(name, it)| (&**name, &**it)));
+        let to_absolute = |path| self.working_dir.join(path).components().collect();
+        let mut files: Vec<PathBuf> = paths.into_iter().map(to_absolute).collect();
+        files.sort();
+        files.dedup();
+        files
+    }
+
+    /// Returns the command that joins `initial_cluster`. A changed configuration file is expected
+    /// at `config_path`.
+    pub(crate) fn join_command(&self, initial_cluster: &str, config_path: &Path) -> StartCommand {
+        let added = [("initial-cluster", initial_cluster), ("initial-cluster-state", "existing")];
+        self.start_command(&BOOTSTRAP_SETTINGS, &added, config_path)
+    }
+
+    /// Returns the command that starts etcd without the `removed` settings and with the `added`
+    /// ones. A changed configuration file is expected at `config_path`.
+    pub(crate) fn start_command(
+        &self,
+        removed: &[&str],
+        added: &[(&str, &str)],
+        config_path: &Path,
+    ) -> StartCommand {
+        let is_kept = |name: &str| !removed.contains(&name);
+        let to_variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+
+        if let Some(document) = &self.document {
+            let mut document = document.clone();
+            document.retain(|name, _| is_kept(name));
+            document.extend(added.iter().map(|&(name, value)| (name.to_owned(), value.into())));
+            return StartCommand {
+                arguments: vec![format!("--config-file={}", config_path.display())],
+                unset_variables: vec![to_variable("config-file")],
+                config_file: Some(format!("{:#}\n", Value::Object(document))),
+            };
+        }
+
+        let flags = self.flags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let flags = flags.filter(|(name, _)| is_kept(name)).chain(added.iter().copied());
+        StartCommand {
+            arguments: flags.map(|(name, value)| format!("--{name}={value}")).collect(),
+            unset_variables: removed.iter().copied().map(to_variable).collect(),
+            config_file: None,
+        }
+    }
+}
+
+/// Returns the flag that a variable of etcd stands for, or `None` for any other name.
+pub(crate) fn flag_of_variable(name: &str) -> Option<String> {
+    Some(name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"))
+}
+
+/// Parses the arguments of an etcd server, which are all flags. A flag without a value is `true`.
+fn parse_flags(arguments: &[String]) -> Result<Vec<(String, String)>, String> {
+    let is_value = |word: &&String| !word.starts_with('-') || word.parse::<i64>().is_ok();
+    let mut flags = Vec::new();
+    let mut words = arguments.iter().peekable();
+
+    while let Some(word) = words.next() {
+        let flag = word.strip_prefix('-').ok_or("it does not run etcd as a member")?;
+        let flag = flag.trim_start_matches('-');
+        let (name, value) = flag
+            .split_once('=')
+            .unwrap_or_else(|| (flag, words.next_if(is_value).map_or("true", String::as_str)));
+        flags.push((name.to_owned(), value.to_owned()));
+    }
+    Ok(flags)
+}
+
+/// Returns `true` unless the value of a Boolean flag is one of Go's spellings of `false`.
+pub(crate) fn is_true(value: &str) -> bool {
+    !["false", "f", "0"].contains(&&*value.to_lowercase())
+}
+
+/// Returns the settings of a configuration file under the names of the equivalent flags.
+fn flatten_config_file(document: &Map<String, Value>) -> BTreeMap<String, String> {
+    let tls_sections = TLS_SECTIONS
+        .iter()
+        .filter_map(|(section, prefix)| Some((document.get(*section)?.as_object()?, *prefix)));
+
+    let mut values = BTreeMap::new();
+    for (section, prefix) in [(document, "")].into_iter().chain(tls_sections) {
+        for (name, value) in section.iter().filter(|(_, value)| !value.is_null()) {
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            values.insert(format!("{prefix}{name}"), text);
+        }
+    }
+    values
+}

@@ -1,0 +1,345 @@
+//! Says what is wrong with the cluster and this host, and why, without side effects.
+
+pub(super) mod faults;
+pub(super) mod start;
+
+use etcdr_node::TlsFault;
+use etcdr_schemas::lineage::{BreakKind, relate};
+
+use self::faults::{Fault, find_fault};
+use self::start::{StartCheck, check_start};
+use super::probe::facts::RecoveryFacts;
+use crate::restore::members::{MemberState, MemberStatus, Peer};
+
+/// The result of examining the facts. A run has exactly one.
+#[derive(Debug, Clone)]
+pub(crate) struct Assessment {
+    /// The problem that must be fixed first.
+    pub(crate) problem: Problem,
+    /// The same, once any move that the facts propose is part of the request.
+    pub(crate) after_move: Problem,
+    /// The same, without the findings that are more specific than the state of the cluster.
+    pub(crate) cluster: Problem,
+    /// The state of the members, whatever problems this host has.
+    pub(crate) members: Problem,
+    /// The reason why this host's etcd does not serve, unless its data or the problem explains it.
+    pub(crate) cause: Option<Cause>,
+}
+
+/// A fault, and whether etcd may run on this host's data once that is repaired.
+#[derive(Debug, Clone)]
+pub(crate) struct Cause {
+    pub(crate) fault: Fault,
+    pub(crate) start: StartCheck,
+}
+
+/// The problem that must be fixed first. The public `Situation` and `Verdict` describe each
+/// variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Problem {
+    // The cluster is serving, and so is this host's member.
+    Healthy,
+    ObjectsDeleted,
+    PeerDown,
+    StalePeers,
+    NoSpace,
+    CorruptAlarm,
+
+    // The cluster is serving without this host's member.
+    MemberLost,
+    Replaced,
+    Stopped,
+
+    // The cluster must be restored.
+    QuorumLost,
+    EmptyCluster,
+
+    // No member is known to be serving the current data, but a restore on this host could do harm.
+    Behind,
+    OtherCluster,
+    PeerIsNewer,
+    PeersUnqueryable,
+    ArchiveAdvancing,
+
+    // The host itself needs attention.
+    /// It runs an API server, whose etcd is on other hosts.
+    EtcdElsewhere,
+    /// It has the copy that a rehearsal has restored.
+    Rehearsal,
+    NoSavedFiles,
+    FilesLost,
+    FilesMissing,
+    OtherAuthorities,
+    /// The program that starts etcd is not running.
+    ManagerStopped,
+    CertificatesExpired,
+    DiskFull,
+
+    // Findings that are more specific than the state of the cluster.
+    ApiServerDown,
+    MemberStarting,
+    AddressChanged,
+    SettingsDiffer,
+}
+
+impl Problem {
+    /// Returns `true` if a restore is the remedy.
+    pub(crate) const fn needs_restore(self) -> bool {
+        matches!(self, Self::QuorumLost | Self::EmptyCluster)
+    }
+
+    /// Returns `true` if a fault on this host may be the reason for the problem.
+    const fn may_have_cause(self) -> bool {
+        match self {
+            Self::QuorumLost
+            | Self::EmptyCluster
+            | Self::MemberLost
+            | Self::MemberStarting
+            | Self::PeerIsNewer
+            | Self::PeersUnqueryable
+            | Self::ArchiveAdvancing
+            | Self::ManagerStopped
+            | Self::CertificatesExpired
+            | Self::DiskFull => true,
+            Self::Healthy
+            | Self::ObjectsDeleted
+            | Self::PeerDown
+            | Self::StalePeers
+            | Self::NoSpace
+            | Self::CorruptAlarm
+            | Self::Replaced
+            | Self::Stopped
+            | Self::Behind
+            | Self::OtherCluster
+            | Self::EtcdElsewhere
+            | Self::Rehearsal
+            | Self::NoSavedFiles
+            | Self::FilesLost
+            | Self::FilesMissing
+            | Self::OtherAuthorities
+            | Self::ApiServerDown
+            | Self::AddressChanged
+            | Self::SettingsDiffer => false,
+        }
+    }
+}
+
+impl Cause {
+    pub(crate) fn new(facts: &RecoveryFacts, fault: Fault) -> Self {
+        Self { start: check_start(facts, &fault), fault }
+    }
+
+    /// Returns `true` if `problem` is this very fault, so that its fix leaves nothing to advise.
+    pub(crate) const fn solves(&self, problem: Problem) -> bool {
+        self.start.allows_start()
+            && matches!(
+                (problem, &self.fault),
+                (Problem::ManagerStopped, Fault::CannotStart(_))
+                    | (Problem::CertificatesExpired, Fault::CertificatesExpired(_))
+                    | (Problem::DiskFull, Fault::DiskFull)
+                    | (Problem::MemberStarting, Fault::Starting(_))
+            )
+    }
+}
+
+pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {
+    let members = diagnose_members(facts);
+    // Check this first, because the API server of a replaced host may be serving stale data.
+    let cluster = if is_own_cluster_replaced(facts) {
+        Problem::Replaced
+    } else {
+        diagnose_host(facts).unwrap_or(members)
+    };
+
+    let after_move = specify(facts, cluster);
+    let problem = match facts.proposal.as_ref().filter(|_| after_move != Problem::SettingsDiffer) {
+        Some(proposal) if proposal.is_bare => Problem::NoSavedFiles,
+        Some(_) => Problem::AddressChanged,
+        None => after_move,
+    };
+
+    let fault = problem.may_have_cause().then(|| find_fault(facts)).flatten();
+    let is_explained =
+        |fault: &Fault| problem == Problem::MemberStarting && *fault == Fault::Unknown;
+    let cause = fault.filter(|it| !is_explained(it)).map(|fault| Cause::new(facts, fault));
+    Assessment { problem, after_move, cluster, members, cause }
+}
+
+/// Returns a finding that is more specific than the state of the `cluster`, or else that state.
+fn specify(facts: &RecoveryFacts, cluster: Problem) -> Problem {
+    let is_etcd_healthy = matches!(cluster, Problem::Healthy | Problem::ObjectsDeleted);
+    if cluster == Problem::Rehearsal {
+        cluster
+    } else if !facts.host_health.default_settings.is_empty() {
+        Problem::SettingsDiffer
+    } else if facts.host_health.lost_address.is_some() && !facts.own_member_state.is_running() {
+        Problem::AddressChanged
+    } else if cluster == Problem::MemberLost && facts.is_own_member_starting {
+        Problem::MemberStarting
+    } else if is_etcd_healthy && !facts.api_server_problems.is_empty() {
+        Problem::ApiServerDown
+    } else {
+        cluster
+    }
+}
+
+fn diagnose_members(facts: &RecoveryFacts) -> Problem {
+    match (facts.own_status_if_serving(), facts.serving_peer()) {
+        (Some(own_status), _) => diagnose_serving_cluster(facts, own_status),
+        (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {
+            Problem::Stopped
+        }
+        (None, Some(_)) => Problem::MemberLost,
+        (None, None) => diagnose_new_lineage(facts).unwrap_or_else(|| diagnose_outage(facts)),
+    }
+}
+
+/// Returns `true` if a peer serves an etcd cluster that took over from this host's.
+fn is_own_cluster_replaced(facts: &RecoveryFacts) -> bool {
+    let own = facts
+        .own_state()
+        .filter(|_| facts.own_status_if_serving().is_some() || facts.local_revision().is_some());
+    let peer = facts.serving_peer().and_then(|(peer, _)| peer.state.lineage_state());
+    own.zip(peer).is_some_and(|(own, peer)| {
+        let kind = relate(&own, &peer).break_kind(&own, &peer);
+        peer.is_other_cluster(&own) && kind.is_some_and(|kind| !kind.is_loss())
+    })
+}
+
+/// Returns `true` if this host's member could rejoin its cluster with its existing data.
+fn has_usable_data(facts: &RecoveryFacts) -> bool {
+    facts.local_revision().is_some() && !facts.serves_wrong_data()
+}
+
+/// Returns the most urgent problem of the host itself, or `None` if there is none.
+fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
+    let health = &facts.host_health;
+    let has_only_shared_files =
+        facts.backups.host_files.as_ref().is_some_and(|saved| saved.is_from_other_host);
+    // Without usable data, the host needs a restore or a join. Both also restore the host files and
+    // start what runs etcd. An operator needs the files earlier, to create and stop that.
+    let are_files_the_cause = has_usable_data(facts) && facts.moving().is_none()
+        || !health.missing_files.is_empty()
+        || facts.manual_control().is_some();
+    let needs_manager =
+        facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
+
+    let problems = [
+        (facts.is_rehearsal() && !facts.is_rehearsing(), Problem::Rehearsal),
+        (facts.external_etcd.is_some(), Problem::EtcdElsewhere),
+        (facts.member.is_none() && has_only_shared_files, Problem::NoSavedFiles),
+        (health.lacks_shared_file(), Problem::FilesMissing),
+        (
+            !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none(),
+            Problem::OtherAuthorities,
+        ),
+        (health.needs_restorable_files && are_files_the_cause, Problem::FilesLost),
+        (!health.missing_files.is_empty(), Problem::FilesMissing),
+        (health.stopped_manager.is_some() && needs_manager, Problem::ManagerStopped),
+        (!health.expired_certificates.is_empty(), Problem::CertificatesExpired),
+        (health.is_disk_full(), Problem::DiskFull),
+    ];
+    problems.into_iter().find_map(|(applies, situation)| applies.then_some(situation))
+}
+
+/// Diagnoses a cluster in which this host's member serves the current data.
+fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) -> Problem {
+    if running_former_peers(facts).next().is_some() {
+        Problem::StalePeers
+    } else if let Some(alarm) = diagnose_alarms(own_status) {
+        alarm
+    } else if failed_peers(facts).next().is_some() {
+        Problem::PeerDown
+    } else if facts.foreign_backups.is_some() {
+        Problem::OtherCluster
+    } else if facts.backups.recent_mass_deletion.is_some() {
+        Problem::ObjectsDeleted
+    } else {
+        Problem::Healthy
+    }
+}
+
+fn diagnose_alarms(status: &MemberStatus) -> Option<Problem> {
+    let alarms = [("CORRUPT", Problem::CorruptAlarm), ("NOSPACE", Problem::NoSpace)];
+    let is_raised = |kind| status.alarms.iter().any(|alarm| alarm.kind == kind);
+    alarms.into_iter().find_map(|(kind, situation)| is_raised(kind).then_some(situation))
+}
+
+/// Returns the problem of a cluster that clients use after a loss, if it has one. That cluster may
+/// be the right one, so it is repaired whichever side the operator chooses later.
+fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Problem> {
+    facts.backup_splits.iter().find(|split| split.needs_choice())?;
+    match facts.own_member_state.status_if_serving() {
+        Some(own) => diagnose_alarms(own),
+        None => facts.serving_peer_after_loss().map(|_| Problem::MemberLost),
+    }
+}
+
+/// Returns the peers that still run etcd although they are no longer members.
+pub(crate) fn running_former_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
+    facts.peers.iter().filter(|peer| peer.is_former_member && peer.state.is_running())
+}
+
+/// Returns the members that are down, or that serve different data than this host.
+pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer> {
+    facts.current_peers().filter(|peer| match &peer.state {
+        MemberState::Serving(status) => {
+            facts.lacks_backed_up_data(&peer.state) || facts.is_excluded_by(status)
+        }
+        // Every server that has the cluster's token also has its CAs.
+        MemberState::Unqueryable(reason) => {
+            facts.tokens().is_some() && reason.contains(&TlsFault::UnknownIssuer.to_string())
+        }
+        MemberState::NoQuorum(_)
+        | MemberState::NotReady
+        | MemberState::ConnectionRefused
+        | MemberState::Unreachable => true,
+    })
+}
+
+/// Returns the responding peer with the highest revision, if that revision is higher than any that
+/// this host can restore. The peer does not need to have quorum.
+pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
+    let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
+    let newer = responding.filter(|(peer, status)| {
+        !facts.lacks_backed_up_data(&peer.state)
+            && Some(status.revision) > facts.max_restorable_revision()
+    });
+    newer.max_by_key(|(_, status)| status.revision)
+}
+
+/// Diagnoses a cluster in which no member is known to be serving the current data.
+fn diagnose_outage(facts: &RecoveryFacts) -> Problem {
+    let serving = || facts.member_states().filter(|state| state.status_if_serving().is_some());
+    let is_this_cluster = |state: &MemberState| {
+        state.status().is_some_and(|status| match facts.cluster_uid() {
+            Some(uid) => status.cluster_uid.as_deref() == Some(uid),
+            None => {
+                status.records.matched.is_some()
+                    && facts.break_from_backups(state) != Some(BreakKind::Reset)
+            }
+        })
+    };
+
+    // A cluster that was started by accident keeps its ID, or at first has a low revision.
+    let is_unrelated = |own: &MemberStatus| {
+        Some(own.cluster_id) != facts.backups.cluster_id
+            && facts.backups.loss.is_none()
+            && facts.backup_revision().is_some_and(|revision| own.revision >= revision)
+    };
+    if facts.own_member_state.status_if_serving().is_some_and(is_unrelated) {
+        Problem::OtherCluster
+    } else if serving().any(is_this_cluster) {
+        Problem::Behind
+    } else if facts.member_states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
+        Problem::PeersUnqueryable
+    } else if facts.is_archive_advancing {
+        Problem::ArchiveAdvancing
+    } else if peer_with_newer_data(facts).is_some() {
+        Problem::PeerIsNewer
+    } else if serving().next().is_some() {
+        Problem::EmptyCluster
+    } else {
+        Problem::QuorumLost
+    }
+}

@@ -1,0 +1,229 @@
+//! Decides whether etcd may be started on this host's data, without side effects.
+
+use etcdr_schemas::Revision;
+
+use super::faults::Fault;
+use crate::platform::etcd_log::shows_lost_entries;
+use crate::recover::host::local::LocalDatabase;
+use crate::recover::probe::facts::RecoveryFacts;
+use crate::recover::probe::split::Split;
+use crate::restore::members::{MemberState, Peer};
+use crate::restore::revision::was_restored_after_revision;
+
+/// Whether etcd may run on this host's data. Starting it could revive an old cluster next to a
+/// restored one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum StartCheck {
+    Safe,
+    /// Nothing speaks against it, but the data cannot be compared with the backups.
+    Unverified,
+    /// A recovery has stopped this host or another one.
+    Held,
+    /// The backups come from a cluster that was restored after this data was written.
+    LaterRestore,
+    /// The named member is in another etcd cluster.
+    OtherCluster(String),
+    /// The named member has this cluster's ID but not its data, so the two would mix their logs.
+    OtherData(String),
+    /// The data directory is not that of a current member.
+    NotAMember,
+    /// etcd would leave its cluster, and start one of its own.
+    ForceNewCluster,
+    /// The backups have writes that this data lacks.
+    Behind,
+    /// The member has acknowledged Raft entries that this data lacks.
+    LogBehind,
+}
+
+impl StartCheck {
+    /// Returns `true` if starting etcd may be advised.
+    pub(crate) const fn allows_start(&self) -> bool {
+        matches!(self, Self::Safe | Self::Unverified)
+    }
+
+    /// Returns the reason why etcd must not be started, if there is one.
+    pub(crate) fn describe_objection(&self) -> Option<String> {
+        Some(match self {
+            Self::Safe | Self::Unverified => return None,
+            Self::Held => "a recovery has stopped a member".to_owned(),
+            Self::LaterRestore => "the backups show that the cluster was restored".to_owned(),
+            Self::OtherCluster(name) => format!("{name} is in another etcd cluster"),
+            Self::OtherData(name) => {
+                format!("{name} is running with other data. If it started empty, stop it first")
+            }
+            Self::NotAMember => "its data is not that of a current member".to_owned(),
+            Self::ForceNewCluster => "force-new-cluster would split the cluster".to_owned(),
+            Self::LogBehind => {
+                "it has lost writes that it acknowledged, so it must rejoin".to_owned()
+            }
+            Self::Behind => {
+                "the backups have writes that it lacks. Start with a member that has them"
+                    .to_owned()
+            }
+        })
+    }
+
+    /// Returns the stable code that identifies this result in reports.
+    pub(crate) const fn code(&self) -> &'static str {
+        match self {
+            Self::Safe => "safe",
+            Self::Unverified => "unverified",
+            Self::Held => "held",
+            Self::LaterRestore => "later_restore",
+            Self::OtherCluster(_) => "other_cluster",
+            Self::OtherData(_) => "other_data",
+            Self::NotAMember => "not_a_member",
+            Self::ForceNewCluster => "force_new_cluster",
+            Self::Behind => "behind",
+            Self::LogBehind => "log_behind",
+        }
+    }
+}
+
+/// Decides whether etcd may run on the data that it would use once `fault` is repaired.
+pub(crate) fn check_start(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
+    let is_declared = |peer: &Peer| {
+        !peer.state.is_running() && facts.members_declared_stopped.contains(&peer.member.id)
+    };
+    let has_stopped_peer = facts.peers.iter().any(is_declared);
+    // A hold is the first step for moved data, possibly on every host.
+    let is_moved = matches!(fault, Fault::DataMoved(_));
+    let is_held = facts.is_held || has_stopped_peer;
+    if is_held && !is_moved || facts.unfinished_journal().is_some() {
+        return StartCheck::Held;
+    }
+
+    let check = check_data(facts, fault);
+    if check == StartCheck::Safe && has_stopped_peer { StartCheck::Unverified } else { check }
+}
+
+/// Like [`check_start`], whether or not a recovery has stopped a member.
+pub(crate) fn check_data(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
+    // Data that cannot be read may belong to any cluster.
+    if matches!(fault, Fault::NotMounted(_)) {
+        let mut serving = facts.peers.iter().filter_map(|peer| peer.state.status_if_serving());
+        let is_removed = serving.any(|status| facts.is_excluded_by(status));
+        return if is_removed { StartCheck::NotAMember } else { StartCheck::Unverified };
+    }
+
+    let is_in_place = !matches!(fault, Fault::DataMoved(_));
+    let data = if is_in_place {
+        facts.database.as_ref().filter(|_| facts.local_revision().is_some())
+    } else {
+        facts.former_database.as_ref()
+    };
+    let Some((data, member)) = data.zip(facts.member.as_ref()) else {
+        return StartCheck::NotAMember;
+    };
+    if data.cluster_id.is_none()
+        || data.restorable_revision() <= Some(Revision::FIRST)
+        || !data.members.iter().any(|listed| member.is(listed))
+    {
+        return StartCheck::NotAMember;
+    }
+    if member.forces_new_cluster() && !facts.peers.is_empty() {
+        return StartCheck::ForceNewCluster;
+    }
+
+    if has_lost_entries(facts, fault, data) {
+        return StartCheck::LogBehind;
+    }
+
+    check_against_cluster(facts, data, is_in_place)
+}
+
+/// Like [`check_data`], for a data directory whose member's settings are unknown.
+pub(crate) fn check_data_of_unknown_member(facts: &RecoveryFacts) -> StartCheck {
+    let data = facts.database.as_ref().filter(|_| facts.local_revision() > Some(Revision::FIRST));
+    data.map_or(StartCheck::NotAMember, |data| check_against_cluster(facts, data, true))
+}
+
+fn check_against_cluster(
+    facts: &RecoveryFacts,
+    data: &LocalDatabase,
+    is_in_place: bool,
+) -> StartCheck {
+    check_against_peers(facts, data)
+        .unwrap_or_else(|| check_against_backups(facts, data, is_in_place))
+}
+
+/// Returns `true` if the member has acknowledged Raft entries that `data` lacks. On that data, it
+/// could help to elect a leader without them.
+fn has_lost_entries(facts: &RecoveryFacts, fault: &Fault, data: &LocalDatabase) -> bool {
+    if let Fault::Exited(error) = fault {
+        return shows_lost_entries(error);
+    }
+
+    // The member has joined from the other directory, and has not applied its log yet.
+    let has_joined = matches!(fault, Fault::DataMoved(_))
+        && !facts.peers.is_empty()
+        && !facts.serves_wrong_data();
+    let current =
+        facts.database.as_ref().filter(|it| has_joined && it.cluster_id == data.cluster_id);
+    let positions = current.and_then(|it| it.raft_position.zip(data.raft_position));
+    positions
+        .is_some_and(|((term, index), (old_term, old_index))| term >= old_term && index > old_index)
+}
+
+/// Returns the objection that a responding member raises against `data`, if any.
+fn check_against_peers(facts: &RecoveryFacts, data: &LocalDatabase) -> Option<StartCheck> {
+    facts.peers.iter().find_map(|peer| {
+        let status = peer.state.status()?;
+        let name = peer.member.name.clone();
+        if Some(status.cluster_id) != data.cluster_id {
+            // A host that a recovery gave up has an older cluster, which this one ignores.
+            let revision = data.restorable_revision().unwrap_or_default();
+            let is_stale =
+                peer.is_former_member && was_restored_after_revision(revision, status.revision);
+            (!is_stale).then_some(StartCheck::OtherCluster(name))
+        } else if facts.lacks_backed_up_data(&peer.state) {
+            Some(StartCheck::OtherData(name))
+        } else {
+            let is_removed =
+                peer.state.status_if_serving().is_some() && facts.is_excluded_by(status);
+            is_removed.then_some(StartCheck::NotAMember)
+        }
+    })
+}
+
+/// Compares `data` with the backups. `is_in_place` means that it is in the data directory.
+fn check_against_backups(
+    facts: &RecoveryFacts,
+    data: &LocalDatabase,
+    is_in_place: bool,
+) -> StartCheck {
+    let revision = data.restorable_revision().max(facts.local_revision().filter(|_| is_in_place));
+    let revision = revision.unwrap_or_default();
+    let highest = facts.backups.highest_revision.filter(|_| facts.foreign_backups.is_none());
+    let saved = facts.backup_revision();
+    let is_other_cluster = facts.backups.cluster_id.is_some_and(|id| Some(id) != data.cluster_id);
+    if highest.max(saved).is_some_and(|highest| was_restored_after_revision(highest, revision))
+        || is_other_cluster && saved > Some(revision)
+    {
+        return StartCheck::LaterRestore;
+    }
+
+    let lacks_writes = |split: &Split| {
+        let [backups, _] = &split.sides;
+        is_in_place && split.own_side().is_some() && backups.has_client_writes
+    };
+    // Raft brings a member up to date if another one has the writes, and etcd does not apply the
+    // end of its WAL until it has a quorum.
+    let has_writes = |state: &MemberState| {
+        state
+            .status()
+            .is_some_and(|it| Some(it.cluster_id) == data.cluster_id && Some(it.revision) >= saved)
+    };
+    let catches_up = facts.peers.iter().any(|peer| has_writes(&peer.state));
+    let is_running = is_in_place && facts.own_member_state.is_running();
+
+    if facts.backup_splits.iter().any(lacks_writes)
+        || saved > Some(revision) && !catches_up && !is_running
+    {
+        StartCheck::Behind
+    } else if saved.is_none() && facts.serving_peer().is_none() {
+        StartCheck::Unverified
+    } else {
+        StartCheck::Safe
+    }
+}

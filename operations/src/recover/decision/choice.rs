@@ -1,0 +1,222 @@
+//! The options between which the operator chooses: a source, or one side of a break.
+
+use etcdr_schemas::{Revision, Subcommand};
+
+use super::Case;
+use crate::recover::plan::SourceChoiceReason;
+use crate::recover::preflight::clients::ClientImpact;
+use crate::recover::probe::split::{Holder, Side, Split};
+use crate::recover::request::{Action, LeaseChoice, RecoveryRequest};
+use crate::recover::step::{Place, Step};
+
+impl Case<'_> {
+    /// Returns the reason for a choice of the source, and one command per source. Each command
+    /// previews that restore and prints the commands that execute it.
+    pub(super) fn source_choices(self, reason: SourceChoiceReason) -> Vec<Step> {
+        let Self { request, facts, .. } = self;
+        let reason = match reason {
+            SourceChoiceReason::Split => {
+                return self.choose_between_backups_and_others(request.force);
+            }
+            SourceChoiceReason::Unverified => return self.signature_choices(),
+            SourceChoiceReason::SeveralLostEnds => {
+                "The cluster lost data more than once, and no backup has all of it."
+            }
+            SourceChoiceReason::OrderUnknown => {
+                "The dates and the revisions disagree about which backup is newer."
+            }
+            SourceChoiceReason::SeveralLiveClusters => {
+                "Several live clusters share this cluster name."
+            }
+            SourceChoiceReason::CorruptAlarm => {
+                "etcd raised a CORRUPT alarm, so the newest data may be corrupt."
+            }
+            SourceChoiceReason::MassDeletion => {
+                "Many objects were deleted recently, so they are missing from the newest data."
+            }
+            SourceChoiceReason::BackupsFromClone => {
+                "The newest backups are from a clone at other addresses."
+            }
+            SourceChoiceReason::WalNeedsEmptyBase => {
+                "The database is lost, but its WAL seems to contain the cluster's whole history. \
+                 Use the WAL only if no data was ever restored into this cluster."
+            }
+            SourceChoiceReason::EtcdReplaysMore => {
+                "A restore cannot replay the last writes in the WAL. To keep them, copy the data \
+             directory, and start etcd once with --force-new-cluster instead."
+            }
+            SourceChoiceReason::LockedWal => {
+                let why = "etcd is running on a corrupt database, and its WAL may contain writes \
+                           that are not in any backup. Stop etcd so that the WAL can be examined:";
+                return vec![self.order(why, Action::Stop).and_then(&self.diagnosis().render())];
+            }
+        };
+
+        let empty = Some(Revision::FIRST);
+        let local = facts.database.iter().filter(|_| facts.local_restorable_revision() > empty);
+        let backups = facts.backups.offered_recovery_points().into_iter();
+        let backups = backups.filter(|point| point.revision != empty).map(|point| point.name);
+        let backups = backups.chain(facts.backups.disputed.clone());
+        let actions = local
+            .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
+            .chain(backups.filter_map(|name| name.parse().ok()).map(Action::RestoreBackup));
+        let mut choices: Vec<_> = actions.map(|it| self.option("Or:", it, request.force)).collect();
+        if let Some(first) = choices.first_mut() {
+            first.why = format!("{reason} Choose a source. These commands only show a preview:");
+        }
+        choices
+    }
+
+    /// Returns the previews of the signed data, of this host's data and of the unverified backup.
+    fn signature_choices(self) -> Vec<Step> {
+        let Self { request, facts, .. } = self;
+        let Some(unverified) = &facts.backups.unverified else { return Vec::new() };
+        let mut choices = vec![Step::text(format!("Choose a source: {}.", unverified.cause))];
+
+        if let Some(name) = unverified.signed.as_ref().and_then(|point| point.name.parse().ok()) {
+            let mut signed = request.follow_up_with_move(Action::RestoreBackup(name));
+            let key_file = unverified.key_file.display().to_string();
+            signed.global_arguments.extend(["--public-key".to_owned(), key_file]);
+            let why = "To restore the signed data, start with this preview:";
+            choices.push(Step::recover(Place::Option, why, signed.forced(request.force)));
+        }
+        if facts.local_restorable_revision() > Some(Revision::FIRST) {
+            let action = Action::RestoreDirectory(facts.data_dir.clone());
+            choices.push(self.option("For the data of this host:", action, request.force));
+        }
+        let why = "If you know who stored the unverified data:";
+        choices.push(self.restore_backup(why, &unverified.chosen.name, request.force));
+        choices
+    }
+
+    /// Returns the previews of `action` between which the operator chooses if its source has old
+    /// leases.
+    pub(super) fn lease_choices(self, action: &Action, impact: &ClientImpact) -> Vec<Step> {
+        let preview = self.request.follow_up_with_move(action.clone()).forced(self.request.force);
+        let option = |why: &str, choice| {
+            Step::recover(
+                Place::Option,
+                why,
+                RecoveryRequest { leases: Some(choice), ..preview.clone() },
+            )
+        };
+        let keep = format!(
+            "The source may be older than the cluster's last state, and has leased keys: {}. A \
+             kept lease gets its full TTL again, which can revive a lock that had expired. To keep \
+             the keys, start with this preview:",
+            impact.describe_leased_keys()
+        );
+        let drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
+        vec![option(&keep, LeaseChoice::Keep), option(drop, LeaseChoice::Drop)]
+    }
+
+    /// Returns one option for keeping the backups, and one for keeping each side that a break
+    /// separates from them. The commands only show a preview. `force` adds `--restore` to them.
+    pub(super) fn choose_between_backups_and_others(self, force: bool) -> Vec<Step> {
+        let facts = self.facts;
+        let Some(Split { sides: [saved, _], .. }) = facts.backup_splits.first() else {
+            return Vec::new();
+        };
+        let others = facts.backup_splits.iter().map(|Split { sides: [_, other], .. }| other);
+        let lost: Vec<_> = others.map(describe_loss).collect();
+        let why = format!(
+            "Choose the data to keep. To restore {} and discard {}, start with this preview:",
+            saved.name(),
+            lost.join(" and ")
+        );
+
+        let mut choices = vec![self.restore_side(&why, saved, force)];
+        for point in &facts.backups.other_lost_ends {
+            let why = format!(
+                "Or, to restore the data that was backed up at {} and also lost, start with this \
+                 preview:",
+                point.at.format("%F %T UTC")
+            );
+            choices.push(self.restore_backup(&why, &point.name, force));
+        }
+        for Split { sides: [saved, other], .. } in &facts.backup_splits {
+            let keep = format!(
+                "Or, to keep the data of {} without {}",
+                other.name(),
+                describe_loss(saved)
+            );
+            let is_serving =
+                facts.state_of(&other.holder).is_some_and(|it| it.status_if_serving().is_some());
+            if is_serving {
+                choices.push(Step::text(format!("{keep}, do nothing.")));
+            } else if other.revision > Revision::FIRST {
+                let why = format!("{keep}, start with this preview{}:", place(other));
+                choices.push(self.restore_side(&why, other, force));
+            }
+        }
+        choices
+    }
+
+    /// Turns the steps that join hosts to another cluster into one of two options. `discarded` is
+    /// the side that the joins discard, and `kept` the side of the cluster that they join.
+    pub(super) fn choose_between_clusters(
+        self,
+        (discarded, kept): (&Side, &Side),
+        mut joins: Vec<Step>,
+    ) -> Vec<Step> {
+        for join in &mut joins {
+            join.why = format!(
+                "To keep the data of {} and discard {}, join that cluster. The discarded data \
+                 stays in the old data directory:",
+                kept.name(),
+                describe_loss(discarded)
+            );
+        }
+
+        let choose = Step::new(
+            Place::Option,
+            "Two clusters have different data, and only one can be kept. Choose one of the options \
+             below. To see what the backups contain:",
+            [self.request.render_command(Subcommand::Timeline.command())],
+        );
+        let why = format!(
+            "Or, to keep the data of {} and discard {}, start with this preview{}:",
+            discarded.name(),
+            describe_loss(kept),
+            place(discarded)
+        );
+        [choose]
+            .into_iter()
+            .chain(joins)
+            .chain([self.restore_side(&why, discarded, true)])
+            .collect()
+    }
+
+    /// Returns the option that previews a restore of `side`. Another host's data directory may have
+    /// another path, so the command for a peer is the diagnosis, which prints that path.
+    fn restore_side(self, why: &str, side: &Side, force: bool) -> Step {
+        match &side.holder {
+            Holder::Backup(name, _) => self.restore_backup(why, name, force),
+            Holder::ThisHost(_) => {
+                self.option(why, Action::RestoreDirectory(self.facts.data_dir.clone()), force)
+            }
+            Holder::Peer(_) => Step::recover(Place::Described, why, self.diagnosis()),
+        }
+    }
+
+    fn restore_backup(self, why: &str, name: &str, force: bool) -> Step {
+        let action = name.parse().map(Action::RestoreBackup);
+        action.map_or_else(|_| Step::text(why), |action| self.option(why, action, force))
+    }
+
+    pub(super) fn option(self, why: &str, action: Action, force: bool) -> Step {
+        Step::recover(Place::Option, why, self.request.follow_up_with_move(action).forced(force))
+    }
+}
+
+fn describe_loss(side: &Side) -> String {
+    format!("{} on {}", side.describe_changes(), side.name())
+}
+
+/// Returns the words that say where to run the command that restores `side`.
+fn place(side: &Side) -> String {
+    match &side.holder {
+        Holder::ThisHost(name) | Holder::Peer(name) => format!(" on {name}"),
+        Holder::Backup(..) => String::new(),
+    }
+}

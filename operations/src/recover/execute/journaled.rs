@@ -1,0 +1,262 @@
+//! Runs the stages of a restore, and those that a restore, a join and a move have in common.
+
+use std::fs;
+use std::time::Duration;
+
+use etcdr_node::Client;
+use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
+use etcdr_schemas::manifest::Member;
+
+use super::new_journal::journal_origin_for_database;
+use super::restore::restore_in_place;
+use super::save::{Unsaved, save_snapshot};
+use super::{RecoveryRun, hand_over};
+use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::platform::agent_config;
+use crate::platform::layout::DATABASE;
+use crate::platform::member::LocalMember;
+use crate::recover::confirm;
+use crate::recover::decision::join_of_peer;
+use crate::recover::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
+use crate::recover::host::local::{database_in, revision_of};
+use crate::recover::outcomes::{Done, FollowUp};
+use crate::recover::plan::stages::{JournaledStage, Kind};
+use crate::recover::probe::replay;
+use crate::recover::request::Action;
+use crate::restore::OpenedSource;
+use crate::restore::members::is_same_host;
+use crate::support::wait::PollTimer;
+
+/// The maximum time to wait for the agent's pod to start after the API server is ready.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
+/// The maximum time that the restored host waits for the other hosts, once the first of them has
+/// started to join.
+const PEER_JOIN_TIMEOUT: Duration = Duration::from_secs(90);
+
+impl RecoveryRun<'_> {
+    pub(super) async fn run_journaled(
+        &mut self,
+        host: &LocalMember,
+        journal: &mut Journal,
+        stage: JournaledStage,
+    ) -> Result<Done, Error> {
+        match stage {
+            JournaledStage::UpdatePeerUrls => {
+                Box::pin(self.update_serving_cluster(host, journal)).await
+            }
+            JournaledStage::Hold => Box::pin(self.hold(host, journal)).await,
+            JournaledStage::ReplaceData => Box::pin(self.replace_data(host, journal)).await,
+            JournaledStage::StartRestored => Box::pin(self.start_restored(host, journal)).await,
+            JournaledStage::FindCluster => Box::pin(self.find_cluster(host, journal)).await,
+            JournaledStage::RetireMember => Box::pin(self.retire_member(host, journal)).await,
+            JournaledStage::PrepareLearner => Box::pin(self.prepare_learner(host, journal)).await,
+            JournaledStage::HandOver => {
+                Ok(hand_over(host, &self.request.follow_up(Action::Recover).confirmed()))
+            }
+            JournaledStage::Join => Box::pin(self.join(host, journal)).await,
+            JournaledStage::StartMoved => Box::pin(self.start_moved(host, journal)).await,
+            JournaledStage::ReturnToOldAddress => {
+                Box::pin(self.return_to_old_address(host, journal)).await
+            }
+            JournaledStage::Release => {
+                host.platform.release().await?;
+                // The start has already reported a rejected login.
+                let _ = confirm::wait_until_serving(host, self.context.on_event).await?;
+                Ok(Done::default())
+            }
+            JournaledStage::ConfirmPlatform => {
+                let is_kubernetes = Kind::of(journal) == Kind::Restore && !journal.is_plain_etcd;
+                let confirmed = self.confirm_platform(host, is_kubernetes).await?;
+                let advice = self.impact.api_server_advice().filter(|_| is_kubernetes);
+                Ok(confirmed.and_urgent_tasks(advice))
+            }
+            JournaledStage::AnnounceMove => Ok(Box::pin(self.announce_move(host, journal)).await),
+            JournaledStage::AwaitPeers => Ok(Box::pin(self.await_peers(host, journal)).await),
+            JournaledStage::Finish => Box::pin(self.finish(host, journal)).await,
+            JournaledStage::FinishRehearsal => Box::pin(self.finish_rehearsal(host, journal)).await,
+        }
+    }
+
+    /// Stops etcd, and records its last revision. A higher one shows that it has run again.
+    async fn hold(&self, host: &LocalMember, journal: &mut Journal) -> Result<Done, Error> {
+        let held = self.hold_and_swap(host, journal.moved.as_ref()).await?;
+        let stopped_at = revision_of(&host.data_dir.join(DATABASE));
+        match Kind::of(journal) {
+            Kind::Move => {
+                journal.own_revision = stopped_at;
+                self.host_control.complete_phase(journal, RecoveryPhase::Restored)?;
+            }
+            Kind::Restore | Kind::Join if stopped_at > journal.own_revision => {
+                journal.own_revision = stopped_at;
+                self.host_control.write_journal(journal)?;
+            }
+            Kind::Restore | Kind::Join | Kind::UndoMove => {}
+        }
+        Ok(held)
+    }
+
+    /// Restores the data directory, unless an interrupted run has left its receipt.
+    async fn replace_data(
+        &mut self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        let context = self.context;
+        let warnings = Box::pin(self.stage_source_database(host, journal)).await?;
+        if receipt_in(&host.data_dir, journal).is_none() {
+            host.platform.prepare_directories().await?;
+            let work = Box::pin(restore_in_place(context, host, journal, self.built_source.take()));
+            let mut wait = PollTimer::start(context.on_event);
+            self.receipt = Some(wait.run_attempt("the restore", work).await?);
+        }
+
+        journal.before = journal.moved_aside_from(&host.data_dir);
+        self.host_control.complete_phase(journal, RecoveryPhase::Restored)?;
+        Ok(Done::with(format!("Restored {}", host.data_dir.display())).and_tasks(warnings))
+    }
+
+    /// Starts etcd on the restored directory, and confirms that it serves the restored data.
+    async fn start_restored(
+        &mut self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        // Ignore errors, because the copy exists only if this host's own database was restored.
+        let _ = fs::remove_file(self.host_control.copied_database());
+
+        let receipt = self.receipt.take().or_else(|| receipt_in(&host.data_dir, journal));
+        let missing = || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
+        let receipt = receipt.ok_or_else(missing)?;
+        host.platform.start_restored().await?;
+        let (cluster_id, hash_kv) = (receipt.plan.cluster_id, receipt.hash_kv);
+        let client = match confirm::wait_until_serving(host, self.context.on_event).await? {
+            Ok(client) => client,
+            Err(reason) => {
+                if !confirm::is_restored_member(host, &receipt).await {
+                    return Err(RecoverError::LoginRejected(reason).into());
+                }
+                self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
+                let started = Done::with("Started etcd, and confirmed its member ID and revision");
+                return Ok(started.and_tasks([rejected_login_task(&reason)]));
+            }
+        };
+        confirm::check_cluster_identity(&client, cluster_id, hash_kv.revision).await?;
+
+        let is_compared = confirm::compare_hash_kv(&client, hash_kv).await?;
+        self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
+        if is_compared {
+            return Ok(Done::with(
+                "Started etcd, and confirmed its cluster ID, revision and HashKV",
+            ));
+        }
+        let task = "Check your data: etcd accepted writes before its HashKV could be compared";
+        let started = Done::with("Started etcd, and confirmed its cluster ID and revision");
+        Ok(started.and_tasks([task.to_owned()]))
+    }
+
+    /// Replays the source's WAL, and keeps the source database outside the data directory. The
+    /// restore moves that directory aside, and must be able to find its source again if the process
+    /// is killed. Returns the tasks that the replay leaves.
+    async fn stage_source_database(
+        &self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Vec<String>, Error> {
+        let Origin::Database { path, bump } = &journal.origin else { return Ok(Vec::new()) };
+        let revision_gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
+
+        let mut replayed = None;
+        if let Some(replay) = &journal.replay {
+            let work = replay::build_database_from_wal(self.context, replay, Some(&host.data_dir));
+            let mut wait = PollTimer::start(self.context.on_event);
+            replayed = Some(wait.run_attempt("the replay of the WAL", work).await?);
+        }
+
+        let in_data_dir = database_in(&host.data_dir).filter(|own_path| own_path == path);
+        let replayed_file = replayed.as_ref().and_then(OpenedSource::written_database_path);
+        if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
+            let copy = self.host_control.keep_database(database)?;
+            // Journals written by earlier versions record the bump, but not the highest revision.
+            let highest = journal
+                .highest_revision
+                .or(revision_of(&copy).and_then(|revision| revision.checked_add(revision_gap)));
+            journal.origin = journal_origin_for_database(copy, None, highest);
+        }
+
+        journal.replay = None;
+        self.host_control.write_journal(journal)?;
+        let warnings = replayed.iter().flat_map(replay::wal_replay_warnings);
+        Ok(warnings.map(|notice| format!("Check your data: {}", notice.text)).collect())
+    }
+
+    /// Waits for the hosts that are joining, and returns the join of each that is still missing.
+    async fn await_peers(&self, host: &LocalMember, journal: &Journal) -> Done {
+        let names_from_receipt = || {
+            let join_commands = receipt_in(&host.data_dir, journal)
+                .into_iter()
+                .flat_map(|receipt| receipt.plan.join_commands);
+            join_commands.map(|join_command| join_command.member).collect()
+        };
+        let mut wait = PollTimer::start(self.context.on_event);
+
+        let missing: Vec<String> = loop {
+            let members = current_members(host).await;
+            let is_voter = |peer: &&Member| {
+                let is_peer =
+                    |member: &Member| is_same_host(member, peer) || member.name == peer.name;
+                members.iter().any(|member| is_peer(member) && !member.learner)
+            };
+            let missing = journal.peers.iter().filter(|peer| !is_voter(peer));
+            let missing: Vec<_> = missing.map(|peer| peer.name.clone()).collect();
+
+            let is_expected = |name: &String| !self.request.give_up.contains(name);
+            let are_joining = members.len() > 1 && missing.iter().any(is_expected);
+            let waiting_for = format!("{} to join", missing.join(" and "));
+            if !are_joining || !wait.sleep_before_retry(PEER_JOIN_TIMEOUT, &waiting_for).await {
+                // Journals written by earlier versions do not list the peers.
+                break if journal.peers.is_empty() { names_from_receipt() } else { missing };
+            }
+        };
+
+        let join = Action::Join(host.client_url.clone(), journal.join);
+        let why = "Join the restored cluster, unless a join is already running on that host:";
+        let step = |name| join_of_peer(self.request, &join, name, journal.moved.as_ref(), why);
+        Done::leaving(missing.iter().map(String::as_str).map(step).map(FollowUp::Required))
+    }
+
+    /// Saves a snapshot of the recovered member, and marks the journal as finished.
+    async fn finish(&self, host: &LocalMember, journal: &mut Journal) -> Result<Done, Error> {
+        self.borrow_agent_settings(host)?;
+        let saving = save_snapshot(self.context, self.facts, &host.connect, AGENT_START_TIMEOUT);
+        let task = |text| Done::default().and_tasks([text]);
+        let saved = match Box::pin(saving).await {
+            Ok(()) => Done::with("Saved a snapshot"),
+            // The installation, which is the last instruction, saves one.
+            Err(_) if agent_config::awaiting_installation().is_some() => Done::default(),
+            Err(reason @ Unsaved::NameInUse(_)) => {
+                task(format!("No snapshot was saved, because {reason}"))
+            }
+            Err(Unsaved::Failed(reason)) => task(format!(
+                "Save a snapshot manually, because the automatic snapshot failed: {reason}"
+            )),
+        };
+
+        self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
+        Ok(saved.and_tasks(self.facts.host_health.missing_mounts_task()).running())
+    }
+}
+
+/// Returns the member list of this host's etcd, or an empty list if the request fails.
+async fn current_members(host: &LocalMember) -> Vec<Member> {
+    let list = async { Client::connect(&host.connect).await?.member_list(false).await };
+    list.await.unwrap_or_default()
+}
+
+fn rejected_login_task(reason: &str) -> String {
+    format!(
+        "Check etcd's login, without which its HashKV was not compared: {reason}. A restore also \
+         brings back the users and passwords of its time. Log in with the password of that time, \
+         and set the current one with `etcdctl user passwd`, or agents and joins fail"
+    )
+}

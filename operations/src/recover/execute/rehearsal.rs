@@ -1,0 +1,56 @@
+//! The end of a rehearsal, and its removal.
+
+use etcdr_schemas::message::quote;
+
+use super::RecoveryRun;
+use crate::Error;
+use crate::platform::aside::move_aside;
+use crate::platform::instructions::quote_paths;
+use crate::platform::layout::host_file_error;
+use crate::platform::member::LocalMember;
+use crate::recover::host::journal::{Journal, RecoveryPhase};
+use crate::recover::outcomes::{Done, FollowUp};
+use crate::recover::step::Step;
+
+impl RecoveryRun<'_> {
+    /// Starts any API server, and marks the journal as finished. Nothing is saved or announced.
+    pub(super) async fn finish_rehearsal(
+        &self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        let confirmed = self.confirm_platform(host, false).await?;
+        self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
+
+        let why = "This is a rehearsal, so nothing else runs. To see the restored data:";
+        let look = FollowUp::Offered(Step::here(why, inspection_command(host)));
+        Ok(confirmed.and(Done::leaving([look])).running())
+    }
+
+    /// Moves the data of a stopped rehearsal aside, so that no later recovery takes it for its own.
+    pub(super) fn set_rehearsal_aside(&self, host: &LocalMember) -> Result<Done, Error> {
+        let LocalMember { data_dir, wal_dir, .. } = host;
+        let now = (self.context.clock)();
+        move_aside(data_dir, wal_dir.as_deref(), "the rehearsal has ended", None, now)
+            .map_err(host_file_error(data_dir))?;
+        Ok(Done::with(format!("Moved the rehearsal's data in {} aside", data_dir.display())))
+    }
+}
+
+fn inspection_command(host: &LocalMember) -> String {
+    if let Some(control_plane) = host.profile.control_plane.as_ref().filter(|it| it.has_api_server)
+    {
+        let kubeconfig = quote_paths(&[&control_plane.kubeconfig]);
+        return format!("kubectl --kubeconfig {kubeconfig} get namespaces,nodes,pods -A");
+    }
+    let connect = &host.connect;
+    let files = [("--cacert", &connect.cacert), ("--cert", &connect.cert), ("--key", &connect.key)];
+    let flags = files
+        .into_iter()
+        .filter_map(|(flag, path)| Some(format!(" {flag} {}", quote_paths(&[path.as_ref()?]))));
+    format!(
+        "etcdctl --endpoints {}{} get '' --from-key --keys-only --limit 20",
+        quote(&connect.endpoint),
+        flags.collect::<String>()
+    )
+}

@@ -1,0 +1,269 @@
+//! The steps that a move adds to a restore or a join, and the move of a member that keeps its data.
+
+use std::fs;
+
+use chrono::{DateTime, Utc};
+use etcdr_node::{Client, ConnectOptions};
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::{ClusterId, Revision};
+
+use super::RecoveryRun;
+use crate::Error;
+use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
+use crate::platform::agent_config;
+use crate::platform::detect::detect;
+use crate::platform::member::LocalMember;
+use crate::platform::readdress::{
+    AddressChange, contains_address, first_address, replace_addresses,
+};
+use crate::platform::relocation::{
+    FILES_WITH_ADDRESS, MoveChecklist, Moved, overlay, text_of, with_text,
+};
+use crate::platform::saved::HostView;
+use crate::platform::swap::FileSwap;
+use crate::recover::confirm;
+use crate::recover::host::journal::{Journal, RecoveryPhase};
+use crate::recover::host::relocation::{MoveRecord, Relocation};
+use crate::recover::outcomes::{Done, FollowUp};
+use crate::recover::probe::{connect_options, member_search};
+use crate::recover::step::Step;
+use crate::save::host_files;
+use crate::support::wait::PollTimer;
+
+impl RecoveryRun<'_> {
+    /// Issues the certificates, and stores both versions of every file, before anything is stopped.
+    pub(super) async fn prepare_move(&mut self, host: &LocalMember) -> Result<Done, Error> {
+        let Self { context, facts, .. } = *self;
+        let mut done = Done::default();
+        let Some(Relocation { record, changes, .. }) = &facts.relocation else { return Ok(done) };
+        if record.swap.is_some() {
+            self.prepared_move =
+                Some(MoveRecord { kept_cluster: None, is_reversed: false, ..record.clone() });
+            return Ok(done);
+        }
+
+        let planned = facts.describe_move(host, record, (context.clock)());
+        let mut changed = changes.edited.clone();
+        if !changes.reissued.is_empty() {
+            let issue = host.platform.issue_certificates(&planned, changes);
+            let issued =
+                PollTimer::start(context.on_event).run_attempt("the certificates", issue).await?;
+            overlay(&mut changed, &issued);
+            done.did
+                .push(format!("Prepared {}", counted(changes.reissued.len(), "new certificate")));
+        }
+
+        // The last journal must remain usable until the next one has been written.
+        let [first, second] =
+            ["files-1.json", "files-2.json"].map(|it| planned.layout.journal_dir.join(it));
+        let in_use = facts.journal.as_ref().and_then(|it| it.moved.as_ref()?.swap.as_ref());
+        let path = if in_use == Some(&first) { second } else { first };
+        FileSwap::plan(planned.layout, planned.saved, &changed)?.store(&path)?;
+        self.prepared_move = Some(MoveRecord { swap: Some(path), ..record.clone() });
+        Ok(done)
+    }
+
+    /// Holds etcd down, and then puts the files of any move in place, or puts the old ones back.
+    pub(super) async fn hold_and_swap(
+        &self,
+        host: &LocalMember,
+        moved: Option<&MoveRecord>,
+    ) -> Result<Done, Error> {
+        let swap = moved.and_then(|it| it.swap.as_deref()).map(FileSwap::load).transpose()?;
+        let mut done = Done::with(host.platform.hold(self.context.on_event).await?);
+
+        let Some((record, swap)) = moved.zip(swap) else { return Ok(done) };
+        let (layout, paths) = (&host.profile.layout, swap.paths());
+        let verb = if record.is_reversed {
+            swap.revert(layout)?;
+            "Put back"
+        } else {
+            swap.apply(layout)?;
+            "Wrote"
+        };
+        host.platform.reload(&paths).await?;
+        if !paths.is_empty() {
+            done.did.push(format!("{verb} {}", counted(paths.len(), "host file")));
+        }
+        Ok(done)
+    }
+
+    /// Gives the member its peer URLs after the move, or after its reversal, if the cluster serves.
+    pub(super) async fn update_serving_cluster(
+        &self,
+        host: &LocalMember,
+        journal: &Journal,
+    ) -> Result<Done, Error> {
+        let Self { context, facts, .. } = *self;
+        let kept = journal.moved.as_ref().and_then(|it| Some((it, it.kept_cluster?)));
+        let Some((record, cluster_id)) = kept.filter(|_| facts.is_cluster_serving()) else {
+            return Ok(Done::default());
+        };
+
+        let (own, _credentials) = connect_options(context, facts)?;
+        let of_peer = facts.serving_peer().map(|(peer, _)| own.with_endpoint(peer.client_url()));
+        let urls = if record.is_reversed { record.old_peer_urls.clone() } else { peer_urls(host) };
+        update_peer_urls(&of_peer.unwrap_or(own), &host.name, &urls, cluster_id).await?;
+
+        // The host may not have its old address again, so this can be the last chance to tell it.
+        let has_api_server =
+            facts.own_status_if_serving().is_some() && !host.platform.is_api_server_held();
+        if !record.is_reversed || !has_api_server {
+            return Ok(Done::default());
+        }
+        Ok(self.announce(host, (record.to, record.from), DateTime::UNIX_EPOCH).await)
+    }
+
+    /// Starts the member on its own data, at its new address.
+    pub(super) async fn start_moved(
+        &self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        let cluster_id = journal.moved.as_ref().and_then(|record| record.kept_cluster);
+        let cluster_id = cluster_id.ok_or(RecoverError::NoSource)?;
+        host.platform.start_restored().await?;
+        let client = confirm::wait_for_etcd(host, self.context.on_event).await?;
+        let revision = journal.own_revision.unwrap_or_default();
+        confirm::check_cluster_identity(&client, cluster_id, revision).await?;
+        update_peer_urls(&host.connect, &host.name, &peer_urls(host), cluster_id).await?;
+
+        self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
+        Ok(Done::with(format!("Started etcd on its existing data, at {}", host.peer_urls)))
+    }
+
+    /// Starts etcd with the files from before the move, and marks the journal as finished.
+    pub(super) async fn return_to_old_address(
+        &mut self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        let Self { request, context, facts, .. } = *self;
+        let record = journal.moved.take().ok_or(Error::NothingToUndo)?;
+        let old = detect(member_search(request, context), HostView::OnDisk)?.member;
+
+        // Without data, etcd would start an empty cluster.
+        let done = match old.filter(|_| facts.database.is_some() && !record.is_new_machine) {
+            Some(old) => {
+                Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
+            }
+            None if record.is_rehearsal => self.set_rehearsal_aside(host)?,
+            None if host.platform.is_held() => {
+                Done::with("Left etcd held down, because it has no data from before the move")
+            }
+            None => Done::default(),
+        };
+        self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
+        // The next move replaces a record that remains.
+        let _ = record.swap.as_ref().map(fs::remove_file);
+        Ok(done)
+    }
+
+    async fn start_at_old_address(
+        &mut self,
+        old: &LocalMember,
+        record: &MoveRecord,
+        began_at: DateTime<Utc>,
+    ) -> Result<Done, Error> {
+        old.platform.release().await?;
+        if old.lost_address().is_some() || old.peer_urls != record.old_peer_urls.join(",") {
+            let task =
+                format!("Give this host and etcd's settings the address {} again", record.from);
+            return Ok(Done::default().and_tasks([task]));
+        }
+        let Some(cluster_id) = record.kept_cluster else { return Ok(Done::default()) };
+
+        confirm::wait_for_etcd(old, self.context.on_event).await?;
+        update_peer_urls(&old.connect, &old.name, &record.old_peer_urls, cluster_id).await?;
+        self.record(Done::with(format!("Started etcd on its existing data, at {}", old.peer_urls)));
+        let confirmed = self.confirm_platform(old, false).await?;
+
+        // This announcement repeats the steps of an earlier one.
+        self.total.urgent.clear();
+        Ok(confirmed.and(self.announce(old, (record.to, record.from), began_at).await).running())
+    }
+
+    /// Tells the cluster the new address, and lists what only the operator can change.
+    pub(super) async fn announce_move(&self, host: &LocalMember, journal: &Journal) -> Done {
+        let Some(MoveRecord { from, to, is_new_machine, .. }) = journal.moved else {
+            return Done::default();
+        };
+        let fence = format!("Keep the old machine, which had {from}, powered off");
+        let announced = self.announce(host, (from, to), journal.began_at).await;
+
+        let mut selection = host_files::FileSelection::of(self.context.settings);
+        selection.paths.extend(host.profile.existing_host_files());
+        selection.paths.extend(
+            FILES_WITH_ADDRESS.into_iter().chain([agent_config::CONFIG_PATH]).map(Into::into),
+        );
+        let mut files = host_files::collect(selection).files;
+        files.retain(|path, file| {
+            !path.starts_with(&host.profile.layout.journal_dir)
+                && contains_address(&text_of(file), from)
+        });
+        let names: Vec<_> = files.keys().map(|path| path.to_string_lossy()).collect();
+        let edit = format!("Update the files that contain {from}: {}", names.join(", "));
+
+        let firewalls = format!("Replace {from} with {to} in firewalls and monitoring");
+        announced
+            .and_urgent_tasks(is_new_machine.then_some(fence))
+            .and_tasks((!files.is_empty()).then_some(edit))
+            .and_tasks([firewalls])
+    }
+
+    async fn announce(
+        &self,
+        host: &LocalMember,
+        change: AddressChange,
+        since: DateTime<Utc>,
+    ) -> Done {
+        if change.0 == change.1 {
+            return Done::default();
+        }
+        let moved = Moved { change, since, on_event: self.context.on_event };
+        let MoveChecklist { done, redirections, instructions, tasks } =
+            host.platform.announce_move(&moved).await;
+
+        let did =
+            (!done.is_empty()).then(|| format!("Announced {}: {}", change.1, done.join(", ")));
+        let steps = instructions.into_iter().map(|it| Step::from_instruction(it, &host.name));
+        let urgent = steps.map(FollowUp::Offered).collect();
+        let announced = Done { did: Vec::from_iter(did), urgent, ..Done::default() };
+        announced.and_urgent_tasks(redirections).and_tasks(tasks)
+    }
+
+    /// Leaves another host's agent settings for `agent install`, if this machine has none.
+    pub(super) fn borrow_agent_settings(&self, host: &LocalMember) -> Result<(), Error> {
+        let mut hosts: Vec<_> = self.facts.backups.saved_hosts.iter().collect();
+        hosts.sort_by_key(|saved| !self.request.give_up.contains(&saved.member.name));
+        let borrowed = hosts.iter().find_map(|saved| {
+            let file = saved.files.files.iter().find(|it| agent_config::is_restored_config(it))?;
+            let change = first_address(&saved.member.peer_urls).zip(first_address(&host.peer_urls));
+            Some(with_text(file, replace_addresses(&text_of(file), change.as_slice())))
+        });
+        host.profile.layout.restore_missing_files(borrowed.as_slice()).map(drop)
+    }
+}
+
+fn peer_urls(host: &LocalMember) -> Vec<String> {
+    host.peer_urls.split(',').map(str::to_owned).collect()
+}
+
+/// Sets the peer URLs of the member `name`, through a serving member of `cluster_id`.
+async fn update_peer_urls(
+    connect: &ConnectOptions,
+    name: &str,
+    peer_urls: &[String],
+    cluster_id: ClusterId,
+) -> Result<(), Error> {
+    let client = Client::connect(connect).await?;
+    confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
+    let members = client.member_list(true).await?;
+    let Some(member) = members.iter().find(|member| member.name == name) else {
+        return Err(unconfirmed_recovery_error(format!("the cluster does not list {name}")));
+    };
+    if member.peer_urls != peer_urls {
+        client.membership().update_peer_urls(member.id, peer_urls.to_vec()).await?;
+    }
+    Ok(())
+}

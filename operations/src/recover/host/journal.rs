@@ -1,0 +1,205 @@
+//! The journal, which lets an interrupted recovery resume.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use chrono::{DateTime, Utc};
+use etcdr_restore_engine::restore::receipt_paths;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::report::{Report, RestoreReceipt};
+use etcdr_schemas::{ClusterId, Revision};
+use serde::{Deserialize, Serialize};
+
+use super::local::{WalReplay, database_in, databases};
+use super::relocation::MoveRecord;
+use crate::lookup::DATABASE;
+use crate::recover::request::JoinOptions;
+use crate::setup::settings::Settings;
+use crate::setup::state;
+
+/// The persistent record of a recovery's inputs and progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Journal {
+    /// The time at which the recovery started.
+    pub began_at: DateTime<Utc>,
+    /// The flag that selected the data, such as `--to NAME`, or `None` if the data was chosen
+    /// automatically. A command with the same flag resumes this recovery.
+    pub request: Option<String>,
+    /// The source of the data.
+    pub origin: Origin,
+    /// The inode number of the database being replaced. It identifies that database even if an
+    /// interrupted run has moved the file.
+    pub inode: Option<u64>,
+    /// The initial cluster token of the restored cluster.
+    pub token: String,
+    /// The names of the members that were known to be stopped when the recovery started.
+    #[serde(default)]
+    pub stopped: Vec<String>,
+    /// The last completed phase.
+    pub done: RecoveryPhase,
+    /// The path of the replaced database, or `None` until it has been moved aside.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<PathBuf>,
+    /// The database that the first run replaced, if this recovery repeats an earlier command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<PathBuf>,
+    /// The WAL that must still be replayed to obtain the database of `origin`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replay: Option<WalReplay>,
+    /// The name of the replica that contains the source, or `None` for the primary repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
+    /// The members on other hosts. They are not part of a restored cluster, but may come back with
+    /// stale data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<Member>,
+    /// The highest revision that clients may have seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub highest_revision: Option<Revision>,
+    /// The options for this host's join or, in a restore, for the joins of the other hosts.
+    #[serde(default)]
+    pub join: JoinOptions,
+    /// The ID of the cluster that this host joins, once that cluster has been identified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joined_cluster: Option<ClusterId>,
+    /// `true` if the restored data is known not to belong to Kubernetes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_plain_etcd: bool,
+    /// `true` if the restore omits the leased keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drops_leased_keys: bool,
+    /// The revision of this host's member when it was stopped, or before that when it was examined.
+    /// `None` in the journals of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_revision: Option<Revision>,
+    /// The creation time of the directory with the database being replaced, in microseconds since
+    /// 1970. `None` if it is unknown, as in the journals of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory_birth: Option<u64>,
+    /// The time at which the recovery was abandoned, because the cluster had advanced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_at: Option<DateTime<Utc>>,
+    /// The move to another address that is part of this recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved: Option<MoveRecord>,
+}
+
+/// The source of a recovery's data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// A snapshot or a point in time in the repository, by name.
+    Moment(String),
+    /// A database on this host.
+    Database {
+        /// The path of the database file.
+        path: PathBuf,
+        /// The amount that the restore adds to the database's revision.
+        bump: i64,
+    },
+    /// The running cluster at this client URL, which this host joins.
+    Cluster(String),
+}
+
+/// The last completed phase of a recovery. The work of each phase is safe to repeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryPhase {
+    /// The source has been chosen.
+    Decided,
+    /// The data directory has been replaced.
+    Restored,
+    /// etcd has been confirmed to serve the new data.
+    Confirmed,
+    /// The control plane is running, and the recovery is finished.
+    Started,
+}
+
+impl Journal {
+    /// Returns the settings of the secondary repository that has the source, if it is still
+    /// configured. The source's name is pinned, so another repository has the same data or fails.
+    pub(crate) fn secondary_settings(&self, settings: &Settings) -> Option<Settings> {
+        settings.at(self.repository.as_deref()?).ok()
+    }
+
+    pub(crate) fn for_data_dir(
+        data_dir: &Path,
+        request: Option<String>,
+        origin: Origin,
+        token: String,
+        began_at: DateTime<Utc>,
+    ) -> Self {
+        Self {
+            is_plain_etcd: false,
+            drops_leased_keys: false,
+            own_revision: None,
+            directory_birth: None,
+            abandoned_at: None,
+            moved: None,
+            began_at,
+            request,
+            origin,
+            inode: inode(&data_dir.join(DATABASE)),
+            token,
+            stopped: Vec::new(),
+            done: RecoveryPhase::Decided,
+            before: None,
+            original: None,
+            replay: None,
+            repository: None,
+            peers: Vec::new(),
+            highest_revision: None,
+            join: JoinOptions::default(),
+            joined_cluster: None,
+        }
+    }
+
+    /// Returns `true` if the recovery has phases left to run.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.done != RecoveryPhase::Started
+    }
+
+    /// Returns `true` if the recovery only moves the member, or moves it back.
+    pub(crate) fn keeps_data(&self) -> bool {
+        self.moved.as_ref().is_some_and(|moved| moved.kept_cluster.is_some() || moved.is_reversed)
+    }
+
+    /// Returns `true` if resuming this recovery would still replace the data in `data_dir`.
+    pub(crate) fn awaits_replacement(&self, data_dir: &Path) -> bool {
+        self.done == RecoveryPhase::Decided
+            && !self.keeps_data()
+            && receipt_in(data_dir, self).is_none()
+    }
+
+    pub(crate) fn is_untouched_in(&self, data_dir: &Path) -> bool {
+        self.done == RecoveryPhase::Decided && self.inode == inode(&data_dir.join(DATABASE))
+    }
+
+    pub(crate) fn moved_aside_from(&self, data_dir: &Path) -> Option<PathBuf> {
+        if self.done > RecoveryPhase::Decided || self.is_untouched_in(data_dir) {
+            return self.before.clone();
+        }
+
+        let old_inode = self.inode?;
+        let mut candidates = databases(data_dir).into_iter();
+        if let Some(path) = candidates.find(|path| inode(path) == Some(old_inode)) {
+            return Some(path);
+        }
+
+        // A defragmentation may have replaced the file, and so changed its inode, before etcd was
+        // stopped.
+        let moves = receipt_in(data_dir, self)?.moved_aside;
+        moves.iter().find_map(|moved| database_in(Path::new(&moved.to)))
+    }
+}
+
+fn inode(path: &Path) -> Option<u64> {
+    Some(path.metadata().ok()?.ino())
+}
+
+pub(crate) fn receipt_in(data_dir: &Path, journal: &Journal) -> Option<RestoreReceipt> {
+    let [path, _] = receipt_paths(data_dir);
+    let receipt: Report<RestoreReceipt> = state::read_json(&path).ok()??;
+    (receipt.body.plan.cluster_token == journal.token).then_some(receipt.body)
+}

@@ -1,0 +1,134 @@
+//! Finds the reasons to refuse a task that the facts already show, without side effects.
+
+use super::RecoveryTask;
+use super::target::ExpectedCluster;
+use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::platform::health::MIN_FREE_BYTES;
+use crate::platform::member::LocalMember;
+use crate::platform::relocation::MoveObstacle;
+use crate::recover::assessment::faults::{Fault, find_blockers};
+use crate::recover::probe::facts::RecoveryFacts;
+use crate::recover::request::{JoinOptions, RecoveryRequest};
+
+/// A reason to refuse a task.
+#[derive(Debug)]
+pub(crate) struct Veto {
+    pub(crate) error: Error,
+    /// The fault whose repair lifts the veto, if there is one.
+    pub(crate) fault: Option<Fault>,
+}
+
+impl Veto {
+    pub(crate) fn new(error: impl Into<Error>) -> Self {
+        Self { error: error.into(), fault: None }
+    }
+
+    fn lifted_by(self, fault: Option<Fault>) -> Self {
+        Self { fault, ..self }
+    }
+}
+
+/// Returns every reason to refuse `task`, in the order to report them.
+pub(crate) fn find_vetoes(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+) -> Vec<Veto> {
+    if matches!(task, RecoveryTask::Restore(sources) if sources.is_empty()) {
+        return vec![Veto::new(no_source_error(facts))];
+    }
+    if let Some(obstacle) = find_breach_of_rehearsal(request, facts, task) {
+        return vec![Veto::new(obstacle)];
+    }
+    let Some(host) = &facts.member else { return Vec::new() };
+    let health = &facts.host_health;
+    let starts_anew = task.would_replace_data(facts) || *task == RecoveryTask::MoveMember;
+    let is_resumed = matches!(task, RecoveryTask::ResumeInterrupted(_));
+
+    let mut vetoes = Vec::new();
+    if let Some(copy) = health.duplicate_manifests.first()
+        && (starts_anew || is_resumed || *task == RecoveryTask::StopPods)
+    {
+        let fault = health.rival_definition.clone().map(Fault::CannotStart);
+        vetoes.push(Veto::new(RecoverError::DuplicateManifest(copy.clone())).lifted_by(fault));
+    }
+    if !starts_anew {
+        vetoes.extend(settings_veto(facts, host).filter(|_| is_resumed));
+        return vetoes;
+    }
+
+    vetoes.extend(host_vetoes(facts, host));
+    let needs_peers = task.join().is_some() || *task == RecoveryTask::MoveMember;
+    for fault in find_blockers(facts, needs_peers) {
+        vetoes.push(
+            Veto::new(RecoverError::EtcdCannotServe(fault.describe())).lifted_by(Some(fault)),
+        );
+    }
+    if let Some((url, options)) = task.join() {
+        vetoes.extend(check_join(request, facts, host, (url, options)).err().map(Veto::new));
+    }
+    vetoes
+}
+
+/// Returns an obstacle if the task would mix a rehearsal with production.
+fn find_breach_of_rehearsal(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+) -> Option<MoveObstacle> {
+    if request.rehearsal && !facts.is_rehearsal() {
+        let advice = "Run the command without --restore, --dry-run and --yes to see why.";
+        return Some(MoveObstacle::new("this machine is not ready for a rehearsal", advice));
+    }
+    let is_part_of_it = *task == RecoveryTask::UndoMove
+        || facts.is_rehearsing()
+            && matches!(task, RecoveryTask::Restore(_) | RecoveryTask::ResumeInterrupted(_));
+    let advice = "Remove it first, with `etcdr recover --undo --yes`.";
+    (facts.is_rehearsal() && !is_part_of_it)
+        .then(|| MoveObstacle::new("this machine has a rehearsal", advice))
+}
+
+/// Returns the vetoes for missing files, an impossible move, unusable settings and a full disk.
+fn host_vetoes(facts: &RecoveryFacts, host: &LocalMember) -> impl Iterator<Item = Veto> {
+    let health = &facts.host_health;
+    let no_room = |free| Veto::new(Error::NoRoom { needed: MIN_FREE_BYTES, free });
+    let free = health.free_disk_bytes.filter(|_| health.is_disk_full());
+    let vetoes = [
+        health.missing_files.first().cloned().map(Error::MissingFile).map(Veto::new),
+        facts.move_obstacle.clone().map(Veto::new),
+        health.lost_address.map(RecoverError::AddressLost).map(Veto::new),
+        settings_veto(facts, host),
+        free.map(|free| no_room(free).lifted_by(Some(Fault::DiskFull))),
+    ];
+    vetoes.into_iter().flatten()
+}
+
+/// Checks the cluster to join, as far as the member at its URL has answered already.
+fn check_join(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    host: &LocalMember,
+    (url, options): (&str, JoinOptions),
+) -> Result<(), RecoverError> {
+    let expectation = ExpectedCluster::new(facts, options, request.force);
+    expectation.check_request(host, url)?;
+
+    let peer = facts.peers.iter().find(|peer| peer.client_url() == url && !options.wait);
+    let Some(status) = peer.and_then(|peer| peer.state.status_if_serving()) else { return Ok(()) };
+    expectation.check_cluster(status, None).map_err(|it| expectation.rejection_error(it, url))
+}
+
+fn settings_veto(facts: &RecoveryFacts, host: &LocalMember) -> Option<Veto> {
+    let health = &facts.host_health;
+    let error = host.platform.check_settings(health, !facts.peers.is_empty()).err()?;
+    Some(Veto::new(error).lifted_by(health.unmounted_disk.clone().map(Fault::NotMounted)))
+}
+
+fn no_source_error(facts: &RecoveryFacts) -> RecoverError {
+    if facts.foreign_backups.is_some() {
+        return RecoverError::OnlyForeignBackups;
+    }
+    let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
+    unreadable.map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
+}

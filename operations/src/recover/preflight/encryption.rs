@@ -1,0 +1,117 @@
+//! Checks that the API servers can decrypt the data that is to be restored.
+
+use std::collections::BTreeMap;
+
+use etcdr_restore_engine::kubernetes::{Encoding, encoding};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_schemas::{Notice, NoticeKind, Revision};
+use tokio::task::spawn_blocking;
+
+use crate::Error;
+use crate::lookup::key_reader::{EncryptionConfig, KeySource};
+use crate::platform::layout::host_file_error;
+use crate::platform::snapshot_files::SavedFileSearch;
+use crate::recover::probe::facts::RecoveryFacts;
+use crate::save::host_files::needs::{self, Need};
+use crate::setup::settings::Settings;
+
+/// The maximum number of undecryptable objects that are kept in memory.
+const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
+
+/// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
+/// file is missing. Returns the default if the API server does not use one.
+pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<EncryptionConfig, Error> {
+    let path = facts.control_plane().and_then(|it| it.encryption_config.clone());
+    let Some(path) = path else { return Ok(EncryptionConfig::default()) };
+
+    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.content(&path));
+    let config = match saved.filter(|_| !path.exists()) {
+        Some(bytes) => EncryptionConfig::parse(&String::from_utf8_lossy(bytes)),
+        None => EncryptionConfig::read(&path),
+    };
+    config.map_err(host_file_error(&path))
+}
+
+/// Returns a note if the backups lack a key that API servers on other hosts need for `keys`.
+pub(crate) async fn unsaved_keys_note(
+    settings: &Settings,
+    keys: KeySource,
+    revision: Revision,
+) -> Result<Option<Notice>, Error> {
+    let scan = move |configs: &[_]| needs::of_database(&keys.open_mvcc_records()?, configs);
+    let (needs, scan) = spawn_blocking(move || (scan(&[]), scan)).await?;
+    let mut needs = needs?;
+    needs.retain(Need::is_irreplaceable);
+    if !needs.is_empty() && !settings.config.repository.has_files() {
+        let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+        let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
+        needs = search.provide(needs, revision, scan).await?.missing;
+    }
+    Ok((!needs.is_empty()).then(|| {
+        NoticeKind::RecoverKeysNotSaved.with(format!(
+            "the API servers need {} for this data, and the backups have no copy",
+            needs::describe(&needs)
+        ))
+    }))
+}
+
+/// Checks that `config` can decrypt every current value in `keys`. Each value is actually
+/// decrypted, because an encryption key with the right name may have the wrong secret.
+///
+/// # Errors
+/// Returns [`Error::UnknownKeys`] with the encryption keys that the unreadable values need.
+pub(crate) async fn check_decryptable(
+    config: EncryptionConfig,
+    keys: KeySource,
+) -> Result<(), Error> {
+    let scan = move || {
+        let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
+            let needed_key = if row_key.tombstone {
+                None
+            } else {
+                missing_encryption_key(&config, record.key, record.value)
+            };
+            Some(((record.key.to_vec(), needed_key), record.key.len()))
+        };
+
+        // Records arrive in revision order, so a newer version of a key replaces an unreadable
+        // older one.
+        let mut unreadable = BTreeMap::new();
+        keys.open_mvcc_records()?.select(
+            &check_record,
+            &mut |(key, needed_key)| match needed_key {
+                Some(needed_key) if unreadable.len() < MAX_UNDECRYPTABLE_OBJECTS => {
+                    unreadable.insert(key, needed_key);
+                }
+                Some(_) => {}
+                None => drop(unreadable.remove(&key)),
+            },
+        )?;
+        Ok::<_, Error>(unreadable)
+    };
+
+    let mut counts = BTreeMap::<String, usize>::new();
+    for needed_key in spawn_blocking(scan).await??.into_values() {
+        *counts.entry(needed_key).or_default() += 1;
+    }
+
+    let missing: Vec<_> =
+        counts.iter().take(10).map(|(key, count)| format!("{key} ({count} values)")).collect();
+    if missing.is_empty() { Ok(()) } else { Err(Error::UnknownKeys(missing)) }
+}
+
+/// Returns the provider and the encryption key that a value needs, or `None` if `config` can read
+/// the value or the value is not checked.
+fn missing_encryption_key(config: &EncryptionConfig, key: &[u8], value: &[u8]) -> Option<String> {
+    // Secrets are the only unencrypted values that are checked, because the API server itself lists
+    // them.
+    let is_checked = value.starts_with(b"k8s:enc:") || key.starts_with(b"/registry/secrets/");
+    if !is_checked || config.open(key, value).is_some() {
+        return None;
+    }
+
+    Some(match encoding(value) {
+        Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
+        _ => "the identity provider".to_owned(),
+    })
+}

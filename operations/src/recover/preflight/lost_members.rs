@@ -1,0 +1,157 @@
+//! Finds the lost members that block a join. etcd adds no member while a voter is disconnected.
+
+use std::time::Duration;
+
+use etcdr_node::ConnectOptions;
+use etcdr_schemas::MemberId;
+use etcdr_schemas::manifest::Member;
+use etcdr_schemas::message::quote;
+
+use super::admission::{cannot_join_error, query_membership};
+use crate::Error;
+use crate::platform::member::LocalMember;
+use crate::platform::peer_urls::has_any_peer_url;
+use crate::restore::members::query_member_state;
+use crate::support::wait::{EventCallback, PollTimer};
+
+/// The time within which a leader notices that a member has gone, or has come back.
+const CONNECTION_CHANGE_TIME: Duration = Duration::from_secs(10);
+
+/// What is known about another member of the cluster to join.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Liveness {
+    Serving,
+    /// It answers without a leader, or the leader is connected to it.
+    Alive,
+    Disconnected,
+    /// It does not answer, and the leader's metrics cannot be read.
+    Silent,
+}
+
+/// Returns the members that must be removed before `host` can join, all of which are `removable`.
+pub(crate) async fn find_members_to_remove(
+    connect: &ConnectOptions,
+    host: &LocalMember,
+    removable: &[String],
+    on_event: EventCallback<'_>,
+) -> Result<Vec<MemberId>, Error> {
+    let mut wait = PollTimer::start(on_event);
+    loop {
+        let reason = match examine_cluster(connect, host, removable).await {
+            Ok(ids) => return Ok(ids),
+            Err(reason) => reason,
+        };
+        if !wait.sleep_before_retry(CONNECTION_CHANGE_TIME, "the other members").await {
+            return Err(cannot_join_error(&connect.endpoint, reason));
+        }
+    }
+}
+
+async fn examine_cluster(
+    connect: &ConnectOptions,
+    host: &LocalMember,
+    removable: &[String],
+) -> Result<Vec<MemberId>, String> {
+    let (others, _) = query_membership(connect, host, None).await.map_err(|it| it.to_string())?;
+    let (own, peers): (Vec<_>, Vec<_>) =
+        others.members().iter().partition(|it| has_any_peer_url(it, &host.peer_urls));
+    let is_serving = |member: &Member| others.serving_ids().contains(&member.id);
+    let is_plain_rejoin = !own.is_empty() && removable.is_empty();
+    let connected = if is_plain_rejoin || peers.iter().all(|it| is_serving(it)) {
+        None
+    } else {
+        others.connected_to_leader().await
+    };
+
+    let mut members = Vec::new();
+    for member in peers {
+        let liveness = match &connected {
+            _ if is_serving(member) => Liveness::Serving,
+            Some(ids) if ids.contains(&member.id) => Liveness::Alive,
+            _ if removable.contains(&member.name) && answers(connect, member).await => {
+                Liveness::Alive
+            }
+            Some(_) => Liveness::Disconnected,
+            None => Liveness::Silent,
+        };
+        members.push((member, liveness));
+    }
+    choose_members_to_remove(&members, (&host.name, !own.is_empty()), removable)
+}
+
+async fn answers(connect: &ConnectOptions, member: &Member) -> bool {
+    let Some(url) = member.client_urls.first() else { return false };
+    let state = query_member_state(&connect.with_endpoint(url)).await;
+    state.status().is_some_and(|status| status.member_id == member.id)
+}
+
+/// Chooses among the `others`, given this host's name and whether the cluster lists its peer URL.
+fn choose_members_to_remove(
+    others: &[(&Member, Liveness)],
+    (own_name, is_listed): (&str, bool),
+    removable: &[String],
+) -> Result<Vec<MemberId>, String> {
+    let mut ids = Vec::new();
+    for (member, liveness) in others {
+        let Member { name, learner, .. } = member;
+        let subject = format!("member {name} at {}", member.peer_urls.join(","));
+        let is_removable = removable.contains(name);
+        let is_alive = matches!(liveness, Liveness::Serving | Liveness::Alive);
+        // Hosts that rejoin together each remove their own member.
+        let blocks = *liveness == Liveness::Disconnected && !learner && !is_listed;
+
+        if is_alive && (is_removable || name == own_name) {
+            return Err(format!("{subject} is running, so it cannot be given up or taken over"));
+        } else if is_removable {
+            ids.push(member.id);
+        } else if blocks || name == own_name {
+            return Err(format!(
+                "{subject} is down, and blocks the join. If it is lost for good, add --give-up {}",
+                quote(name)
+            ));
+        }
+    }
+
+    let voters = || others.iter().filter(|(member, _)| !member.learner);
+    let serving = voters().filter(|(_, liveness)| *liveness == Liveness::Serving).count();
+    if !ids.is_empty() && 2 * serving <= voters().count() {
+        return Err("the voting members that answer do not form a quorum".to_owned());
+    }
+    Ok(ids)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Liveness::{Alive, Disconnected, Serving, Silent};
+    use super::*;
+
+    #[test]
+    fn only_a_lost_member_that_was_given_up_is_removed() {
+        let members = [1, 2, 3].map(|id| Member {
+            id: MemberId(id),
+            name: format!("e{id}"),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            learner: false,
+        });
+        let cases = [
+            ([Serving, Serving, Disconnected], ("new", false), "e3", Ok(vec![MemberId(3)])),
+            ([Serving, Serving, Silent], ("e3", false), "e3", Ok(vec![MemberId(3)])),
+            ([Serving, Serving, Serving], ("new", false), "e9", Ok(vec![])),
+            ([Serving, Serving, Silent], ("new", false), "", Ok(vec![])),
+            ([Serving, Serving, Disconnected], ("e4", true), "", Ok(vec![])),
+            ([Serving, Serving, Disconnected], ("new", false), "", Err("--give-up e3")),
+            ([Serving, Serving, Silent], ("e3", false), "", Err("--give-up e3")),
+            ([Serving, Serving, Alive], ("new", false), "e3", Err("is running")),
+            ([Serving, Serving, Serving], ("e3", false), "", Err("is running")),
+            ([Serving, Alive, Disconnected], ("new", false), "e3", Err("quorum")),
+        ];
+        for (row, (states, own, given_up, expected)) in cases.into_iter().enumerate() {
+            let others: Vec<_> = members.iter().zip(states).collect();
+            match (choose_members_to_remove(&others, own, &[given_up.into()]), expected) {
+                (Err(reason), Err(part)) => assert!(reason.contains(part), "row {row}: {reason}"),
+                (actual, expected) => assert_eq!(actual.ok(), expected.ok(), "row {row}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Finds the server token without which a server cannot use the data that its host is to get.
+
+use etcdr_node::{Client, ConnectOptions};
+
+use crate::Error;
+use crate::error::recover::RecoverError;
+use crate::platform::member::LocalMember;
+use crate::platform::server_token::{BootstrapKeys, NO_BOOTSTRAP_KEY, Token, TokenStore};
+use crate::platform::snapshot_files::{SavedFileSearch, Searched};
+use crate::recover::context::Context;
+use crate::recover::probe::facts::RecoveryFacts;
+
+fn token_error(reason: &str, advice: String, command: Option<String>) -> Error {
+    let commands = Vec::from_iter(command);
+    RecoverError::WrongToken { reason: reason.to_owned(), advice, commands }.into()
+}
+
+/// Returns the token of the cluster at `connect`, or `None` if the platform has no tokens.
+pub(crate) async fn token_of_cluster(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    host: &LocalMember,
+    connect: &ConnectOptions,
+) -> Result<Option<Token>, Error> {
+    let Some(tokens) = &host.profile.tokens else { return Ok(None) };
+    let keys = BootstrapKeys::of_cluster(&Client::connect(connect).await?).await?;
+    find_token(context, facts, tokens, &keys).await.map(Some)
+}
+
+/// Returns the token that matches `keys`, from this host or else from any snapshot.
+pub(super) async fn find_token(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    tokens: &TokenStore,
+    keys: &BootstrapKeys,
+) -> Result<Token, Error> {
+    if keys.is_empty() {
+        let advice = "Check --repository and --cluster.".to_owned();
+        return Err(token_error(NO_BOOTSTRAP_KEY, advice, None));
+    }
+    let file = tokens.file.display();
+    let settings = context.settings;
+    let (mut found, mut place) = (tokens.find(keys)?, "this host's settings".to_owned());
+    if found.is_none() && facts.backups.snapshot_manifest.is_some() {
+        let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+        let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
+        if let Searched::Found((id, token)) = keys.find_saved_token(search).await? {
+            (found, place) = (Some(token), format!("`etcdr snapshot export {id} --files DIR`"));
+        }
+    }
+    let Some(token) = found else {
+        let reason = "neither this host nor the backups have the server token of that data";
+        return Err(token_error(reason, format!("Put the token of that time in {file}."), None));
+    };
+
+    if let Some((_, files)) = tokens.configured.as_ref().filter(|(it, _)| !keys.accept(it)) {
+        let mut advice = "etcdr has the right token, but does not edit your files. Remove any \
+            --token from the unit, and disable the other settings:"
+            .to_owned();
+        if facts.host_health.needs_restorable_files {
+            advice.insert_str(0, "First restore the settings with `etcdr recover --files --yes`. ");
+        }
+        let reason = "the configured server token does not match that data";
+        return Err(token_error(reason, advice, Some(TokenStore::removal_command(files))));
+    }
+
+    // The printed steps use the token's file, which they restore only if it is missing.
+    let saved = facts.backups.host_files.as_ref().and_then(|it| it.content(&tokens.file));
+    let in_file = tokens.current()?.or(saved.and_then(Token::parse));
+    if !facts.is_automated() && !in_file.is_some_and(|it| keys.accept(&it)) {
+        let advice = format!("Keep a copy of {file}, and put the token from {place} there.");
+        return Err(token_error("that data needs another server token", advice, None));
+    }
+    Ok(token)
+}

@@ -1,0 +1,492 @@
+//! Finds the first source of a restore that passes verification.
+
+use std::cmp::Reverse;
+use std::path::Path;
+
+use etcdr_repository::{Identities, SnapshotName};
+use etcdr_restore_engine::Error as EngineError;
+use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
+use etcdr_restore_engine::semantic::kinds;
+use etcdr_schemas::report::{Finding, FindingKind, History, Level, VerifyReport};
+use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
+
+use super::clients::ClientImpact;
+use super::encryption;
+use super::live_copy::copy_running_member;
+use super::server_token::find_token;
+use crate::Error;
+use crate::archive::writing::accounts::stale_accounts_warning;
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
+use crate::backup_cache::is_unreadable_object;
+use crate::error::recover::RecoverError;
+use crate::lookup::key_reader::KeySource;
+use crate::lookup::{self, BuildOptions, Locate, Reference};
+use crate::platform::server_token::{BootstrapKeys, Token};
+use crate::recover::context::Context;
+use crate::recover::host::journal::Journal;
+use crate::recover::host::local::used_bytes_of;
+use crate::recover::omissions::means_newest;
+use crate::recover::plan::{RestoreSource, SourceLocation};
+use crate::recover::probe::facts::RecoveryFacts;
+use crate::recover::probe::replay;
+use crate::recover::probe::spare_dir::has_ample_room;
+use crate::recover::request::Action;
+use crate::restore::{Fallback, OpenedSource, previous_snapshot};
+use crate::support::file_stamp::{FileStamp, changed_file_error};
+use crate::support::skipped::{SkipReason, SkippedData};
+use crate::support::wait::PollTimer;
+
+/// The history of a restored point in time: only the current version of each key. The restore marks
+/// all revision history as compacted, and replaying that history could exceed etcd's quota.
+pub(crate) const RESTORED_HISTORY: History = History::Current;
+
+/// The maximum number of unusable sources to skip before giving up.
+const MAX_SOURCE_FALLBACKS: usize = 5;
+
+/// A source that has passed its checks, under a name that keeps referring to the same data.
+pub(crate) struct CheckedSource {
+    pub(crate) source: RestoreSource,
+    pub(crate) impact: ClientImpact,
+    /// The verified database of a point in time, if it was built for a data directory.
+    pub(crate) built: Option<lookup::Source<BuiltMoment>>,
+    /// The reason why a time may not have the users and roles of that time.
+    pub(crate) accounts_warning: Option<String>,
+    /// The server token that the data needs.
+    pub(crate) token: Option<Token>,
+    /// The subjects of the checks that have passed, apart from the source itself.
+    pub(crate) verified: Vec<&'static str>,
+    /// The size of the database file, or 0 if it was not read.
+    pub(super) file_bytes: u64,
+    /// The size without the space that etcd has preallocated, if that differs.
+    pub(super) used_bytes: Option<u64>,
+    pub(super) is_point_in_time: bool,
+    /// `true` if the source is a stopped member's database, to which its WAL adds nothing.
+    pub(super) is_complete_file: bool,
+}
+
+impl CheckedSource {
+    /// Returns a source whose data has not been read.
+    pub(crate) fn unread(source: RestoreSource) -> Self {
+        Self {
+            source,
+            impact: ClientImpact::default(),
+            built: None,
+            accounts_warning: None,
+            token: None,
+            verified: Vec::new(),
+            file_bytes: 0,
+            used_bytes: None,
+            is_point_in_time: false,
+            is_complete_file: false,
+        }
+    }
+
+    /// Says which checks have passed, and that the keys of the Secrets were not among them if only
+    /// other hosts have those.
+    pub(crate) fn describe_checks(&self) -> String {
+        let text = match self.verified.as_slice() {
+            [] => "Verified the source".to_owned(),
+            [only] => format!("Verified the source and {only}"),
+            [others @ .., last] => format!("Verified the source, {} and {last}", others.join(", ")),
+        };
+        if self.impact.has_api_servers_elsewhere() && self.token.is_none() {
+            return format!("{text}, but not the encryption keys, which the API servers have");
+        }
+        text
+    }
+}
+
+/// The search for a usable source.
+pub(super) struct SourceSearch<'a> {
+    pub(super) context: &'a Context<'a>,
+    pub(super) facts: &'a RecoveryFacts,
+    /// The directory for which a point in time is built, if it is to be restored.
+    pub(super) data_dir: Option<&'a Path>,
+    /// The data that could not be used so far.
+    pub(super) skipped: Vec<SkippedData>,
+}
+
+impl SourceSearch<'_> {
+    /// Checks the source of an interrupted restore again.
+    pub(super) async fn source_of(&self, journal: &Journal) -> Result<CheckedSource, Error> {
+        let Self { context, facts, data_dir, .. } = *self;
+        let source = RestoreSource::from_journal(journal).ok_or(RecoverError::NoSource)?;
+        let secondary = journal.secondary_settings(context.settings);
+        let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
+        let mut skipped = Vec::new();
+        let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
+        skipped.iter().for_each(|it| context.report_notice(&it.notice()));
+        checked
+    }
+
+    /// Checks the sources in order, and returns the first usable one, or else the first error.
+    ///
+    /// A corrupt source is skipped only if etcdr chose it. An unreadable one is skipped to find
+    /// the source that the operator can name instead.
+    pub(super) async fn first_usable(
+        &mut self,
+        action: &Action,
+        mut sources: Vec<RestoreSource>,
+    ) -> Result<CheckedSource, Error> {
+        let Self { context, facts, data_dir, .. } = *self;
+        let is_automatic = *action == Action::Recover;
+        let wants_newest =
+            is_automatic || matches!(action, Action::RestoreBackup(it) if means_newest(it));
+        let mut first_error = None;
+        let mut tried = Vec::new();
+
+        while tried.len() <= MAX_SOURCE_FALLBACKS && !sources.is_empty() {
+            let source = sources.remove(0);
+            let mut skipped = Vec::new();
+            let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
+            let error = match checked {
+                Ok(checked) => {
+                    self.skipped.extend(skipped);
+                    return Ok(checked);
+                }
+                Err(error) => error,
+            };
+
+            match self.record_failure(&source, &error, skipped) {
+                Some(SkipReason::Corrupt) if is_automatic => {
+                    sources.extend(older_backup(context, &source, &error).await);
+                    let text = format!("skipping {}: {error}", source.name());
+                    if !sources.is_empty() {
+                        context.report_notice(&NoticeKind::RecoverSourceSkipped.with(text));
+                    }
+                }
+                Some(SkipReason::Unreadable) if wants_newest => {
+                    sources.extend(Box::pin(self.readable_backups(&source)).await);
+                }
+                _ => return Err(error),
+            }
+            first_error.get_or_insert(error);
+            tried.push(source.location);
+            sources.retain(|source| !tried.contains(&source.location));
+            sources.sort_by_key(|source| Reverse(source.revision));
+        }
+        Err(first_error.unwrap_or(RecoverError::NoSource.into()))
+    }
+
+    /// Records the objects that made a source fail, or else the source itself. Returns `None` if
+    /// the source is not at fault, as when the disk is full.
+    fn record_failure(
+        &mut self,
+        source: &RestoreSource,
+        error: &Error,
+        mut skipped: Vec<SkippedData>,
+    ) -> Option<SkipReason> {
+        let is_at_fault = error.exit_code() == ExitCode::Damaged
+            || error.repository_error().is_some_and(is_unreadable_object)
+            || matches!(error, Error::NotCovered { .. } | Error::Gone { .. })
+                && !skipped.is_empty();
+        if is_at_fault && skipped.is_empty() {
+            let failed = SkippedData::from_error(source.name(), error);
+            let reaches = source.revision.filter(|_| !failed.is_unreadable());
+            skipped.push(failed.reaching(reaches));
+        }
+
+        let is_unreadable = skipped.iter().any(SkippedData::is_unreadable);
+        self.skipped.extend(skipped);
+        is_at_fault.then_some(if is_unreadable {
+            SkipReason::Unreadable
+        } else {
+            SkipReason::Corrupt
+        })
+    }
+
+    /// Returns the backups that may be readable although `failed` is not. They are only offered to
+    /// the operator, so an error merely shortens the list.
+    async fn readable_backups(&self, failed: &RestoreSource) -> Vec<RestoreSource> {
+        let Context { settings, clock, .. } = self.context;
+        let SourceLocation::Backup(name) = &failed.location else { return Vec::new() };
+        let Ok(repository) = settings.open().await else { return Vec::new() };
+        let (cluster, identities) = (&settings.config.cluster, Identities::none());
+        let cluster_id = name.cluster_id().or(self.facts.backups.cluster_id);
+
+        let mut names = Vec::new();
+        if name.is_now() {
+            let finder = Finder::new(&repository, cluster, &identities, clock());
+            names.extend(
+                finder.newest_point_without(cluster_id, &self.skipped).await.ok().flatten(),
+            );
+        }
+        let snapshot = match name.part().and_then(|id| id.parse().ok()) {
+            Some(id) => previous_snapshot(&repository, cluster, &id, clock()).await.ok().flatten(),
+            None => self.facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.id),
+        };
+        names.into_iter().chain(snapshot.map(Into::into)).map(RestoreSource::from_name).collect()
+    }
+}
+
+/// Returns the backup that precedes a corrupt one, or `None` if there is none or the corrupt source
+/// is not a backup.
+async fn older_backup(
+    context: &Context<'_>,
+    corrupt: &RestoreSource,
+    error: &Error,
+) -> Option<RestoreSource> {
+    let SourceLocation::Backup(name) = &corrupt.location else { return None };
+    let mut fallback = Fallback::new(name.clone(), false);
+
+    let scratch = std::env::temp_dir();
+    let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
+    context.report_warnings(&fallback.notices());
+    has_older.ok()?.then(|| RestoreSource::from_name(fallback.name))
+}
+
+/// Verifies a source, or only resolves its name if the operator restores it manually.
+async fn check_source(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    skipped: &mut Vec<SkippedData>,
+) -> Result<CheckedSource, Error> {
+    if facts.member.is_some() {
+        let verification =
+            Box::pin(verify_source_or_copy(context, facts, source, data_dir, skipped));
+        let mut wait = PollTimer::start(context.on_event);
+        return wait.run_attempt("the verification of the source", verification).await;
+    }
+
+    let mut source = source.clone();
+    if let SourceLocation::Backup(name) = &mut source.location {
+        let resolver = context.resolver(context.settings);
+        let lookup = Box::pin(resolver.look_up(&Reference::Name(name.clone()), Locate)).await;
+        source.revision = lookup.position().map(|it| it.revision).or(source.revision);
+        // Only a time lets the restore choose between snapshots that differ in their accounts.
+        let is_settled = |point: &FoundMoment| name.time().is_none_or(|it| point.base.time() < it);
+        let found = lookup.record_in(skipped).result?;
+        if !matches!(&found, lookup::Source::PointInTime(_, point) if !is_settled(point))
+            && let Some(pinned) = pinned_name(&found, |point| point)
+        {
+            *name = pinned;
+        }
+    }
+    Ok(CheckedSource::unread(source))
+}
+
+/// Like [`verify_source`], but turns to the member's snapshot stream if a check has failed while
+/// the member was writing to its database.
+async fn verify_source_or_copy(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    skipped: &mut Vec<SkippedData>,
+) -> Result<CheckedSource, Error> {
+    let mut verify = async |source: &RestoreSource| {
+        Box::pin(verify_source(context, facts, source, data_dir, skipped)).await
+    };
+    let SourceLocation::Database { file, directory, .. } = &source.location else {
+        return verify(source).await;
+    };
+    let stamp = FileStamp::of(file);
+    let result = verify(source).await;
+    if result.is_ok() || !stamp.has_changed() {
+        return result;
+    }
+    if !source.is_data_dir(facts) || facts.own_member_state.status().is_none() {
+        return Err(changed_file_error(file).into());
+    }
+
+    let copy = copy_running_member(context, facts).await?;
+    let location = SourceLocation::Database {
+        file: copy.current_path(),
+        directory: directory.clone(),
+        replay: None,
+    };
+    let mut checked = verify(&RestoreSource { location, revision: source.revision }).await?;
+    checked.source.location = source.location.clone();
+    // The restore copies the whole file, including the space that etcd has preallocated.
+    checked.file_bytes = file.metadata()?.len();
+    Ok(checked)
+}
+
+/// Checks that the control plane on this host can decrypt the data. Returns what was checked, and
+/// any server token that the data needs.
+async fn check_keys(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    data: impl Future<Output = Result<KeySource, Error>>,
+) -> Result<(Option<&'static str>, Option<Token>), Error> {
+    // With its token, such a server takes the keys of the Secrets from the data itself.
+    if let Some(tokens) = facts.tokens() {
+        let data = data.await?;
+        let keys = BootstrapKeys::of_database(move || data.open_mvcc_records()).await?;
+        let token = find_token(context, facts, tokens, &keys).await?;
+        return Ok((Some("the server token"), Some(token)));
+    }
+    if !facts.has_api_server() {
+        return Ok((None, None));
+    }
+    let config = encryption::load_encryption_config(facts)?;
+    encryption::check_decryptable(config, data.await?).await?;
+    Ok((Some("the encryption keys"), None))
+}
+
+/// Verifies every record of a source, and checks the encryption keys. Returns the source with its
+/// pinned name and its verified revision.
+async fn verify_source(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+    data_dir: Option<&Path>,
+    skipped: &mut Vec<SkippedData>,
+) -> Result<CheckedSource, Error> {
+    let resolver = context.resolver(context.settings);
+    let create_file = context.new_file;
+    let spare_dir = facts.spare_dir.as_deref();
+    let new_file = move || create_file(spare_dir);
+
+    let replayed = replay_wal(context, facts, source).await?;
+    let reference = to_reference(source, replayed.as_ref());
+
+    let data_dir = data_dir.filter(|dir| has_ample_room(context, facts, Some(dir)));
+    let create_file = move || match data_dir {
+        Some(dir) => create_file(Some(dir)),
+        None => create_file(spare_dir).map(lookup::encrypted),
+    };
+    let options = BuildOptions {
+        history: RESTORED_HISTORY,
+        file: &create_file,
+        progress: &resolver.progress,
+    };
+    let lookup = resolver.look_up(&reference, options).await;
+    // The diagnosis has checked only the first choice, and not the backup before a corrupt one.
+    if lookup.unverified().is_some() && facts.backups.unverified.is_none() {
+        skipped.push(SkippedData::untrusted(source.name()));
+    }
+    let resolution = lookup.record_in(skipped);
+    context.report_warnings(&resolution.notices);
+    let built = resolution.result?;
+    let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
+
+    let report = verify_records(context, source, &built, &new_file).await?;
+
+    let reference = built.snapshot_id().map_or(reference, |id| Reference::Name(id.into()));
+    let open_keys = || async {
+        if let lookup::Source::PointInTime(_, built) = &built {
+            return Ok(KeySource::from_file(built.written.reader()?));
+        }
+        let resolved = resolver.look_up(&reference, Locate).await.into_resolution().result?;
+        resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
+    };
+
+    let (verified, token) = Box::pin(check_keys(context, facts, open_keys())).await?;
+    let revision = match source.location {
+        SourceLocation::Backup(_) => report.revision,
+        SourceLocation::Database { .. } => report.revision.max(source.revision),
+    };
+    let source =
+        RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
+    let impact = Box::pin(ClientImpact::read(facts, &source, open_keys())).await?;
+    let is_backup = matches!(source.location, SourceLocation::Backup(_));
+    if is_backup && impact.has_api_servers_elsewhere() && token.is_none() {
+        let revision = revision.unwrap_or_default();
+        let note = encryption::unsaved_keys_note(context.settings, open_keys().await?, revision);
+        // The API servers may have the keys, so host files that cannot be read prevent nothing.
+        Box::pin(note).await.ok().flatten().inspect(|note| context.report_notice(note));
+    }
+    let is_point_in_time = matches!(built, lookup::Source::PointInTime(..));
+    let is_reusable = data_dir.is_some() && is_point_in_time;
+    let accounts_warning = accounts_warning(&built)?;
+    Ok(CheckedSource {
+        token,
+        verified: Vec::from_iter(verified),
+        source,
+        impact,
+        built: is_reusable.then_some(built),
+        accounts_warning,
+        file_bytes: report.plain_size.unwrap_or_default(),
+        used_bytes: if let Reference::Path(path) = &reference { used_bytes_of(path) } else { None },
+        is_point_in_time,
+        is_complete_file: replayed.is_some_and(|it| it.written_database_path().is_none()),
+    })
+}
+
+/// Returns the reference to a source, or to the database that its `replayed` WAL has produced.
+fn to_reference(source: &RestoreSource, replayed: Option<&OpenedSource>) -> Reference {
+    match &source.location {
+        SourceLocation::Backup(name) => Reference::Name(name.clone()),
+        SourceLocation::Database { file, .. } => {
+            let replayed_file = replayed.and_then(OpenedSource::written_database_path);
+            Reference::Path(replayed_file.unwrap_or(file).to_owned())
+        }
+    }
+}
+
+async fn verify_records(
+    context: &Context<'_>,
+    source: &RestoreSource,
+    built: &lookup::Source<BuiltMoment>,
+    new_file: &MakeFile<'_>,
+) -> Result<VerifyReport, Error> {
+    let resolver = context.resolver(context.settings);
+    let report = resolver.verify_borrowed(built, Level::Semantic, new_file, &context.stop).await?;
+    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
+        let finding = format!("{code}: {place}: {message}");
+        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
+    }
+
+    let message_of = |kind: FindingKind| {
+        report.findings.iter().find(|it| it.code == kind.code).map(|it| it.message.clone())
+    };
+    if let Some(description) = message_of(kinds::CONTENTS_UNKNOWN) {
+        let backup = matches!(source.location, SourceLocation::Backup(_)).then(|| source.name());
+        return Err(EngineError::UnknownContents { description, backup }.into());
+    }
+    if let Some(text) = message_of(kinds::VERSION_UNTESTED) {
+        context.report_notice(&NoticeKind::RestoreUntestedVersion.with(text));
+    }
+    Ok(report)
+}
+
+/// Returns the warning about the accounts at a time. The pinned revision would not repeat it.
+fn accounts_warning(source: &lookup::Source<BuiltMoment>) -> Result<Option<String>, Error> {
+    match source {
+        lookup::Source::PointInTime(_, built) if matches!(built.found.name, MomentName::At(_)) => {
+            Ok(stale_accounts_warning(&built.found, &built.written)?)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Replays the WAL of a local source. Returns `None` if the probe did not replay that WAL, for
+/// example because etcd is running on it.
+async fn replay_wal(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+    source: &RestoreSource,
+) -> Result<Option<OpenedSource>, Error> {
+    let SourceLocation::Database { replay: Some(replay), file, .. } = &source.location else {
+        return Ok(None);
+    };
+    let database =
+        facts.requested_database.iter().chain(&facts.database).find(|it| it.path == *file);
+    if database.is_some_and(|database| database.wal_replay_summary().is_none()) {
+        return Ok(None);
+    }
+
+    let opened =
+        replay::build_database_from_wal(context, replay, facts.spare_dir.as_deref()).await?;
+    context.report_warnings(&replay::wal_replay_warnings(&opened));
+    Ok(Some(opened))
+}
+
+fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
+    report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
+}
+
+/// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`
+/// if the source should keep its original name.
+fn pinned_name<P>(
+    source: &lookup::Source<P>,
+    to_point: impl Fn(&P) -> &FoundMoment,
+) -> Option<SnapshotName> {
+    match source {
+        lookup::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),
+        _ => source.snapshot_id().map(Into::into),
+    }
+}

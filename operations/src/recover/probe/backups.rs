@@ -1,0 +1,765 @@
+//! Reads the recovery points and the saved host files from the repository.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::path::PathBuf;
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::HostDirectory;
+use etcdr_repository::{
+    Error as RepositoryError, Listing, Loss, RecentSnapshots, Repository, SnapshotName,
+};
+use etcdr_schemas::lineage::{Break, BreakKind, State};
+use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
+use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use futures_util::{StreamExt as _, stream};
+
+use super::search::member_search;
+use crate::Error;
+use crate::archive::{
+    Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
+    forked_changes, last_mass_deletion, read_losses_before,
+};
+use crate::list::timeline::{self, Backups};
+use crate::lookup::data_loss::{self, potential_data_loss};
+use crate::lookup::key_reader::KeySource;
+use crate::lookup::{Locate, Reference, Source, Unverified};
+use crate::platform::SavedFiles;
+use crate::platform::detect::is_set_up;
+use crate::platform::member::LocalMember;
+use crate::platform::peer_urls::has_any_peer_url;
+use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
+use crate::platform::this_host;
+use crate::recover::context::Context;
+use crate::recover::host::local::version_advice;
+use crate::recover::host::local::{cluster_uid, members_of};
+use crate::recover::request::{Action, Mode, RecoveryRequest};
+use crate::restore::members::is_same_host;
+use crate::restore::open_fetched;
+use crate::setup::settings::Settings;
+use crate::setup::settings::secondaries::{open_optional, open_promptly};
+use crate::setup::trust::memory::Memory;
+use crate::support::alternative::{Alternative, AlternativeKind};
+use crate::support::skipped::SkippedData;
+
+mod live_clusters;
+mod signatures;
+
+pub(crate) use live_clusters::LiveCluster;
+
+/// The maximum age of a mass deletion that is considered recent.
+const MAX_MASS_DELETION_AGE: TimeDelta = TimeDelta::hours(6);
+/// The maximum number of etcd clusters to compare if several save under one cluster name.
+const MAX_COMPARED_CLUSTERS: usize = 8;
+/// The maximum number of snapshots to search for host files if this host has lost some. In older
+/// snapshots, only files that were saved under this host's name are found.
+const MAX_SNAPSHOTS_IF_FILES_MISSING: usize = 200;
+/// The maximum number of snapshots to search for host files if none appear to be missing.
+const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// The backups that are available for a recovery.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AvailableBackups {
+    /// The last recovery point before `loss`, if there is one, and then the newest recovery point.
+    pub(crate) recovery_points: Vec<RecoverMoment>,
+    /// The last recovery points before the other losses whose alarms are active.
+    pub(crate) other_lost_ends: Vec<RecoverMoment>,
+    /// The backups whose date and revision disagree about whether they are newer than the newest.
+    pub(crate) disputed: BTreeSet<String>,
+    /// The reason to suspect a forgery of the requested backup, or of the first recovery point.
+    pub(crate) unverified: Option<Unverified>,
+    /// The etcd clusters that are being backed up under the cluster name, if there are several.
+    pub(crate) live_clusters: Vec<LiveCluster>,
+    /// The pinned name of the newest recovery point, which `recovery_points` calls `now`.
+    pub(crate) pinned_newest: Option<String>,
+    /// The etcd cluster ID of the first recovery point, or `None` if its snapshot is imported or
+    /// suspect, and so proves nothing about the cluster's lineage.
+    pub(crate) cluster_id: Option<ClusterId>,
+    /// The loss of data that the backups record, while it is reported.
+    pub(crate) loss: Option<RecordedLoss>,
+    /// The highest revision of any lineage under the cluster name.
+    pub(crate) highest_revision: Option<Revision>,
+    /// The last mass deletion, if it is recent.
+    pub(crate) recent_mass_deletion: Option<MassDeletion>,
+    /// The pinned name of the revision before `recent_mass_deletion`.
+    pub(crate) pinned_before_deletion: Option<String>,
+    /// Whether the search for `recent_mass_deletion` has been put off. It downloads hours of
+    /// changes, and cannot affect a restore of a named backup unless a member is serving.
+    pub(crate) has_deferred_deletion_search: bool,
+    /// The last change in the change archive.
+    pub(crate) last_archived_change: Option<LastChange>,
+    /// The manifest of the newest snapshot taken before etcd lost any data.
+    pub(crate) snapshot_manifest: Option<Manifest>,
+    /// The members in that snapshot.
+    pub(crate) members: Vec<Member>,
+    /// The members of the other etcd clusters under the cluster name, such as those before a
+    /// restore.
+    pub(crate) other_members: Vec<Member>,
+    /// The UID of the `kube-system` namespace in the snapshot of `snapshot_manifest`.
+    pub(crate) cluster_uid: Option<String>,
+    /// The saved host files that apply to this host.
+    pub(crate) host_files: Option<SavedFiles>,
+    /// The hosts that the search for those files has passed.
+    pub(crate) saved_hosts: Vec<SavedHost>,
+    /// The directories of the saved files, by snapshot.
+    pub(crate) saved_directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
+    /// This host's data directory in its saved settings: the newest, and the last before `loss`.
+    pub(crate) saved_data_dirs: Vec<PathBuf>,
+    /// Sentences for the report about drills and read errors.
+    pub(crate) notes: Vec<String>,
+    /// The unusable backups that may be newer than the newest recovery point.
+    pub(crate) skipped: Vec<SkippedData>,
+}
+
+/// A rollback, reset or fork after which the cluster has been backed up again.
+#[derive(Debug, Clone)]
+pub(crate) struct RecordedLoss {
+    pub(crate) kind: BreakKind,
+    /// The time of a backup after the break.
+    pub(crate) seen_at: DateTime<Utc>,
+    /// The state of the newest snapshot.
+    pub(crate) newest: State,
+}
+
+impl AvailableBackups {
+    /// Reads the backups from the repository. After an error, the result contains the
+    /// error and everything that was read before it.
+    pub(crate) async fn read(
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+        host: Option<&LocalMember>,
+    ) -> Self {
+        let mut backups = Self::default();
+        if context.settings.config.repository.url.is_empty() {
+            backups.notes.push("No repository is configured".to_owned());
+            return backups;
+        }
+
+        let result = if context.settings.config.repository.has_files() {
+            Box::pin(backups.read_newest_file(request, context)).await
+        } else {
+            Box::pin(backups.try_read(request, context, host)).await
+        };
+        match result {
+            Err(error) if backups.recovery_points.is_empty() && !error.is_unknown_name() => {
+                backups
+                    .skipped
+                    .push(SkippedData::unreachable(repository_name(context.settings), &error));
+            }
+            Err(error) => backups.notes.push(format!("Cannot read the backups: {error}")),
+            Ok(()) => {}
+        }
+        backups
+    }
+
+    pub(super) fn with_note(mut self, note: String) -> Self {
+        self.notes.push(note);
+        self
+    }
+
+    /// Returns the recovery points under their pinned names.
+    pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
+        let mut points = self.recovery_points.clone();
+        if let Some((newest, name)) = points.last_mut().zip(self.pinned_newest.clone()) {
+            newest.name = name;
+        }
+        points
+    }
+
+    /// Returns the name of the revision before a mass deletion.
+    pub(crate) fn name_before(&self, deletion: &MassDeletion) -> String {
+        let unpinned = || MomentName::Revision(deletion.before).to_string();
+        self.pinned_before_deletion.clone().unwrap_or_else(unpinned)
+    }
+
+    /// Returns all recovery points to offer, including the one before a mass deletion.
+    pub(crate) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
+        let before_deletion = self.recent_mass_deletion.as_ref().map(|deletion| RecoverMoment {
+            name: self.name_before(deletion),
+            at: deletion.at,
+            revision: Some(deletion.before),
+            what: format!("before {} were deleted", describe_deleted_objects(deletion)),
+        });
+        let live: Vec<_> = self.live_clusters.iter().map(|it| it.last_point.clone()).collect();
+        let mut points = self.pinned_recovery_points();
+        points.retain(|point| live.iter().all(|other| other.name != point.name));
+        let points = points.into_iter().chain(live);
+        points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
+    }
+
+    /// Reads the newest snapshot that another tool has saved, if the request may restore it.
+    async fn read_newest_file(
+        &mut self,
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+    ) -> Result<(), Error> {
+        if !matches!(request.action, Action::Recover | Action::RestoreBackup(_)) {
+            return Ok(());
+        }
+        let resolver = context.resolver(context.settings);
+        let lookup = resolver.look_up(&Reference::Name(SnapshotName::latest()), Locate).await;
+        self.add_disputed(&lookup.left_behind().alternatives());
+        let found = lookup.record_in(&mut self.skipped);
+        context.report_warnings(&found.notices);
+        let Source::External(file) = found.result? else { return Ok(()) };
+
+        let opened = open_fetched(&file, false).await?;
+        let (source, at) = (opened.source(), file.file.facts.id.time());
+        self.recovery_points = vec![RecoverMoment {
+            name: source.label.clone(),
+            at,
+            revision: Some(source.facts.revision),
+            what: format!("the newest snapshot file, {}", file.file.facts.name),
+        }];
+        self.highest_revision = Some(source.facts.revision);
+        self.members = members_of(source);
+        self.cluster_uid = cluster_uid(KeySource::file(&file.path())?).await;
+        Ok(())
+    }
+
+    /// Fills in the fields one by one, and stops at the first error.
+    async fn try_read(
+        &mut self,
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+        host: Option<&LocalMember>,
+    ) -> Result<(), Error> {
+        let settings = context.settings;
+        let cluster = &settings.config.cluster;
+        let now = (context.clock)();
+        let repository = open_repository(request, settings).await?;
+
+        // A key that cannot be read is reported below, after the steps that need none.
+        let identities = settings.identities().unwrap_or_default();
+        let finder = Finder::new(&repository, cluster, &identities, now)
+            .with_memory(Memory::from_settings(settings));
+        let listing = repository.list(cluster).await?;
+        let archived = self.find_newest_point(&finder, None).await;
+        let (snapshot_id, snapshots) =
+            match timeline::read_backups(settings, &repository, now).await {
+                Ok(listed) => {
+                    let id = self.read_overview(context, host, &finder, &listed, archived);
+                    (Box::pin(id).await?, listed.snapshots.iter().map(|it| it.id).collect())
+                }
+                Err(error) => {
+                    let id = self.read_without_overview(settings, &finder, &listing, &error);
+                    (Some(Box::pin(id).await?), listing.ids.clone())
+                }
+            };
+        let mut seen = Seen::new(MomentName::Now, None);
+        if archived.is_none() || !self.skipped.is_empty() {
+            finder.add_snapshots(&mut seen, &listing, (MomentName::Now, snapshot_id)).await?;
+            self.skipped.append(&mut seen.skipped);
+            self.add_disputed(&seen.alternatives);
+        }
+        let Some(snapshot_id) = snapshot_id else {
+            self.notes.push(format!("{} has no backup of {cluster}", repository.location()));
+            return Ok(());
+        };
+
+        match finder.last_change().await {
+            Ok(change) => self.last_archived_change = change,
+            Err(error) => self.notes.push(format!("Cannot read the last archived change: {error}")),
+        }
+        self.start_deletion_search(request, &finder).await;
+        self.read_forks(&finder).await;
+        let verifying = Box::pin(repository.verifying(cluster)).await;
+        if verifying.is_some() {
+            Box::pin(self.check_signatures(request, &finder)).await;
+        }
+
+        let manifest = repository.manifest(cluster, &snapshot_id).await?.manifest;
+        seen.add_base(&manifest);
+        self.skipped.extend(seen.left_behind(Some(snapshot_id.into())));
+        let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
+        self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
+        self.members.clone_from(&manifest.members);
+        self.snapshot_manifest = Some(manifest);
+        settings.identities()?;
+        match KeySource::snapshot(&finder, &snapshot_id).await {
+            Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
+            Err(error) => self.notes.push(format!("Cannot open the newest snapshot: {error}")),
+        }
+
+        if identities.is_empty() {
+            return Ok(());
+        }
+        self.read_host_files(request, context, &finder, &snapshots, host).await?;
+        if let Some(verifying) = &verifying {
+            let signed =
+                self.prefer_signed_files(request, context, (&finder, verifying), &snapshots, host);
+            Box::pin(signed).await?;
+        }
+        Box::pin(self.note_version(&finder, &snapshot_id, host)).await;
+        Ok(())
+    }
+
+    /// Names the version to install, on a machine that is to replace a server with a token.
+    async fn note_version(
+        &mut self,
+        finder: &Finder<'_>,
+        id: &SnapshotId,
+        host: Option<&LocalMember>,
+    ) {
+        let is_listed = host.is_some_and(|host| self.members.iter().any(|it| it.name == host.name));
+        if !is_listed
+            && self.saved_hosts.iter().any(|saved| saved.member.profile.tokens.is_some())
+            && let Ok(keys) = KeySource::snapshot(finder, id).await
+        {
+            self.notes.extend(version_advice(keys).await);
+        }
+    }
+
+    fn add_disputed(&mut self, alternatives: &[Alternative]) {
+        for Alternative { point, kind } in alternatives {
+            if *kind == AlternativeKind::Disputed {
+                self.disputed.insert(point.name.clone());
+            }
+        }
+    }
+
+    /// Returns the last point of the change archive that can be restored, and records what may be
+    /// newer.
+    async fn find_newest_point(
+        &mut self,
+        finder: &Finder<'_>,
+        cluster_id: Option<ClusterId>,
+    ) -> Option<Position> {
+        let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(cluster_id));
+        let (result, seen) = Box::pin(search).await.into_parts();
+        let position = result.iter().flatten().map(Position::from).next().or(seen.readable);
+        self.skipped = seen.left_behind(position);
+        self.disputed.clear();
+        self.add_disputed(&seen.alternatives);
+        for note in seen.notes {
+            if !self.notes.contains(&note.text) {
+                self.notes.push(note.text);
+            }
+        }
+
+        match result {
+            Ok(_) => {}
+            // The skipped objects explain the error.
+            Err(_) if !self.skipped.is_empty() => {}
+            Err(error) if error.repository_error().is_some_and(|it| it.store_fault().is_some()) => {
+                self.skipped.push(SkippedData::from_error(MomentName::Now, &error));
+            }
+            // Several clusters share the name. The caller asks for one of them.
+            Err(Error::Repository(RepositoryError::TwoClusters { .. })) => {}
+            Err(error) => self.notes.push(format!("Cannot use the change archive: {error}")),
+        }
+        position
+    }
+
+    /// Offers `position` as the newest recovery point, under the relative `name`.
+    fn set_newest_point(&mut self, name: &SnapshotName, position: Position, now: DateTime<Utc>) {
+        self.pinned_newest = Some(position.pinned_name().to_string());
+        self.recovery_points = vec![RecoverMoment {
+            name: name.to_string(),
+            at: position.at,
+            revision: Some(position.revision),
+            what: describe_newest_backup(position.at, now),
+        }];
+    }
+
+    /// Derives the recovery points from all backups. Returns the snapshot that other data is
+    /// compared with, or `None` if there is no usable one.
+    async fn read_overview(
+        &mut self,
+        context: &Context<'_>,
+        host: Option<&LocalMember>,
+        finder: &Finder<'_>,
+        listed: &Backups,
+        archived: Option<Position>,
+    ) -> Result<Option<SnapshotId>, Error> {
+        let Backups { periods, snapshots, .. } = listed;
+        let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
+            return Ok(None);
+        };
+        let ends = periods.iter().filter_map(|period| period.last);
+        self.highest_revision = ends.chain(snapshots.iter().map(|it| it.revision)).max();
+        let mut snapshot_id =
+            self.read_recovery_points(finder, listed, (last_period, archived), newest.id).await?;
+
+        // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
+        let candidates = newest_manifest_per_cluster(finder, snapshots).await?;
+        self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
+        if snapshots.iter().all(|summary| summary.other_cluster) {
+            let is_own = |member: &Member| runs_on_this_host(context, host, member);
+            self.live_clusters =
+                LiveCluster::read_all(finder, &candidates, &listed.live_clusters, is_own).await;
+            let clusters: Vec<_> = candidates
+                .iter()
+                .map(|manifest| (manifest.revision, &manifest.members[..]))
+                .collect();
+            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
+                .and_then(|index| candidates.get(index))
+            {
+                snapshot_id = chosen.id;
+                self.read_newest_point_of_cluster(finder, chosen).await;
+            }
+        } else if self.loss.is_none() && last_period.last < Some(newest.revision) {
+            // The cluster that a restore replaced is still being archived.
+            let restored = candidates.iter().find(|it| it.id == newest.id && it.suspect.is_empty());
+            if let Some(restored) = restored {
+                self.read_newest_point_of_cluster(finder, restored).await;
+            }
+        }
+
+        self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
+            Some(drilled_at) => {
+                format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
+            }
+            None => "No trusted drill report was found".to_owned(),
+        });
+        Ok(Some(snapshot_id))
+    }
+
+    /// Reads only the newest recovery point, because `error` prevents an overview of all backups.
+    /// Returns the newest readable snapshot.
+    async fn read_without_overview(
+        &mut self,
+        settings: &Settings,
+        finder: &Finder<'_>,
+        listing: &Listing,
+        error: &Error,
+    ) -> Result<SnapshotId, Error> {
+        let Finder { repository, cluster, now, .. } = *finder;
+        let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
+        recent.load_until_usable().await?;
+        let newest = match recent.manifests().find(|it| it.kind == ImageKind::Full) {
+            Some(manifest) => manifest.clone(),
+            None => {
+                let id =
+                    repository.resolve_in(cluster, listing, &SnapshotName::latest(), now).await?.id;
+                repository.manifest(cluster, &id).await?.manifest
+            }
+        };
+        self.read_newest_point_of_cluster(finder, &newest).await;
+        self.highest_revision = recent.manifests().map(|manifest| manifest.revision).max();
+
+        // Only the overview can choose between several clusters, or the sides of a loss.
+        let losses = read_losses_before(repository, listing, &newest, now).await;
+        if losses.iter().any(Loss::is_reported) || recent.clusters().ambiguous().is_some() {
+            self.skipped.push(SkippedData::from_error(repository_name(settings), error));
+        } else {
+            self.notes.push(format!("Cannot read all of the backups: {error}"));
+        }
+        Ok(newest.id)
+    }
+
+    /// Reads this host's saved files, and the data directories that they name.
+    async fn read_host_files(
+        &mut self,
+        request: &RecoveryRequest,
+        context: &Context<'_>,
+        finder: &Finder<'_>,
+        snapshots: &[SnapshotId],
+        host: Option<&LocalMember>,
+    ) -> Result<(), Error> {
+        let search = &mut SavedHostSearch {
+            host_name: Some(&context.host_name),
+            wanted: request.move_from.as_deref(),
+            is_blank: is_set_up(member_search(request, context)) == Some(false),
+            ..SavedHostSearch::default()
+        };
+        self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;
+        self.saved_hosts.clone_from(&search.found);
+        self.saved_directories.clone_from(&search.directories);
+
+        // The agent also saves the settings with which the member has started empty.
+        let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());
+        let position = before_loss.and_then(|last| snapshots.iter().position(|id| *id == last.id));
+        let mut earlier = None;
+        if let Some(snapshots) = position.and_then(|position| snapshots.get(position..))
+            && request.action == Action::Recover
+        {
+            earlier = find_saved_host_files(context, finder, snapshots, host, search)
+                .await
+                .ok()
+                .flatten();
+        }
+
+        let data_dir = |it: &SavedFiles| it.data_dir(&context.host_name, request.unit.as_deref());
+        self.saved_data_dirs =
+            self.host_files.iter().chain(&earlier).filter_map(data_dir).collect();
+        Ok(())
+    }
+
+    /// Reads the newest recovery point, and the last one before a loss that is still reported.
+    /// Returns the last snapshot before that loss, or else the `newest` snapshot.
+    async fn read_recovery_points(
+        &mut self,
+        finder: &Finder<'_>,
+        listed: &Backups,
+        (last_period, archived): (&TimelinePeriod, Option<Position>),
+        newest: SnapshotId,
+    ) -> Result<SnapshotId, Error> {
+        // The periods are ordered by time, and the snapshots by their data.
+        let is_restorable = |id: &_| listed.periods.iter().any(|it| it.snapshots.contains(id));
+        let mut by_data = listed.snapshots.iter().map(|summary| summary.id);
+        let last_snapshot = by_data.find(is_restorable).unwrap_or(newest);
+        let mut position = archived.unwrap_or(last_snapshot.into());
+        // The period also shows for how long nothing has changed since.
+        if last_period.last == Some(position.revision) {
+            position.at = last_period.to;
+        }
+        self.set_newest_point(&SnapshotName::now(), position, finder.now);
+
+        let mut losses = listed.lineages.losses_before(&newest, finder.now);
+        losses.retain(Loss::is_reported);
+        let Some((loss, others)) = losses.split_first() else { return Ok(newest) };
+        self.recovery_points.insert(0, last_point_before(loss));
+        self.other_lost_ends =
+            others.iter().filter(|it| it.is_active).map(last_point_before).collect();
+
+        let manifest = finder.repository.manifest(finder.cluster, &newest).await?.manifest;
+        let Break { kind, seen_at, .. } = loss.origin;
+        self.loss = Some(RecordedLoss { kind, seen_at, newest: State::from_manifest(&manifest) });
+        Ok(loss.last)
+    }
+
+    /// Offers the forks whose alarm is active, and mentions all that can be restored.
+    async fn read_forks(&mut self, finder: &Finder<'_>) {
+        let forks = Box::pin(forked_changes(finder.repository, finder.cluster)).await;
+        let forks =
+            forks.inspect_err(|error| self.notes.push(format!("Cannot read the forks: {error}")));
+        for fork in forks.unwrap_or_default() {
+            self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
+            self.other_lost_ends.extend(fork.is_alarm_active(finder.now).then(|| RecoverMoment {
+                name: fork.name.to_string(),
+                at: fork.at,
+                revision: Some(fork.last),
+                what: format!("the end of the fork that agent {} stored", fork.agent),
+            }));
+        }
+    }
+
+    /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
+    async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
+        let point = self.find_newest_point(finder, snapshot.cluster_id).await;
+        let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
+
+        self.loss = None;
+        self.other_lost_ends.clear();
+        self.set_newest_point(&name, point.unwrap_or(snapshot.id.into()), finder.now);
+    }
+
+    /// Searches for a recent mass deletion, or puts that off if the request may not need it.
+    async fn start_deletion_search(&mut self, request: &RecoveryRequest, finder: &Finder<'_>) {
+        self.has_deferred_deletion_search =
+            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
+        if !self.has_deferred_deletion_search {
+            self.read_recent_mass_deletion(finder).await;
+        }
+    }
+
+    /// Returns the backups with any recent mass deletion, if the search for that has been put off.
+    pub(super) async fn with_deferred_deletion_search(mut self, context: &Context<'_>) -> Self {
+        let settings = context.settings;
+        if std::mem::take(&mut self.has_deferred_deletion_search)
+            && let Ok(repository) = settings.open().await
+            && let Ok(identities) = settings.identities()
+        {
+            let (cluster, now) = (&settings.config.cluster, (context.clock)());
+            let finder = Finder::new(&repository, cluster, &identities, now)
+                .with_memory(Memory::from_settings(settings));
+            self.read_recent_mass_deletion(&finder).await;
+        }
+        self
+    }
+
+    /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
+    async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
+        match deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await {
+            Ok(history) => self.recent_mass_deletion = last_mass_deletion(&history),
+            // The note about the newest snapshot reports that there is no decryption key.
+            Err(_) if finder.identities.is_empty() => {}
+            Err(Error::NotCovered { .. }) => {}
+            Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
+        }
+        if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
+            let first = Revision(before.0.saturating_add(1));
+            let pinned = finder.pin_change(None, first, at).await.ok().flatten();
+            self.pinned_before_deletion = pinned.map(|name| name.with_revision(before).to_string());
+        }
+    }
+}
+
+fn repository_name(settings: &Settings) -> String {
+    format!("repository {}", settings.config.repository.display_name())
+}
+
+/// Marks the primary repository as unreachable if `action` can do without it and it does not
+/// respond within a few seconds. Selecting a repository then does not wait for it.
+pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
+    if action.is_local() && settings.config.copies().next().is_some() {
+        drop(open_optional(settings).await);
+    }
+}
+
+/// Opens the repository, and waits for it only as long as the request depends on it.
+async fn open_repository(
+    request: &RecoveryRequest,
+    settings: &Settings,
+) -> Result<Repository, Error> {
+    match request.action {
+        _ if request.action.is_local() => open_optional(settings).await,
+        // The operator sees the result, or the data comes from other members.
+        Action::Recover if request.mode != Mode::Execute => open_promptly(settings).await,
+        Action::Join(..) => open_promptly(settings).await,
+        _ => settings.open().await,
+    }
+}
+
+/// Describes the number and the namespace of the deleted objects.
+pub(crate) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
+    match &deletion.namespace {
+        Some(namespace) => format!("{} objects in namespace {namespace}", deletion.keys.len()),
+        None => format!("{} objects", deletion.keys.len()),
+    }
+}
+
+fn last_point_before(loss: &Loss) -> RecoverMoment {
+    RecoverMoment {
+        name: loss.pinned_name(),
+        at: loss.time(),
+        revision: Some(loss.revision()),
+        what: format!("the last backup before {}", loss.origin.kind),
+    }
+}
+
+/// Returns the manifest of the newest snapshot of each etcd cluster, for the clusters that saved
+/// most recently. Returns nothing if there is only one.
+async fn newest_manifest_per_cluster(
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotSummary],
+) -> Result<Vec<Manifest>, Error> {
+    let mut newest: Vec<Manifest> = Vec::new();
+    let mut ids = snapshots.iter().filter_map(|summary| summary.cluster_id);
+    if ids.next().is_none_or(|first| ids.all(|id| id == first)) {
+        return Ok(newest);
+    }
+    for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
+        let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
+        if is_new && newest.len() < MAX_COMPARED_CLUSTERS {
+            newest.push(finder.repository.manifest(finder.cluster, &summary.id).await?.manifest);
+        }
+    }
+    Ok(newest)
+}
+
+fn runs_on_this_host(context: &Context<'_>, host: Option<&LocalMember>, member: &Member) -> bool {
+    match host {
+        Some(host) => has_any_peer_url(member, &host.peer_urls),
+        None => member.peer_urls.iter().any(|url| this_host::has_url(&context.host_name, url)),
+    }
+}
+
+/// Returns the index of the cluster that has replaced this host's cluster, or else of this host's
+/// own cluster. Each cluster is given as its revision and its members.
+///
+/// A restored cluster reuses a peer URL of the cluster that it replaces, and has a higher revision.
+/// A clone at other addresses does not replace any cluster.
+fn find_successor_or_own_cluster(
+    clusters: &[(Revision, &[Member])],
+    is_own: impl Fn(&Member) -> bool,
+) -> Option<usize> {
+    let member_lists = clusters.iter().map(|(_, members)| *members);
+    let hosts: Vec<_> =
+        member_lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
+    let is_related = |members: &[Member]| {
+        members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)))
+    };
+
+    let indexed = clusters.iter().enumerate();
+    let best = indexed.max_by_key(|(_, (revision, members))| (is_related(members), *revision));
+    best.map(|(index, _)| index)
+}
+
+/// Describes the newest backup and its age.
+fn describe_newest_backup(point_time: DateTime<Utc>, now: DateTime<Utc>) -> String {
+    let backups = data_loss::Backups { snapshot_at: Some(point_time), ..Default::default() };
+    match potential_data_loss([backups], now) {
+        Some(loss) => format!("the newest backup, {} s old", loss.period.as_secs()),
+        None => "the newest backup, of unknown age because a clock is wrong".to_owned(),
+    }
+}
+
+/// Searches the newest snapshots for the host files that apply to this host.
+async fn find_saved_host_files(
+    context: &Context<'_>,
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotId],
+    host: Option<&LocalMember>,
+    search: &mut SavedHostSearch<'_>,
+) -> Result<Option<SavedFiles>, Error> {
+    let is_complete = host.is_some_and(|host| host.platform.has_all_files());
+    let limit =
+        if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
+    let ids = snapshots.iter().copied().take(limit);
+
+    let is_this_host = |saved_peer_urls: &str| match host {
+        Some(host) => saved_peer_urls == host.peer_urls,
+        None => saved_peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
+    };
+    let Finder { repository, cluster, identities, .. } = *finder;
+    let find = async |ids: Vec<SnapshotId>, search: &mut SavedHostSearch<'_>| {
+        let ids = ids.into_iter();
+        SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, search).await
+    };
+    let is_own = |saved: &SavedFiles| saved.data_dir(&context.host_name, None).is_some();
+    let recent = find(ids.collect(), search).await?;
+    let is_found = match search.wanted {
+        Some(_) => !search.lacks_wanted(),
+        None => recent.as_ref().is_some_and(is_own),
+    };
+    if is_complete || is_found {
+        return Ok(recent);
+    }
+
+    // `prune` keeps the last files of a lost host, however many snapshots follow them.
+    let name = search.wanted.unwrap_or(&context.host_name);
+    let read = async |id: &SnapshotId| {
+        let saver = repository.manifest(cluster, id).await.ok()?.manifest.files?.host?;
+        is_same_host_name(&saver, name).then_some(*id)
+    };
+    let older = stream::iter(snapshots.iter().skip(limit)).map(read).buffered(MAX_CONCURRENT_READS);
+    let older = older.filter_map(ready).take(MAX_SNAPSHOTS_IF_FILES_PRESENT).collect().await;
+    Ok(find(older, search).await.ok().flatten().filter(is_own).or(recent))
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::MemberId;
+
+    use super::*;
+
+    #[test]
+    fn successor_is_the_restored_cluster_not_a_clone() {
+        let members = |urls: &str| -> Vec<Member> {
+            let member = |url: &str| Member {
+                id: MemberId(1),
+                name: "same".into(),
+                peer_urls: vec![url.into()],
+                client_urls: Vec::new(),
+                learner: false,
+            };
+            urls.split(' ').map(member).collect()
+        };
+        let stale = members("a b c");
+        let restored = members("a");
+        let clone = members("x");
+        let clusters =
+            [(Revision(9), &*stale), (Revision(100), &*restored), (Revision(200), &*clone)];
+
+        for (own, expected) in [("a", 1), ("b", 1), ("x", 2), ("unknown", 2)] {
+            assert_eq!(
+                find_successor_or_own_cluster(&clusters, |member| member.peer_urls == [own]),
+                Some(expected)
+            );
+        }
+    }
+}

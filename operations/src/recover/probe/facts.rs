@@ -1,0 +1,665 @@
+//! The facts that a recovery is planned from, and the comparisons between them.
+//!
+//! Revisions are comparable only within one lineage, so data is compared with the backups through
+//! `relate`. Data is *foreign* if its `kube-system` namespace has a different UID than the cluster
+//! to recover, which can be determined even without backups.
+
+use std::path::{Path, PathBuf};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
+use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::{ClusterId, MemberId, Revision};
+
+use super::backups::AvailableBackups;
+use super::declarations::StopDeclarations;
+use super::split::{Holder, Split};
+use crate::platform::external_etcd::ExternalEtcd;
+use crate::platform::health::HostHealth;
+use crate::platform::installation::{OtherInstallation, SetAside};
+use crate::platform::member::LocalMember;
+use crate::platform::profile::{ControlPlane, ManualControl};
+use crate::platform::relocation::{Move, MoveObstacle};
+use crate::platform::server_commands::ServerCommands;
+use crate::platform::server_token::TokenStore;
+use crate::platform::status::{ServiceStatus, StartObstacle};
+use crate::platform::unmanaged::guess_server;
+use crate::recover::host::journal::Journal;
+use crate::recover::host::local::LocalDatabase;
+use crate::recover::host::relocation::{MoveRecord, Proposal, Relocation};
+use crate::recover::request::{Action, JoinOptions};
+use crate::restore::members::{MemberState, MemberStatus, Peer};
+use crate::support::peer_addresses::{Overlap, PeerAddresses, split_url};
+
+/// The time after which the same command no longer counts as a repetition.
+const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
+
+fn label(name: &str, peer_url: Option<&str>) -> String {
+    let host = peer_url.and_then(split_url).map(|(host, _)| host);
+    host.map_or_else(|| name.to_owned(), |host| format!("{name} at {host}"))
+}
+
+/// The state of this host, the cluster and the backups.
+#[derive(Debug, Clone)]
+pub(crate) struct RecoveryFacts {
+    /// The name of this host's member, or the host name if there is no manifest for the member.
+    pub(crate) member_name: String,
+    /// The settings of this host's member, from the files on disk or in a snapshot. `None` if they
+    /// cannot be determined.
+    pub(crate) member: Option<LocalMember>,
+    /// The etcd that this host's API server uses, if this host has no member.
+    pub(crate) external_etcd: Option<ExternalEtcd>,
+    /// The reason why the unit that runs etcd cannot be used.
+    pub(crate) unit_problem: Option<String>,
+    pub(crate) host_health: HostHealth,
+    /// The state of etcd's service, or `None` if this host has no known member.
+    pub(crate) service: Option<ServiceStatus>,
+    pub(crate) data_dir: PathBuf,
+    /// A directory on the disk for temporary databases, if the temporary directory has no room.
+    pub(crate) spare_dir: Option<PathBuf>,
+    /// The database in the data directory, or `None` if there is neither a database nor a WAL.
+    pub(crate) database: Option<LocalDatabase>,
+    /// The other databases on this host. They are listed only if the run may restore.
+    pub(crate) database_copies: Vec<LocalDatabase>,
+    /// The member's data in another directory, if the member has none where it looks now.
+    pub(crate) former_database: Option<LocalDatabase>,
+    /// The database that `--from` or `--undo` refers to.
+    pub(crate) requested_database: Option<LocalDatabase>,
+    /// `true` if `--from` names a file, rather than a directory.
+    pub(crate) is_file_requested: bool,
+
+    /// The state of this host's member.
+    pub(crate) own_member_state: MemberState,
+    /// The other process that answers on the port of this host's member, if there is one.
+    pub(crate) port_holder: Option<StartObstacle>,
+    /// `true` if this host's member started moments ago on intact data, and is not ready yet.
+    pub(crate) is_own_member_starting: bool,
+    /// The state of each API server, in sentences. Empty unless this host's is not ready.
+    pub(crate) api_server_problems: Vec<String>,
+    /// The members on other hosts, sorted by name.
+    pub(crate) peers: Vec<Peer>,
+    /// The peer URLs of running members to which this host cannot connect, by member name.
+    pub(crate) blocked_peer_urls: Vec<(String, String)>,
+    pub(crate) stop_declarations: StopDeclarations,
+    /// The members that have recorded in the repository that they are stopped.
+    pub(crate) members_declared_stopped: Vec<MemberId>,
+
+    pub(crate) backups: AvailableBackups,
+    /// The members in the backups, if those belong to another cluster and were set aside.
+    pub(crate) foreign_backups: Option<PeerAddresses>,
+    /// `true` if the newest backups come from a clone of the cluster that uses other peer URLs.
+    pub(crate) are_backups_from_clone: bool,
+    /// The breaks between the backups and other data. The backups are the first side of each.
+    pub(crate) backup_splits: Vec<Split>,
+    /// The comparison of this host's data, as the first side, with [`RecoveryFacts::rival_peer`].
+    pub(crate) peer_split: Option<Split>,
+    /// `true` if the change archive received a change although no member was found to be serving.
+    pub(crate) is_archive_advancing: bool,
+
+    /// The journal of the last recovery on this host, finished or not.
+    pub(crate) journal: Option<Journal>,
+    pub(crate) journal_state: JournalState,
+    /// The record of the installation that a recovery has set aside.
+    pub(crate) set_aside: Option<SetAside>,
+    /// The database that this same command replaced when it first ran, if it is being repeated.
+    pub(crate) original_database: Option<PathBuf>,
+    /// `true` if this host was stopped for a recovery and still has its original data.
+    pub(crate) is_stopped_with_original_data: bool,
+    /// `true` if a recovery holds etcd down.
+    pub(crate) is_held: bool,
+
+    pub(crate) relocation: Option<Relocation>,
+    pub(crate) proposal: Option<Proposal>,
+    /// The reason why the proposed move, or the renewal of certificates, is not possible yet.
+    pub(crate) move_obstacle: Option<MoveObstacle>,
+}
+
+/// The effect that the last recovery can still have on this host's data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum JournalState {
+    /// There is no journal, or its recovery has already replaced the data.
+    Settled,
+    /// Resuming the recovery replaces the data.
+    Pending,
+    /// The recovery must not be resumed.
+    Abandoned {
+        /// The evidence that the cluster has advanced, as a clause.
+        reason: String,
+        /// `true` if the API server's manifest is still parked.
+        holds_api_server: bool,
+    },
+}
+
+impl RecoveryFacts {
+    /// Creates facts with only a name and a data directory. All other fields are empty.
+    pub(crate) fn new(name: String, data_dir: PathBuf) -> Self {
+        Self {
+            member_name: name,
+            member: None,
+            external_etcd: None,
+            unit_problem: None,
+            host_health: HostHealth::default(),
+            service: None,
+            data_dir,
+            spare_dir: None,
+            database: None,
+            database_copies: Vec::new(),
+            former_database: None,
+            requested_database: None,
+            is_file_requested: false,
+            own_member_state: MemberState::ConnectionRefused,
+            port_holder: None,
+            is_own_member_starting: false,
+            api_server_problems: Vec::new(),
+            peers: Vec::new(),
+            blocked_peer_urls: Vec::new(),
+            stop_declarations: StopDeclarations::default(),
+            members_declared_stopped: Vec::new(),
+            backups: AvailableBackups::default(),
+            foreign_backups: None,
+            are_backups_from_clone: false,
+            backup_splits: Vec::new(),
+            peer_split: None,
+            is_archive_advancing: false,
+            journal: None,
+            set_aside: None,
+            journal_state: JournalState::Settled,
+            original_database: None,
+            is_stopped_with_original_data: false,
+            is_held: false,
+            relocation: None,
+            proposal: None,
+            move_obstacle: None,
+        }
+    }
+
+    /// Returns the peer that has the name of this host's member, as after a move.
+    pub(crate) fn namesake(&self) -> Option<&Peer> {
+        self.peers.iter().find(|peer| peer.member.name == self.member_name)
+    }
+
+    /// Returns the name of this host in messages, with its address if another machine shares it.
+    pub(crate) fn own_label(&self) -> String {
+        let url = self.own_peer_urls().next().filter(|_| self.namesake().is_some());
+        label(&self.member_name, url)
+    }
+
+    /// Like [`Self::own_label`], for the peer `name`.
+    pub(crate) fn label_of(&self, name: &str) -> String {
+        let namesake = self.namesake().filter(|peer| peer.member.name == name);
+        label(name, namesake.and_then(|peer| peer.member.peer_urls.first()).map(String::as_str))
+    }
+
+    /// Returns the move that this run makes or continues.
+    pub(crate) fn moving(&self) -> Option<&MoveRecord> {
+        self.relocation.as_ref().filter(|it| !it.is_renewal).map(|it| &it.record)
+    }
+
+    /// Returns `true` if this run makes or continues a rehearsal.
+    pub(crate) fn is_rehearsing(&self) -> bool {
+        self.moving().is_some_and(|record| record.is_rehearsal)
+    }
+
+    /// Returns `true` if this machine has a rehearsal's copy, or is about to get one.
+    pub(crate) fn is_rehearsal(&self) -> bool {
+        let last_move = self.journal.as_ref().and_then(|journal| journal.moved.as_ref());
+        self.is_rehearsing() || last_move.is_some_and(|record| record.is_rehearsal)
+    }
+
+    /// Returns the old machine of the member that is to move, if it still runs that member.
+    pub(crate) fn running_old_machine(&self) -> Option<&Peer> {
+        let record = self.moving().filter(|record| record.swap.is_none())?;
+        self.peers.iter().find(|peer| peer.member.name == record.host && peer.state.is_running())
+    }
+
+    /// Returns the description of a move for the platform of `member`.
+    pub(crate) fn describe_move<'a>(
+        &'a self,
+        member: &'a LocalMember,
+        record: &'a MoveRecord,
+        now: DateTime<Utc>,
+    ) -> Move<'a> {
+        Move {
+            name: &record.host,
+            is_new_machine: record.is_new_machine || self.host_health.needs_restorable_files,
+            from: record.from,
+            to: record.to,
+            changes: record.address_changes(),
+            layout: &member.profile.layout,
+            saved: self.backups.host_files.as_ref().map_or(&[], |saved| &saved.files),
+            now,
+        }
+    }
+
+    /// Returns `true` if a recovery can replace the data of this host's member.
+    pub(crate) fn is_automated(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.profile.manual_commands.is_none())
+    }
+
+    /// Returns the commands with which the operator stops and starts etcd during a recovery.
+    pub(crate) fn manual_control(&self) -> Option<&ManualControl> {
+        self.member.as_ref()?.profile.manual_control.as_ref()
+    }
+
+    /// Returns `true` if this host's etcd runs, or is about to be started.
+    pub(crate) fn is_member_active(&self) -> bool {
+        self.own_member_state.is_running() || self.service.as_ref().is_some_and(|it| it.is_active)
+    }
+
+    /// Returns the commands of the Kubernetes server that the operator recovers by hand.
+    pub(crate) fn manual_commands(&self) -> Option<ServerCommands> {
+        match &self.member {
+            Some(member) => member.profile.manual_commands.clone(),
+            None => guess_server(&self.data_dir, self.backups.host_files.as_ref()),
+        }
+    }
+
+    /// Returns the installation that is in the way, if a recovery can set it aside.
+    pub(crate) fn removable_installation(&self) -> Option<&OtherInstallation> {
+        self.host_health.other_installation.as_ref().filter(|_| self.is_automated())
+    }
+
+    /// Returns the installation that was set aside, unless a recovery has replaced data since, or
+    /// is unfinished.
+    pub(crate) fn installation_to_put_back(&self) -> Option<&SetAside> {
+        self.set_aside.as_ref().filter(|record| {
+            self.journal.as_ref().is_none_or(|journal| {
+                journal.began_at < record.at || !journal.is_unfinished() && journal.inode.is_none()
+            })
+        })
+    }
+
+    pub(crate) fn tokens(&self) -> Option<&TokenStore> {
+        self.member.as_ref()?.profile.tokens.as_ref()
+    }
+
+    pub(crate) fn control_plane(&self) -> Option<&ControlPlane> {
+        self.member.as_ref()?.profile.control_plane.as_ref()
+    }
+
+    /// Returns `true` if an API server runs next to this host's member.
+    pub(crate) fn has_api_server(&self) -> bool {
+        self.control_plane().is_some_and(|it| it.has_api_server)
+    }
+
+    /// Returns `true` if a recovery controls this host's member, but not that member's clients.
+    pub(crate) fn has_remote_clients(&self) -> bool {
+        self.member.is_some() && self.control_plane().is_none()
+    }
+
+    /// Returns the members of this host's cluster, by every account on this host.
+    pub(crate) fn own_addresses(&self) -> PeerAddresses {
+        let initial = self.member.iter().flat_map(LocalMember::initial_members);
+        let initial: Vec<_> = initial.collect();
+        let on_disk = self.database.iter().flat_map(|data| &data.members);
+        let running = self.own_member_state.status().into_iter().flat_map(|it| &it.members);
+        let in_journal = self.journal.iter().flat_map(|journal| &journal.peers);
+        let members = initial.iter().chain(on_disk).chain(running).chain(in_journal);
+        let last_move = self.moving().or_else(|| self.journal.as_ref()?.moved.as_ref());
+        let old_urls = last_move.into_iter().flat_map(|it| &it.old_peer_urls).map(String::as_str);
+        PeerAddresses::of(members).with_urls(self.own_peer_urls().chain(old_urls))
+    }
+
+    pub(crate) fn own_peer_urls(&self) -> impl Iterator<Item = &str> {
+        self.member.iter().flat_map(|host| host.peer_urls.split(','))
+    }
+
+    /// Returns the members of every etcd cluster in the backups.
+    pub(crate) fn saved_addresses(&self) -> PeerAddresses {
+        PeerAddresses::of(self.backups.members.iter().chain(&self.backups.other_members))
+    }
+
+    /// Returns `true` if this host has neither writes nor knowledge of other members, so that
+    /// nothing ties it to a cluster.
+    pub(crate) fn is_unaffiliated(&self) -> bool {
+        self.local_restorable_revision() <= Some(Revision::FIRST)
+            && self.own_addresses() == PeerAddresses::default().with_urls(self.own_peer_urls())
+    }
+
+    /// Returns `true` if the backups are those of another cluster: one on other ports of this
+    /// cluster's hosts, or one that runs elsewhere and has nothing in common with this one. The
+    /// backups of a cluster that is gone may be restored at any address.
+    pub(crate) fn has_foreign_backups(&self) -> bool {
+        let (own, newest) = (self.own_addresses(), PeerAddresses::of(&self.backups.members));
+        let runs_elsewhere = || {
+            let mut statuses = self.peers.iter().filter_map(|peer| peer.state.status());
+            statuses.any(|it| PeerAddresses::of(&it.members).overlap(&own) != Overlap::Shared)
+        };
+        let own_uid = self.own_member_state.status().map(|status| &status.cluster_uid);
+        let own_uid = own_uid.or(self.database.as_ref().map(|data| &data.cluster_uid));
+        let has_same_uid =
+            own_uid.is_some_and(|it| it.is_some() && *it == self.backups.cluster_uid);
+
+        match own.overlap(&newest) {
+            _ if newest.is_empty() => false,
+            // A copy of a Kubernetes cluster counts as a clone instead.
+            Overlap::None if self.serves_ancestor_of_backups() => !has_same_uid,
+            _ if self.member.is_none() => false,
+            Overlap::Shared => false,
+            Overlap::OtherPorts => true,
+            Overlap::None => {
+                own.overlap(&self.saved_addresses()) != Overlap::Shared
+                    && !has_same_uid
+                    && !self.is_unaffiliated()
+                    && runs_elsewhere()
+            }
+        }
+    }
+
+    /// Returns `true` if the backups are from a restored copy of the cluster that this host serves.
+    fn serves_ancestor_of_backups(&self) -> bool {
+        let record = self.backups.snapshot_manifest.as_ref().and_then(Manifest::lineage);
+        let ancestor = record.and_then(|record| record.origin?.previous_cluster_id);
+        let serving = self.own_member_state.status_if_serving().map(|own| own.cluster_id);
+        serving.is_some() && serving == ancestor && serving != self.backups.cluster_id
+    }
+
+    /// Returns the facts without the backups, if those are another cluster's.
+    pub(crate) fn without_foreign_backups(self) -> Self {
+        if !self.has_foreign_backups() {
+            return self;
+        }
+        // The files are this host's, whichever cluster they were saved with.
+        let AvailableBackups { members, host_files, highest_revision, live_clusters, .. } =
+            self.backups;
+        let backups =
+            AvailableBackups { host_files, highest_revision, live_clusters, ..Default::default() };
+        Self { backups, foreign_backups: Some(PeerAddresses::of(&members)), ..self }
+    }
+
+    /// Returns the UID of the Kubernetes cluster to recover.
+    ///
+    /// The UID in the backups takes precedence. Otherwise, the UID comes from the member or the
+    /// local database with the highest revision.
+    pub(crate) fn cluster_uid(&self) -> Option<&str> {
+        let statuses = self.member_states().filter_map(MemberState::status);
+        let from_members = statuses.map(|status| (Some(status.revision), &status.cluster_uid));
+        let from_disk = self.database.iter().map(|data| (data.revision, &data.cluster_uid));
+
+        let candidates = from_members.chain(from_disk).filter(|(_, uid)| uid.is_some());
+        self.backups.cluster_uid.as_deref().or_else(|| candidates.max()?.1.as_deref())
+    }
+
+    /// Returns `true` if data with this `kube-system` UID belongs to another Kubernetes cluster.
+    pub(crate) fn is_foreign_cluster(&self, uid: Option<&str>) -> bool {
+        uid.zip(self.cluster_uid()).is_some_and(|(actual, expected)| actual != expected)
+    }
+
+    /// Returns the revision of the recovery point that other data is compared with, or `None` if
+    /// the backups come from a clone.
+    pub(crate) fn backup_revision(&self) -> Option<Revision> {
+        self.backups.recovery_points.first()?.revision.filter(|_| !self.are_backups_from_clone)
+    }
+
+    /// Returns the state of the recovery point at [`Self::backup_revision`].
+    pub(crate) fn backup_state(&self) -> Option<State> {
+        let mut state = State::new(self.backups.cluster_id, self.backup_revision()?, None);
+        state.fingerprint.set_kube_system_uid(self.cluster_uid().unwrap_or_default());
+        Some(state)
+    }
+
+    /// Returns the state of this host's member, or else of its data directory if that is usable.
+    pub(crate) fn own_state(&self) -> Option<State> {
+        self.own_member_state.lineage_state().or_else(|| {
+            let data = self.database.as_ref()?;
+            let mut state = State::new(data.cluster_id, data.restorable_revision()?, None);
+            state.fingerprint.set_kube_system_uid(data.cluster_uid.as_deref().unwrap_or_default());
+            Some(state)
+        })
+    }
+
+    /// Returns the state of the member that holds a side of a break.
+    pub(crate) fn state_of(&self, holder: &Holder) -> Option<&MemberState> {
+        match holder {
+            Holder::Backup(..) => None,
+            Holder::ThisHost(_) => Some(&self.own_member_state),
+            Holder::Peer(name) => self
+                .peers
+                .iter()
+                .find(|peer| self.label_of(&peer.member.name) == *name)
+                .map(|peer| &peer.state),
+        }
+    }
+
+    /// Returns the kind of the break between the backups and a member, if one is known.
+    pub(crate) fn break_from_backups(&self, member: &MemberState) -> Option<BreakKind> {
+        let records = member.status()?.records;
+        let live = member.lineage_state()?;
+        let saved = self.backup_state()?;
+        let verdict = records.relate(&saved, &live);
+        let mut kind = verdict.break_kind(&saved, &live);
+
+        if self.backups.cluster_id.is_none() {
+            let proofs = [Evidence::KubernetesUid, Evidence::RevisionDecreased];
+            kind = kind.filter(|_| proofs.contains(&verdict.evidence));
+        } else if let Some(manifest) = &self.backups.snapshot_manifest {
+            // Only a snapshot has a Raft index.
+            let snapshot = State::from_manifest(manifest);
+            kind = kind.or_else(|| records.relate(&snapshot, &live).break_kind(&snapshot, &live));
+        }
+
+        // Compaction may have removed the evidence that a save found.
+        let recorded = self.backups.loss.as_ref().filter(|loss| {
+            let is_back = loss.kind == BreakKind::Reset && verdict.relation == Relation::Continues;
+            kind.is_none_or(BreakKind::is_loss)
+                && !is_back
+                && !relate(&loss.newest, &live).is_break()
+        });
+        recorded.map(|loss| loss.kind).or(kind)
+    }
+
+    /// Returns `true` if a member is foreign, or on the far side of a rollback, reset or fork.
+    pub(crate) fn lacks_backed_up_data(&self, member: &MemberState) -> bool {
+        member.status().is_some_and(|status| self.is_foreign_cluster(status.cluster_uid.as_deref()))
+            || self.break_from_backups(member).is_some_and(BreakKind::is_loss)
+    }
+
+    /// Returns `true` if a peer responds, and is not in one cluster with this host's data.
+    pub(crate) fn is_rival(&self, peer: &Peer) -> bool {
+        let Some(status) = peer.state.status() else { return false };
+        let own = &self.own_member_state;
+        peer.is_former_member
+            || self.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
+            || peer.state.status_if_serving().is_some() && self.is_excluded_by(status)
+            || own.status_if_serving().and(peer.state.status_if_serving()).is_some()
+                && self.lacks_backed_up_data(own) != self.lacks_backed_up_data(&peer.state)
+    }
+
+    /// Returns `true` if a member's cluster is known not to list this host.
+    pub(crate) fn is_excluded_by(&self, status: &MemberStatus) -> bool {
+        self.member.is_some()
+            && !status.members.iter().any(|member| member.name == self.member_name)
+    }
+
+    /// Returns the rival that this host would join, or else the one that is furthest ahead.
+    pub(crate) fn rival_peer(&self) -> Option<&Peer> {
+        let serving = self.serving_peer().map(|(peer, _)| peer).filter(|peer| self.is_rival(peer));
+        let rivals = self.peers.iter().filter(|peer| self.is_rival(peer));
+        let furthest = rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision));
+        serving.filter(|_| self.own_status_if_serving().is_none()).or(furthest)
+    }
+
+    /// Returns `true` if a join with these options could lead into another cluster than this
+    /// host's, and so discard the writes in its WAL.
+    pub(crate) fn may_join_other_cluster(&self, options: JoinOptions) -> bool {
+        let serving = self.serving_peer().map(|(_, status)| status.cluster_id);
+        options.wait || serving.is_none() || serving != self.own_cluster_id()
+    }
+
+    /// Returns every known break.
+    pub(crate) fn splits(&self) -> impl Iterator<Item = &Split> {
+        self.backup_splits.iter().chain(&self.peer_split)
+    }
+
+    /// Returns a peer that serves on the far side of a loss, if this host is a member of that
+    /// peer's cluster and has no data of its own.
+    pub(crate) fn serving_peer_after_loss(&self) -> Option<(&Peer, &MemberStatus)> {
+        let peers = self.peers.iter().filter(|peer| self.lacks_backed_up_data(&peer.state));
+        let mut serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        serving.find(|(_, status)| self.own_state().is_none() && !self.is_excluded_by(status))
+    }
+
+    /// Returns the revision of this host's database file, or `None` if the file is corrupt or
+    /// belongs to another Kubernetes cluster.
+    fn database_file_revision(&self) -> Option<Revision> {
+        let data = self.database.as_ref()?;
+        let uid =
+            self.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
+        data.intact_revision().filter(|_| !self.is_foreign_cluster(uid.as_deref()))
+    }
+
+    /// Returns the revision of this host's data, including writes that the running member has not
+    /// flushed to the database file yet.
+    pub(crate) fn local_revision(&self) -> Option<Revision> {
+        let running_revision = self.own_member_state.status().map(|status| status.revision);
+        self.database_file_revision().and_then(|on_disk| running_revision.max(Some(on_disk)))
+    }
+
+    /// Returns the revision that a restore of this host's data reaches, including the writes that
+    /// can be replayed from the WAL.
+    pub(crate) fn local_restorable_revision(&self) -> Option<Revision> {
+        let data = self
+            .database
+            .as_ref()
+            .filter(|data| !self.is_foreign_cluster(data.cluster_uid.as_deref()));
+        let replayed = data
+            .and_then(LocalDatabase::wal_replay_summary)
+            .map(|replayed| replayed.reached_revision);
+        replayed.or(self.local_revision())
+    }
+
+    /// Returns the highest revision that this host can restore, from the backups or its own data.
+    pub(crate) fn max_restorable_revision(&self) -> Option<Revision> {
+        self.backup_revision().max(self.local_restorable_revision())
+    }
+
+    /// Returns the highest revision that any client may have seen, even in foreign data.
+    pub(crate) fn highest_seen_revision(&self) -> Option<Revision> {
+        let member_revisions =
+            self.member_states().filter_map(MemberState::status).map(|status| status.revision);
+        let saved = self.backups.highest_revision.max(self.backup_revision());
+        member_revisions.max().max(self.own_highest_revision()).max(saved)
+    }
+
+    /// Returns the ID of the cluster that this host's data belongs to.
+    pub(crate) fn own_cluster_id(&self) -> Option<ClusterId> {
+        let running_id = self.own_member_state.status().map(|status| status.cluster_id);
+        running_id.or_else(|| self.database.as_ref()?.cluster_id)
+    }
+
+    /// Returns the status of this host's member if it serves, and continues the backups.
+    pub(crate) fn own_status_if_serving(&self) -> Option<&MemberStatus> {
+        let own = &self.own_member_state;
+        own.status_if_serving().filter(|_| !self.lacks_backed_up_data(own))
+    }
+
+    /// Returns the most up-to-date peer that serves, continues the backups, and is not behind this
+    /// host's disk.
+    pub(crate) fn serving_peer(&self) -> Option<(&Peer, &MemberStatus)> {
+        let on_disk = self.database_file_revision().filter(|_| !self.serves_wrong_data());
+        let peers = self.peers.iter().filter(|peer| !self.lacks_backed_up_data(&peer.state));
+        let serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
+        let eligible = serving.filter(|(_, status)| Some(status.revision) >= on_disk);
+
+        // Members of one etcd cluster serve the same data, so the first of them is kept.
+        eligible.reduce(|best, next| {
+            let is_newer_cluster =
+                next.1.cluster_id != best.1.cluster_id && next.1.revision > best.1.revision;
+            if is_newer_cluster { next } else { best }
+        })
+    }
+
+    /// Returns `true` if this host's member or a peer serves the current data.
+    pub(crate) fn is_cluster_serving(&self) -> bool {
+        self.own_status_if_serving().is_some() || self.serving_peer().is_some()
+    }
+
+    /// Returns `true` if this host's member serves, but lacks data that was backed up.
+    pub(crate) fn serves_wrong_data(&self) -> bool {
+        self.own_member_state.status_if_serving().is_some()
+            && self.own_status_if_serving().is_none()
+    }
+
+    /// Returns `true` if this host's member has no data, or has started a new cluster.
+    pub(crate) fn has_started_empty(&self) -> bool {
+        let is_empty = |data: &LocalDatabase| {
+            // A member that fails to start leaves a database without buckets, and no WAL.
+            data.revision.map_or(data.cluster_id.is_none(), |it| it == Revision::FIRST)
+                || self.is_foreign_cluster(data.cluster_uid.as_deref())
+        };
+        let is_new = |split: &Split| split.own_side().is_some() && split.shared_until.is_none();
+        self.database.as_ref().is_none_or(is_empty)
+            || self.break_from_backups(&self.own_member_state) == Some(BreakKind::Reset)
+            || self.backup_splits.iter().any(is_new)
+    }
+
+    /// Returns the states of the peers and of this host's member.
+    pub(crate) fn member_states(&self) -> impl Iterator<Item = &MemberState> {
+        self.peers.iter().map(|peer| &peer.state).chain([&self.own_member_state])
+    }
+
+    /// Returns the peers that are still members of the cluster.
+    pub(crate) fn current_peers(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(|peer| !peer.is_former_member)
+    }
+
+    /// Returns `true` if the running peers and this host's member could form a quorum.
+    pub(crate) fn has_running_majority(&self) -> bool {
+        let running = self.current_peers().filter(|peer| peer.state.is_running()).count();
+        2 * (running + 1) > self.current_peers().count() + 1
+    }
+
+    /// Returns `true` if a member, the newest snapshot or the local database has a CORRUPT alarm.
+    pub(crate) fn has_corrupt_alarm(&self) -> bool {
+        let live =
+            self.member_states().filter_map(MemberState::status).flat_map(|status| &status.alarms);
+        let saved = self.backups.snapshot_manifest.iter().flat_map(|snapshot| &snapshot.alarms);
+
+        live.chain(saved).any(|alarm| alarm.kind == "CORRUPT")
+            || self.database.as_ref().is_some_and(|data| data.has_corrupt_alarm)
+    }
+
+    /// Returns the database that `action` replaced when it first ran, if the operator repeats it.
+    /// The same command for a later outage restores other data, and is a recovery of its own.
+    pub(crate) fn original_if_repeated(
+        &self,
+        action: &Action,
+        now: DateTime<Utc>,
+    ) -> Option<&Path> {
+        let journal = self.journal.as_ref().filter(|it| it.request == action.journal_key())?;
+        if journal.is_unfinished() {
+            return journal.original.as_deref();
+        }
+
+        let [own, requested] =
+            [&self.database, &self.requested_database].map(|it| it.as_ref().map(|it| &it.path));
+        let restores_same_data = match action {
+            Action::RestoreBackup(name) => {
+                name.revision().is_some() || self.own_status_if_serving().is_some()
+            }
+            Action::RestoreDirectory(_) => own != requested,
+            _ => false,
+        };
+        let original = journal.original.as_deref().or(journal.before.as_deref());
+        original.filter(|_| restores_same_data && now - journal.began_at < MAX_REPETITION_AGE)
+    }
+
+    /// Returns the highest revision of this host's member or of its data, even if that is foreign.
+    pub(crate) fn own_highest_revision(&self) -> Option<Revision> {
+        let on_disk =
+            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
+        on_disk.max(self.own_member_state.status().map(|status| status.revision))
+    }
+
+    /// Returns the journal if the last recovery was interrupted, and may be resumed.
+    pub(crate) fn unfinished_journal(&self) -> Option<&Journal> {
+        self.journal.as_ref().filter(|it| it.is_unfinished() && self.abandoned_journal().is_none())
+    }
+
+    /// Returns the journal if this run has found that the cluster has overtaken it.
+    pub(crate) fn abandoned_journal(&self) -> Option<&Journal> {
+        self.journal
+            .as_ref()
+            .filter(|_| matches!(self.journal_state, JournalState::Abandoned { .. }))
+    }
+}

@@ -1,0 +1,116 @@
+//! Reads this host's settings, data directory and journal.
+
+use etcdr_repository::HostFile;
+use etcdr_schemas::Revision;
+
+use super::backups::AvailableBackups;
+use super::facts::RecoveryFacts;
+use super::health::read_host_health;
+use super::login::add_login;
+use super::search::member_search;
+use crate::Error;
+use crate::lookup::snapshot_in_backup_directory;
+use crate::platform::detect::{Detection, MemberSearch, detect};
+use crate::platform::external_etcd::ExternalEtcd;
+use crate::platform::installation::SetAside;
+use crate::platform::member::LocalMember;
+use crate::platform::observed::record::Record;
+use crate::platform::saved::HostView;
+use crate::platform::unmanaged::default_data_dir;
+use crate::recover::context::Context;
+use crate::recover::host::host_control::Recovery;
+use crate::recover::host::journal::Journal;
+use crate::recover::host::local::{self, LocalDatabase};
+use crate::recover::request::{Action, RecoveryRequest};
+
+/// Builds the facts from this host's manifests, data directory and journal.
+pub(super) fn read_host_facts(
+    request: &RecoveryRequest,
+    context: &Context<'_>,
+    mut backups: AvailableBackups,
+    record: Option<&Record>,
+    staged: &[HostFile],
+) -> Result<RecoveryFacts, Error> {
+    let view = HostView::Restored {
+        saved: &mut backups.host_files,
+        staged,
+        members: &backups.members,
+        has_backups: !backups.recovery_points.is_empty()
+            || matches!(request.action, Action::RestoreDirectory(_)),
+        keeps_unknown_files: request.action == Action::RestoreFiles,
+    };
+    let search = MemberSearch { record, ..member_search(request, context) };
+    let Detection { member: mut host, problem } = detect(search, view)?;
+    let saved_files = backups.host_files.as_ref();
+    if let Some(host) = &mut host {
+        add_login(&mut host.connect, context.settings, saved_files.map_or(&[], |it| &it.files))?;
+    }
+    let is_described =
+        request.data_dir.is_some() || request.unit.is_some() || request.move_from.is_some();
+    let external_etcd = if host.is_none() && !is_described {
+        ExternalEtcd::read(&request.manifests, &context.host_name, saved_files)?
+    } else {
+        None
+    };
+    let recovery = Recovery::of(host.as_ref(), &request.manifests);
+    let is_held = host.as_ref().is_some_and(|host| host.platform.is_held());
+    let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
+    let data_dir = match (&host, &request.data_dir) {
+        (Some(host), _) => host.data_dir.clone(),
+        (None, Some(directory)) => directory.clone(),
+        (None, None) => default_data_dir(saved_files),
+    };
+
+    let now = (context.clock)();
+    let health = read_host_health(&recovery.layout, host.as_ref(), &data_dir, saved_files, now);
+
+    let is_stub = |data: &LocalDatabase| {
+        let has_wal = data.wal_dir.is_some();
+        data.revision == Some(Revision::FIRST)
+            && host.as_ref().is_some_and(|it| it.platform.leaves_empty_database(has_wal, &health))
+    };
+    let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
+    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
+
+    let journal = recovery.journal()?;
+    let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
+    let is_untouched = match (unfinished, &host) {
+        (Some(journal), Some(host)) => journal.is_untouched_in(&host.data_dir),
+        _ => is_held,
+    };
+
+    Ok(RecoveryFacts {
+        // The database may be unreadable: a member that has just joined has written only its WAL.
+        is_stopped_with_original_data: is_untouched && data.is_some(),
+        is_held,
+        is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
+        requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
+        member: host,
+        external_etcd,
+        unit_problem: problem.map(|problem| problem.to_string()),
+        host_health: health,
+        database: data,
+        backups,
+        journal,
+        set_aside: if request.ignores_units { None } else { SetAside::read()? },
+        ..RecoveryFacts::new(name, data_dir)
+    })
+}
+
+/// Opens the database that `--from` or `--undo` refers to.
+fn requested_database(
+    action: &Action,
+    journal: Option<&Journal>,
+    host: Option<&LocalMember>,
+) -> Option<LocalDatabase> {
+    match action {
+        Action::RestoreDirectory(path) => {
+            let file = snapshot_in_backup_directory(path).or_else(|| local::database_in(path));
+            let file = file.or(path.is_file().then(|| path.clone()));
+            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
+            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
+        }
+        Action::Undo => journal?.moved_aside_from(&host?.data_dir).map(LocalDatabase::open),
+        _ => None,
+    }
+}

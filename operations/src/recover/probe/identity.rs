@@ -1,0 +1,140 @@
+//! Tells this host from the machine that had its member before, and peers from strangers.
+
+use std::net::IpAddr;
+
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, TlsFault};
+use etcdr_restore_engine::check::data_dir::is_in_use;
+use etcdr_schemas::manifest::Member;
+
+use super::facts::RecoveryFacts;
+use crate::platform::member::LocalMember;
+use crate::platform::observed::observation::find_port_holder;
+use crate::platform::peer_urls::has_any_peer_url;
+use crate::platform::readdress::first_address;
+use crate::platform::saved_search::is_same_host_name;
+use crate::platform::status::{Persistence, Removal, StartObstacle};
+use crate::platform::this_host::{has_url, lacks_address};
+use crate::recover::host::relocation::{Proposal, peer_address};
+use crate::restore::members::{MemberState, MemberStatus, Peer, is_same_host};
+
+/// Returns `true` if a listed member runs on this host. A member with this host's name at an
+/// address of another machine does not, unless its data is here.
+pub(super) fn is_own_member(facts: &RecoveryFacts, host: &LocalMember, member: &Member) -> bool {
+    if has_any_peer_url(member, &host.peer_urls) {
+        return true;
+    }
+    let stored = facts.database.as_ref().and_then(|data| data.own_member());
+    let has_its_data = stored.is_some_and(|stored| is_same_host(stored, member));
+    let is_elsewhere = peer_address(member).is_some_and(lacks_address);
+    // A move must check the old address in any case, because a disk can be a clone.
+    member.name == host.name && (!is_elsewhere || has_its_data && facts.moving().is_none())
+}
+
+/// Returns `true` if an answer at `endpoint` cannot come from this host's etcd. Behind NAT, an
+/// address that this host lacks can still lead to a process on it.
+pub(super) fn leads_elsewhere(host: &LocalMember, endpoint: &str) -> bool {
+    first_address(endpoint).is_some_and(lacks_address) && !host.profile.process.is_running()
+}
+
+/// Returns the obstacle that another etcd is, if it answers for this host's stopped member.
+pub(super) async fn find_impostor(
+    facts: &RecoveryFacts,
+    connect: &ConnectOptions,
+    answer: &MemberState,
+) -> Option<StartObstacle> {
+    let endpoint = &connect.endpoint;
+    let member = facts.member.as_ref().filter(|_| answer.is_running() && has_url("", endpoint))?;
+    if is_in_use(&member.data_dir).unwrap_or(true) || member.platform.is_running().await {
+        return None;
+    }
+
+    let (pid, holder) = find_port_holder(endpoint).await;
+    let command = pid.map_or("ss -ltnp".to_owned(), |pid| format!("ps -fp {pid}"));
+    Some(StartObstacle {
+        code: "port_taken",
+        summary: format!("{holder} answers at {endpoint}, and is not this host's member"),
+        removal: Removal::Manual { advice: "Stop that process. To see it:", command },
+        persistence: Persistence::Remains,
+    })
+}
+
+/// Returns `true` if the member lists may have addresses that the cluster has given up.
+pub(super) fn may_meet_strangers(facts: &RecoveryFacts) -> bool {
+    facts.moving().is_some()
+        || facts.journal.as_ref().is_some_and(|journal| journal.moved.is_some())
+        || facts.member.is_none() && !facts.backups.saved_hosts.is_empty()
+}
+
+/// Treats the peers as unreachable whose addresses now belong to machines outside the cluster.
+pub(super) async fn dismiss_strangers(
+    facts: &RecoveryFacts,
+    connect: &ConnectOptions,
+    peers: &mut [Peer],
+) {
+    for peer in peers {
+        let is_stranger = match &peer.state {
+            MemberState::Serving(status) | MemberState::NoQuorum(status) => {
+                is_stranger(facts, peer, status)
+            }
+            MemberState::Unqueryable(_) if connect.cacert.is_some() => {
+                let options = connect.with_endpoint(peer.client_url());
+                let status = async { Client::connect(&options).await?.status().await };
+                matches!(status.await, Err(NodeError::Tls { fault: TlsFault::UnknownIssuer, .. }))
+            }
+            // Whatever has the old address now is not expected to join.
+            MemberState::ConnectionRefused => peer.member.name == facts.member_name,
+            _ => false,
+        };
+        if is_stranger {
+            peer.state = MemberState::Unreachable;
+        }
+    }
+}
+
+/// Returns `true` if the etcd at a peer's address has neither the cluster's CA nor its ID, nor the
+/// name that the peer would keep in a restore.
+pub(crate) fn is_stranger(facts: &RecoveryFacts, peer: &Peer, status: &MemberStatus) -> bool {
+    let known_ids = [facts.backups.cluster_id, facts.own_cluster_id()];
+    !peer.client_url().starts_with("https")
+        && !known_ids.contains(&Some(status.cluster_id))
+        && status.members.iter().all(|member| member.name != peer.member.name)
+}
+
+/// Returns the address that the settings or the member list have, and that this host has lost.
+pub(super) fn former_address(facts: &RecoveryFacts) -> Option<IpAddr> {
+    let host = facts.member.as_ref()?;
+    if facts.host_health.lost_address.is_some() {
+        return facts.host_health.lost_address;
+    }
+    let stored = facts.database.as_ref()?.own_member().filter(|it| it.name == host.name)?;
+    let is_configured_here =
+        first_address(&host.peer_urls).is_some_and(|it| !it.is_loopback() && !lacks_address(it));
+    peer_address(stored).filter(|address| is_configured_here && lacks_address(*address))
+}
+
+/// Chooses the saved host that a machine without settings should take over: one that is or was a
+/// member, and that runs nowhere.
+pub(crate) fn propose_takeover(facts: &RecoveryFacts, host_name: &str) -> Option<Proposal> {
+    let peers = |name| facts.peers.iter().filter(move |peer| &peer.member.name == name);
+    let owner = facts.database.as_ref().and_then(|data| data.own_member());
+    let mut lost = Vec::new();
+    for member in facts.backups.saved_hosts.iter().map(|saved| &saved.member) {
+        let name = &member.name;
+        let is_listed = peers(name).next().is_some();
+        let was_listed = facts.backups.other_members.iter().any(|it| it.name == *name);
+        let is_running = peers(name).any(|peer| peer.state.is_running());
+        if (is_listed || was_listed) && !is_running && owner.is_none_or(|it| it.name == *name) {
+            let is_up = peers(name).any(|peer| peer.state == MemberState::ConnectionRefused);
+            lost.push(((!is_same_host_name(name, host_name), is_up, !is_listed, name), member));
+        }
+    }
+
+    lost.sort_by_key(|(rank, _)| *rank);
+    let ((_, best), others) = lost.split_first()?;
+    Some(Proposal {
+        host: best.name.clone(),
+        old_address: first_address(&best.peer_urls),
+        is_bare: true,
+        alternatives: others.iter().map(|(_, member)| member.name.clone()).collect(),
+    })
+}

@@ -1,0 +1,121 @@
+//! Chooses the address of this host to which a member moves.
+
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use crate::platform::program::run_program;
+use crate::platform::relocation::MoveObstacle;
+use crate::platform::this_host;
+
+/// The starts of the names of the interfaces that container networks create.
+const CONTAINER_INTERFACES: [&str; 13] = [
+    "br-",
+    "cali",
+    "cilium",
+    "cni",
+    "docker",
+    "flannel",
+    "kube-",
+    "nodelocaldns",
+    "podman",
+    "tunl",
+    "virbr",
+    "vxlan",
+    "weave",
+];
+
+/// The addresses at which other hosts may reach this one.
+pub(super) struct LocalAddresses(Vec<IpAddr>);
+
+impl LocalAddresses {
+    /// Lists the addresses. Without `ip`, the operator must name one.
+    pub(super) async fn read() -> Self {
+        Self::parse(
+            &run_program("ip", &["-json", "address", "show", "up"]).await.unwrap_or_default(),
+        )
+    }
+
+    fn parse(output: &str) -> Self {
+        let interfaces: Vec<Value> = serde_json::from_str(output).unwrap_or_default();
+        let is_for_containers = |interface: &Value| {
+            let name = interface["ifname"].as_str().unwrap_or_default();
+            CONTAINER_INTERFACES.iter().any(|start| name.starts_with(start))
+        };
+        let interfaces = interfaces.iter().filter(|interface| !is_for_containers(interface));
+        let entries =
+            interfaces.filter_map(|interface| interface["addr_info"].as_array()).flatten();
+        let lasting = entries.filter(|it| it["scope"] == "global" && it["temporary"] != true);
+        Self(lasting.filter_map(|entry| entry["local"].as_str()?.parse().ok()).collect())
+    }
+
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address) || this_host::has_address(address)
+    }
+
+    /// Returns the address for a member whose settings have the address `configured`.
+    pub(super) fn choose(
+        &self,
+        configured: IpAddr,
+        requested: Option<IpAddr>,
+    ) -> Result<IpAddr, MoveObstacle> {
+        let family = if configured.is_ipv4() { "IPv4" } else { "IPv6" };
+        let is_in_family = |address: &IpAddr| address.is_ipv4() == configured.is_ipv4();
+        let candidates: Vec<_> = self.0.iter().copied().filter(is_in_family).collect();
+
+        let reason = match (requested, &candidates[..]) {
+            (Some(address), _) if !is_in_family(&address) => {
+                format!("the cluster uses {family}, unlike {address}")
+            }
+            (Some(address), _)
+                if address.is_unspecified()
+                    || address.is_multicast()
+                    || !self.contains(address) =>
+            {
+                format!("{address} is not an address of this host")
+            }
+            (Some(address), _) => return Ok(address),
+            (None, _) if self.contains(configured) => return Ok(configured),
+            (None, [only]) => return Ok(*only),
+            (None, []) => format!("no {family} address of this host was found"),
+            (None, several) => {
+                let listed: Vec<_> = several.iter().map(IpAddr::to_string).collect();
+                format!("this host has several addresses: {}", listed.join(", "))
+            }
+        };
+        Err(MoveObstacle::new(reason, "Add --address IP, with the one that the other hosts reach."))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_unambiguous_address_of_the_same_family_is_chosen() {
+        let global = |address| json!({"local": address, "scope": "global"});
+        let temporary = json!({"local": "2001:db8::8", "scope": "global", "temporary": true});
+        let output = json!([
+            {"ifname": "eth0",
+                "addr_info": [global("198.51.100.2"), global("2001:db8::2"), temporary]},
+            {"ifname": "eth1", "addr_info": [global("198.51.100.3"), {"local": "fe80::1"}]},
+            {"ifname": "cni0", "addr_info": [global("2001:db8::9")]},
+        ]);
+        let addresses = LocalAddresses::parse(&output.to_string());
+        let cases = [
+            ("2001:db8::1", "", "2001:db8::2"),
+            ("198.51.100.3", "", "198.51.100.3"),
+            ("198.51.100.1", "198.51.100.3", "198.51.100.3"),
+            ("198.51.100.1", "", ""),
+            ("198.51.100.1", "198.51.100.4", ""),
+            ("198.51.100.1", "0.0.0.0", ""),
+            ("198.51.100.1", "2001:db8::2", ""),
+        ];
+        for (configured, requested, expected) in cases {
+            let chosen = addresses.choose(configured.parse().unwrap(), requested.parse().ok());
+            assert_eq!(chosen.ok(), expected.parse().ok(), "{configured} {requested}");
+        }
+    }
+}

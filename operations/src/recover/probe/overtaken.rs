@@ -1,0 +1,99 @@
+//! Decides whether the cluster has overtaken an interrupted recovery, without side effects.
+//!
+//! The operator agreed to discard the writes that existed when the recovery started. If someone has
+//! started etcd since, on the same data or on other data, resuming would discard others.
+
+use etcdr_schemas::{Revision, Term};
+
+use super::facts::{JournalState, RecoveryFacts};
+use crate::recover::host::journal::{Journal, Origin};
+use crate::recover::request::Action;
+
+/// The Raft term of restored data on which etcd has never run.
+const RESTORE_TERM: Term = Term(1);
+
+/// Determines whether an interrupted recovery would still replace the data, and whether it may.
+pub(super) fn find_journal_state(action: &Action, facts: &RecoveryFacts) -> JournalState {
+    let pending = facts.journal.as_ref().filter(|it| it.awaits_replacement(&facts.data_dir));
+    let Some(journal) = pending else { return JournalState::Settled };
+    let Some(reason) = find_overtaking(action, facts, journal) else {
+        return JournalState::Pending;
+    };
+
+    let holds_api_server =
+        facts.member.as_ref().is_some_and(|member| member.platform.is_api_server_held());
+    JournalState::Abandoned { reason, holds_api_server }
+}
+
+/// Returns the reason to abandon a `journal` that has not replaced the data yet, if there is one.
+pub(crate) fn find_overtaking(
+    action: &Action,
+    facts: &RecoveryFacts,
+    journal: &Journal,
+) -> Option<String> {
+    if let Some(revision) = revision_if_ever_started(facts) {
+        if has_advanced(facts, journal, revision) {
+            return Some(format!("this host's member has advanced to revision {revision}"));
+        }
+        if has_other_data(facts, journal, revision) {
+            return Some(format!(
+                "this host's member has run on other data, up to revision {revision}"
+            ));
+        }
+    }
+    // The cluster that a host joins is expected to advance.
+    if matches!(journal.origin, Origin::Cluster(_)) {
+        return None;
+    }
+
+    let known = journal.highest_revision?.max(journal.own_revision.unwrap_or_default());
+    let mut peers =
+        facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?.revision)));
+    if let Some((peer, revision)) = peers.find(|(_, revision)| *revision > known) {
+        return Some(format!("{} has advanced to revision {revision}", peer.member.name));
+    }
+    let saved = facts.backups.recovery_points.iter().filter_map(|point| point.revision).max();
+    if let Some(revision) = saved.filter(|saved| *saved > known && !facts.are_backups_from_clone) {
+        return Some(format!("the backups have advanced to revision {revision}"));
+    }
+
+    // A command that names its source again accepts what cannot be read.
+    let local = facts.database.iter().flat_map(|data| &data.skipped);
+    let mut skipped = local.chain(&facts.backups.skipped).filter(|_| *action == Action::Recover);
+    let unreadable = skipped.find(|it| it.is_unreadable() && it.may_be_newer_than(Some(known)))?;
+    Some(format!("{} cannot be checked for later writes", unreadable.entry.name))
+}
+
+/// Returns the revision of this host's member, unless etcd has never run on its data.
+fn revision_if_ever_started(facts: &RecoveryFacts) -> Option<Revision> {
+    // The recovery may have been killed between the restore and its receipt.
+    let term = facts.database.as_ref().and_then(|data| data.raft_position).map(|(term, _)| term);
+    if term == Some(RESTORE_TERM) && !facts.own_member_state.is_running() {
+        return None;
+    }
+    facts.own_highest_revision()
+}
+
+/// Returns `true` if this host's member, which is at `revision`, has gone on since the stop.
+fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+    match journal.own_revision.or(journal.highest_revision) {
+        Some(at_stop) => revision > at_stop,
+        // With its manifest parked, etcd has not been started again, but has yet to stop.
+        None => facts.own_member_state.status_if_serving().is_some() && !facts.is_held,
+    }
+}
+
+/// Returns `true` if this host's data has been replaced, as by `etcdctl snapshot restore`. Its
+/// `revision` then says nothing about new writes, unless the database is empty.
+fn has_other_data(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+    let Some(data) = facts.database.as_ref().filter(|_| revision > Revision::FIRST) else {
+        return false;
+    };
+    let births = journal.directory_birth.zip(data.directory_birth);
+    let is_new_directory = births.is_some_and(|(recorded, current)| recorded != current);
+
+    // A database file can lag behind its WAL, so it does not prove that the revision went back.
+    let is_revision_exact = facts.own_member_state.status_if_serving().is_some()
+        || data.wal_replay_summary().is_some() && data.skipped.is_empty();
+    is_new_directory || is_revision_exact && Some(revision) < journal.own_revision
+}

@@ -1,0 +1,59 @@
+//! Decides whether this machine may rehearse a restore, and with the files of which host.
+
+use etcdr_schemas::Revision;
+
+use super::facts::RecoveryFacts;
+use crate::platform::member::LocalMember;
+use crate::platform::relocation::MoveObstacle;
+use crate::platform::this_host::has_address;
+use crate::recover::host::local::LocalDatabase;
+use crate::recover::host::relocation::peer_address;
+
+const DATA_ONLY_ADVICE: &str = "To rehearse with only the data, see docs/how-to/rehearse.md.";
+
+/// Returns `true` if etcdr can start this member without the workloads of its cluster. A server
+/// that has a token contains its controllers.
+pub(crate) fn can_rehearse(member: &LocalMember) -> bool {
+    member.profile.tokens.is_none() && member.profile.manual_control.is_none()
+}
+
+/// Returns `true` if this machine has the address of a member in the backups.
+pub(crate) fn has_production_address(facts: &RecoveryFacts) -> bool {
+    let mut addresses = facts.backups.members.iter().filter_map(peer_address);
+    addresses.any(|address| !address.is_loopback() && has_address(address))
+}
+
+/// Returns the saved host that a rehearsal copies. `is_set_up` means that this machine has the
+/// settings of a member or of a Node.
+pub(crate) fn choose_host(
+    facts: &RecoveryFacts,
+    requested: Option<&str>,
+    is_set_up: bool,
+) -> Result<String, MoveObstacle> {
+    let is_used = |data: &LocalDatabase| data.revision != Some(Revision::FIRST);
+    let has_data = facts.database.as_ref().is_some_and(is_used);
+    let signs = [
+        (is_set_up || facts.external_etcd.is_some(), "it is set up as a host of a cluster"),
+        (has_data, "it has etcd data"),
+        (has_production_address(facts), "it has the address of a member"),
+    ];
+    if let Some((_, sign)) = signs.into_iter().find(|(applies, _)| *applies) {
+        let reason = format!("a rehearsal needs a spare machine, but {sign}");
+        return Err(MoveObstacle::new(reason, "Use a blank machine with another address."));
+    }
+
+    let members = facts.backups.saved_hosts.iter().map(|saved| &saved.member);
+    let members: Vec<_> =
+        members.filter(|it| requested.is_none_or(|name| it.name == name)).collect();
+    match members.iter().find(|member| can_rehearse(member)) {
+        Some(member) => Ok(member.name.clone()),
+        None if members.is_empty() => Err(MoveObstacle::new(
+            format!("no files of {} could be read", requested.unwrap_or("a member")),
+            format!("Check --move-from, --repository and --identity. {DATA_ONLY_ADVICE}"),
+        )),
+        None => Err(MoveObstacle::new(
+            "a rehearsal is not available for the way in which this member runs",
+            DATA_ONLY_ADVICE,
+        )),
+    }
+}

@@ -1,0 +1,231 @@
+//! Replays the WAL of a data directory on this host, on top of its own database or a snapshot.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcdr_repository::SnapshotName;
+use etcdr_restore_engine::Error as EngineError;
+use etcdr_schemas::report::{History, Salvage, SalvageBase, StopReason};
+use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, SnapshotId};
+
+use crate::Error;
+use crate::lookup::key_reader::KeySource;
+use crate::lookup::records::RecordSummary;
+use crate::lookup::{BuildOptions, Locate, Reference, Source};
+use crate::recover::context::Context;
+use crate::recover::host::local::{
+    LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid,
+};
+use crate::restore::{OpenedSource, open_with_replay};
+use crate::salvage::ReplayOptions;
+use crate::salvage::notices::{etcd_replays_more, is_intact_database};
+use crate::salvage::plan::prefers_snapshot;
+use crate::support::skipped::SkippedData;
+use crate::support::wait::PollTimer;
+
+/// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
+/// this.
+const ETCD_FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLAY_SPACE_ADVICE: &str = "Check the disk. The replay also needs room for the database in \
+    the temporary directory, which TMPDIR selects.";
+
+/// Replays the WAL, and returns the resulting database. Any temporary file is created on the same
+/// disk as `near`.
+pub(crate) async fn build_database_from_wal(
+    context: &Context<'_>,
+    replay: &WalReplay,
+    near: Option<&Path>,
+) -> Result<OpenedSource, Error> {
+    let resolver = context.resolver(context.settings);
+    let new_file = context.new_file;
+    let create_file = move || new_file(near);
+    let reference = match replay.snapshot {
+        Some(id) => Reference::Name(id.into()),
+        None => Reference::Path(replay.directory.clone()),
+    };
+    let options = ReplayOptions {
+        wal: Some(replay.wal_dir.clone()),
+        allow_empty_base: replay.allow_empty_base,
+        allow_data_loss: false,
+    };
+
+    let mut wait = PollTimer::start(&|_| {});
+    loop {
+        let build_options = BuildOptions {
+            history: History::All,
+            file: &create_file,
+            progress: &resolver.progress,
+        };
+        let source = resolver.look_up(&reference, build_options).await.into_resolution().result?;
+        let result =
+            Box::pin(open_with_replay(&resolver, source, false, &options, &create_file)).await;
+
+        let is_busy = result.as_ref().is_err_and(is_file_lock_error);
+        if !is_busy || !wait.sleep_before_retry(ETCD_FILE_LOCK_TIMEOUT, "the lock").await {
+            return Ok(result?.0);
+        }
+    }
+}
+
+const fn is_file_lock_error(error: &Error) -> bool {
+    matches!(error, Error::Engine(EngineError::Busy { .. }))
+}
+
+/// Returns the warnings from a replay, except those that compare it with the backups or
+/// name an unreadable part. The description of the source already covers them.
+pub(crate) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
+    let covered = [
+        NoticeKind::SalvageBackupNewer,
+        NoticeKind::RevisionWentBack,
+        NoticeKind::SourceUnevaluated,
+    ];
+    let is_relevant =
+        |notice: &&Notice| notice.is_warning() && !covered.iter().any(|kind| notice.is(*kind));
+    opened.notices().iter().filter(is_relevant).cloned().collect()
+}
+
+/// Replays the WAL of a stopped member on the base that recovers the most data, and stores the
+/// result in `database`.
+pub(crate) async fn try_wal_replay(
+    context: &Context<'_>,
+    database: &mut LocalDatabase,
+    near: Option<&Path>,
+) {
+    let Some(replay) =
+        database.wal_replay_parameters().filter(|_| database.wal == WalReplayState::NotExamined)
+    else {
+        return;
+    };
+    let read_failure = database.read_wal_metadata().await;
+    let mut errors = Vec::new();
+
+    let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
+    let local_result = match build_database_from_wal(context, &local_replay, near).await {
+        Err(error) if is_file_lock_error(&error) => {
+            database.wal = WalReplayState::Locked;
+            database.reopen_if_unreadable().await;
+            return;
+        }
+        result => result.map_err(|error| errors.push(error)).ok(),
+    };
+    let local = local_result.as_ref().and_then(OpenedSource::salvage).cloned();
+    let is_complete = local.as_ref().is_some_and(is_intact_database)
+        && local_result.as_ref().is_some_and(|opened| wal_replay_warnings(opened).is_empty());
+
+    let mut best = local_result.map(|opened| (opened, None));
+    if !is_complete {
+        let is_better = |it: &Salvage| prefers_snapshot(local.as_ref(), it.last_index);
+        match Box::pin(replay_on_newest_snapshot(context, database, &replay, near)).await {
+            Ok(Some((opened, id))) if opened.salvage().is_some_and(is_better) => {
+                best = Some((opened, Some(id)));
+            }
+            Ok(_) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+
+    let salvage = best.as_ref().and_then(|(opened, _)| opened.salvage());
+    // The WAL has every write that an unreadable database can have.
+    if salvage.is_some_and(reaches_end_of_wal) {
+        database.skipped.clear();
+    } else {
+        database.skipped.extend(skipped_wal(&replay.wal_dir, salvage, read_failure, &errors));
+    }
+
+    let summarize = |(opened, snapshot)| Some((summarize_replay(&opened, snapshot)?, opened));
+    let Some((replayed, opened)) = best.and_then(summarize) else {
+        database.wal = WalReplayState::Unusable;
+        return;
+    };
+    database.etcd_replays_more = local.as_ref().is_some_and(etcd_replays_more)
+        && opened.salvage().is_some_and(|salvage| salvage.stop.is_some());
+    // The page check does not find a database that contradicts its WAL.
+    let mut rejected = local.into_iter().flat_map(|local| local.rejected_bases);
+    let rejection = rejected.find(|rejected| rejected.base == SalvageBase::Database);
+    database.corruption = database.corruption.take().or(rejection.map(|it| it.reason));
+    database.load_members_and_alarms(opened.source());
+    let open = || KeySource::file(opened.written_database_path()?).ok();
+    if let Some((keys, records)) = open().zip(open()) {
+        database.cluster_uid = cluster_uid(keys).await;
+        database.replayed_records = RecordSummary::read(records).await.ok().map(Arc::new);
+    }
+    database.wal = WalReplayState::Replayed(replayed);
+}
+
+fn summarize_replay(
+    opened: &OpenedSource,
+    snapshot: Option<SnapshotId>,
+) -> Option<WalReplaySummary> {
+    let salvage = opened.salvage()?;
+    Some(WalReplaySummary {
+        base: salvage.base,
+        base_snapshot: snapshot,
+        reached_revision: salvage.revision,
+    })
+}
+
+/// Returns `true` if no acknowledged write follows the replayed ones. etcd never acknowledges a
+/// torn record.
+fn reaches_end_of_wal(salvage: &Salvage) -> bool {
+    salvage.stop.as_ref().is_none_or(|stop| stop.reason == StopReason::TornRecord)
+}
+
+/// Explains why the best replay, if there is one, lacks the end of the WAL. `errors` are those of
+/// the failed replays. Returns `None` if the WAL is missing, or simply fits no base.
+fn skipped_wal(
+    wal_dir: &Path,
+    best: Option<&Salvage>,
+    read_failure: Option<String>,
+    errors: &[Error],
+) -> Option<SkippedData> {
+    let name = wal_dir.display();
+    if let Some(error) = read_failure {
+        return Some(SkippedData::unreadable_file(name, error));
+    }
+
+    let is_conclusive =
+        |error: &&Error| matches!(error.exit_code(), ExitCode::Damaged | ExitCode::NotCovered);
+    let failure = errors.iter().find(|error| !is_conclusive(error));
+    if let Some(error) = failure.filter(|_| !best.is_some_and(is_intact_database)) {
+        return Some(match error.repository_error() {
+            Some(error) => SkippedData::from_error(name, error),
+            None => SkippedData::unreadable(name, error, REPLAY_SPACE_ADVICE),
+        });
+    }
+
+    let stop = best?.stop.as_ref()?;
+    matches!(stop.reason, StopReason::CorruptRecord | StopReason::DataAfterEnd)
+        .then(|| SkippedData::corrupt(name, &stop.message))
+}
+
+/// Replays the WAL on the newest snapshot of the etcd cluster that `database` belongs to. Returns
+/// `None` if there is no such snapshot.
+async fn replay_on_newest_snapshot(
+    context: &Context<'_>,
+    database: &LocalDatabase,
+    replay: &WalReplay,
+    near: Option<&Path>,
+) -> Result<Option<(OpenedSource, SnapshotId)>, Error> {
+    let repository = &context.settings.config.repository;
+    let has_snapshots = !repository.url.is_empty() && !repository.has_files();
+    let Some(cluster_id) = database.cluster_id.filter(|_| has_snapshots) else { return Ok(None) };
+    if let Some(outage) = context.repository_outage().await {
+        return Err(outage);
+    }
+
+    let name = Reference::Name(SnapshotName::latest_of(cluster_id));
+    let id = match context
+        .resolver(context.settings)
+        .look_up(&name, Locate)
+        .await
+        .into_resolution()
+        .result
+    {
+        Ok(Source::Snapshot(_, snapshot)) => snapshot.id,
+        Err(error) if !error.is_unknown_name() => return Err(error),
+        _ => return Ok(None),
+    };
+    let replay = WalReplay { snapshot: Some(id), ..replay.clone() };
+    Ok(Some((build_database_from_wal(context, &replay, near).await?, id)))
+}

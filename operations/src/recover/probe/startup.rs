@@ -1,0 +1,101 @@
+//! Waits briefly for a member that is starting, and for an election.
+
+use std::time::Duration;
+
+use etcdr_node::ConnectOptions;
+use futures_util::future::join_all;
+
+use super::facts::RecoveryFacts;
+use crate::platform::startup::wait_while_starting;
+use crate::recover::context::Context;
+use crate::recover::host::local::LocalDatabase;
+use crate::restore::members::{MemberState, query_member_state};
+use crate::support::wait::PollTimer;
+
+/// The maximum wait for a leader: two rounds with an election timeout of 5 s, which Raft may
+/// double at random.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum wait for this host's member to follow a leader that has been elected.
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits for this host's member if it is starting on intact data, and a quorum is possible. Returns
+/// its database, which that may have checked, and after a wait, whether it is still starting.
+pub(crate) async fn wait_for_own_member(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+) -> (Option<LocalDatabase>, Option<bool>) {
+    let reachable = facts.peers.iter().filter(|it| it.state != MemberState::Unreachable).count();
+    let may_serve = 2 * (reachable + 1) > facts.peers.len() + 1
+        && !matches!(facts.own_member_state, MemberState::Serving(_) | MemberState::Unqueryable(_))
+        && !facts.is_held
+        && facts.moving().is_none()
+        && facts.host_health.lost_address.is_none();
+    let (Some(member), Some(mut data), true) = (&facts.member, facts.database.clone(), may_serve)
+    else {
+        return (facts.database.clone(), None);
+    };
+    data.check_integrity().await;
+    if data.corruption.is_some() {
+        return (Some(data), None);
+    }
+
+    let is_serving = || async { query_member_state(connect).await.status_if_serving().is_some() };
+    let process = &member.profile.process;
+    (Some(data), wait_while_starting(context.on_event, "etcd", process, is_serving).await)
+}
+
+/// Waits for an election if a majority of the members is running. Returns `true` if the members
+/// must be queried again.
+pub(crate) async fn wait_for_election(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+) -> bool {
+    let Some(limit) = election_wait(facts) else { return false };
+    // The diagnosis depends on this host's member if that takes part.
+    let watched = if may_be_electing(&facts.own_member_state) {
+        vec![connect.clone()]
+    } else {
+        let peers = facts.current_peers().filter(|peer| may_be_electing(&peer.state));
+        peers.map(|peer| connect.with_endpoint(peer.client_url())).collect()
+    };
+
+    let poll = async {
+        let mut wait = PollTimer::start(context.on_event);
+        while wait.sleep_before_retry(limit, "the election of a leader").await {
+            let states = join_all(watched.iter().map(query_member_state)).await;
+            if states.iter().any(|state| state.status_if_serving().is_some()) {
+                break;
+            }
+        }
+    };
+    // A member without a leader may not respond at all.
+    let _ = tokio::time::timeout(limit, poll).await;
+    true
+}
+
+/// Returns the longest wait for an election, or `None` if none can change the diagnosis.
+pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
+    let own = &facts.own_member_state;
+    let states = || facts.current_peers().map(|peer| &peer.state).chain([own]);
+    let running_count = states().filter(|state| state.is_running()).count();
+    // Members that dial each other's old addresses elect nobody.
+    let moved_count =
+        facts.moving().map_or(0, |record| record.peers.len() + usize::from(own.is_running()));
+    let running_count = running_count.saturating_sub(moved_count);
+    // A member that is still starting has been waited for already.
+    if 2 * running_count <= states().count() || facts.is_own_member_starting {
+        return None;
+    }
+
+    if states().any(|state| state.status_if_serving().is_some()) {
+        may_be_electing(own).then_some(LEADER_CONTACT_TIMEOUT)
+    } else {
+        states().any(may_be_electing).then_some(ELECTION_TIMEOUT)
+    }
+}
+
+const fn may_be_electing(state: &MemberState) -> bool {
+    matches!(state, MemberState::NoQuorum(_) | MemberState::NotReady)
+}

@@ -1,0 +1,231 @@
+//! Sums up a run for a person: what is wrong, whether data is at risk, and what to type where.
+
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::RecoverInstruction;
+
+use crate::recover::assessment::{Problem, peer_with_newer_data};
+use crate::recover::briefing::BriefingSection;
+use crate::recover::decision::{Case, Decision};
+use crate::recover::omissions::Omissions;
+use crate::recover::plan::RestoreSource;
+use crate::recover::probe::facts::RecoveryFacts;
+use crate::recover::probe::split::Split;
+use crate::recover::step::{Place, Step};
+
+const UNCHANGED: &str = "Nothing was changed.";
+
+pub(super) fn headline(Case { facts, assessment, .. }: Case<'_>) -> String {
+    let problem = describe_problem(facts, assessment.problem);
+    let name = &facts.member_name;
+    match facts.proposal.as_ref().filter(|_| assessment.problem == Problem::NoSavedFiles) {
+        Some(proposal) => format!(
+            "This machine has no etcd member. The backups have the files of {}",
+            proposal.host
+        ),
+        None if facts.is_rehearsing() => format!("This machine rehearses a restore of {name}"),
+        None if assessment.problem == Problem::Rehearsal => format!("This machine {problem}"),
+        None if is_new_machine(facts) => format!("This machine, as the new {name}: {problem}"),
+        None => format!("Host {}: {problem}", facts.own_label()),
+    }
+}
+
+fn is_new_machine(facts: &RecoveryFacts) -> bool {
+    facts.moving().is_some_and(|record| record.is_new_machine)
+        || facts.proposal.as_ref().is_some_and(|proposal| proposal.is_bare)
+}
+
+fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
+    match problem {
+        Problem::Healthy if facts.are_backups_from_clone => {
+            "the cluster is healthy, but a copy of it stores the backups"
+        }
+        Problem::Healthy => "the cluster is healthy",
+        Problem::ObjectsDeleted => "the cluster is healthy, but objects were deleted",
+        Problem::PeerDown => "the cluster is serving, but another member has failed",
+        Problem::StalePeers => "a former member is still running",
+        Problem::NoSpace => "etcd has reached its quota",
+        Problem::CorruptAlarm => "etcd has raised a CORRUPT alarm",
+        Problem::MemberLost => "the cluster is serving without this member",
+        Problem::Replaced => "another host serves a restored copy of this host's cluster",
+        Problem::Stopped => "this host was stopped for a recovery",
+        Problem::QuorumLost => "the cluster has no quorum",
+        Problem::EmptyCluster => "a member is serving without the cluster's data",
+        Problem::Behind => "a member is serving without some of the cluster's writes",
+        Problem::OtherCluster => "the backups are from another cluster",
+        Problem::PeerIsNewer => "another host has newer data",
+        Problem::PeersUnqueryable => "etcd is running but cannot be queried",
+        Problem::ArchiveAdvancing => "the cluster is serving, but not reachable from this host",
+        Problem::EtcdElsewhere => "its API server uses an etcd on other hosts",
+        Problem::Rehearsal => "has the copy that a rehearsal has restored",
+        Problem::NoSavedFiles => "it has no member, and the backups lack its files",
+        Problem::FilesLost | Problem::FilesMissing => "host files are missing",
+        Problem::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
+        Problem::ManagerStopped => {
+            facts.host_health.stopped_manager.as_ref().map_or("", |it| &it.summary)
+        }
+        Problem::CertificatesExpired => "certificates have expired",
+        Problem::DiskFull => "the disk is full",
+        Problem::ApiServerDown => "etcd is healthy, but the API server is not ready",
+        Problem::MemberStarting => "this host's member is still starting",
+        Problem::AddressChanged => "this host no longer has its member's IP address",
+        Problem::SettingsDiffer if facts.host_health.other_installation.is_some() => {
+            "it has another installation than the one in the backups"
+        }
+        Problem::SettingsDiffer => "etcd has default settings instead of the saved ones",
+    }
+}
+
+/// Says whether data is at risk. `source` is the data that the printed steps restore, if any.
+pub(super) fn describe_risk(
+    facts: &RecoveryFacts,
+    source: Option<&RestoreSource>,
+    omissions: &Omissions,
+) -> String {
+    if facts.is_rehearsal() {
+        return "No data is at risk: a rehearsal changes nothing in production.".to_owned();
+    }
+    let discarded = source.map_or(0, |source| source.discarded_revision_count(facts));
+    let has_own_writes = facts.splits().filter_map(Split::own_side).any(|it| it.has_client_writes);
+    let dangers = [
+        (discarded > 0, format!("the restore discards {}", counted(discarded, "change"))),
+        (
+            facts.splits().any(Split::needs_choice),
+            "each side has writes that the other lacks, and only one can be kept".to_owned(),
+        ),
+        (omissions.affect_result(), "some data cannot be used, and may be the newest".to_owned()),
+        (facts.has_corrupt_alarm(), "etcd has found that the members' data differs".to_owned()),
+        (
+            facts.is_cluster_serving() && has_own_writes && facts.own_status_if_serving().is_none(),
+            "this host has writes that the serving cluster lacks".to_owned(),
+        ),
+        (
+            facts.backups.recent_mass_deletion.is_some(),
+            "only the backups still have the objects that were deleted".to_owned(),
+        ),
+    ];
+    match dangers.into_iter().find(|(applies, _)| *applies) {
+        Some((_, danger)) => format!("Data is at risk: {danger}."),
+        None => describe_newest_data(facts),
+    }
+}
+
+/// Says where the newest data is, as far as this host can see.
+fn describe_newest_data(facts: &RecoveryFacts) -> String {
+    let saved = facts.backups.recovery_points.first();
+    if facts.is_cluster_serving() {
+        let backups = if saved.is_some() { "" } else { ", but no backup of it was read" };
+        return format!("No data is known to be at risk: the cluster is serving it{backups}.");
+    }
+    if facts.external_etcd.is_some() {
+        return "Only the etcd hosts can show whether data is at risk.".to_owned();
+    }
+    if facts.is_archive_advancing {
+        return "Data is at risk in a restore: the cluster is taking writes elsewhere.".to_owned();
+    }
+    if let Some((peer, status)) = peer_with_newer_data(facts) {
+        let label = facts.label_of(&peer.member.name);
+        return format!("The newest data is on {label}, up to revision {}.", status.revision);
+    }
+
+    let has_silent_peers = facts.current_peers().any(|peer| peer.state.status().is_none());
+    let own = facts.local_restorable_revision().filter(|revision| {
+        !facts.serves_wrong_data()
+            && !facts.has_started_empty()
+            && Some(*revision) >= facts.backup_revision()
+    });
+    let elsewhere = facts.former_database.is_some() || facts.host_health.unmounted_disk.is_some();
+    let unless = if has_silent_peers { ", unless another host has them" } else { "" };
+    match (own, saved) {
+        (Some(revision), _) => {
+            let others = if has_silent_peers { " Other hosts may have more." } else { "" };
+            format!("No data is known to be lost: this host has revision {revision}.{others}")
+        }
+        (None, _) if elsewhere => "The data may be intact, but not where etcd looks.".to_owned(),
+        (None, Some(point)) => {
+            let time = point.at.format("%F %T UTC");
+            format!("Data is at risk: any writes after the backup of {time} are lost{unless}.")
+        }
+        (None, None) => "Data is at risk: etcdr has found none here or in the backups.".to_owned(),
+    }
+}
+
+/// Says what has become of the data after an execution that has restored `source`.
+pub(super) fn describe_result(facts: &RecoveryFacts, source: &RestoreSource) -> String {
+    let revision = source.revision.map(|it| format!(" (revision {it})")).unwrap_or_default();
+    let loss = match source.discarded_revision_count(facts) {
+        0 => String::new(),
+        count => format!(", without {}", counted(count, "later change")),
+    };
+    format!("The data is that of {}{revision}{loss}.", source.name())
+}
+
+/// Returns the steps of a decision that changes nothing, each under its condition.
+pub(super) fn preview_sections(case: Case<'_>, decision: &Decision) -> Vec<BriefingSection> {
+    let Case { facts, assessment, .. } = case;
+    let problem = assessment.problem;
+    let only =
+        |remark: &str| vec![section(facts, Some(format!("{UNCHANGED}{remark}")), decision.steps())];
+    match decision {
+        Decision::NothingToDo(_) => {
+            only(" No recovery is needed. To roll back anyway, use --restore.")
+        }
+        Decision::Type { is_requested: false, .. } if is_restore_discouraged(problem) => {
+            only(" A restore is not recommended; --restore overrides this.")
+        }
+        Decision::Type { .. } | Decision::Choose(_) | Decision::Execute(_) => only(""),
+        Decision::Refuse { instead, .. } => preview_sections(case, instead),
+        Decision::FixCause { steps, is_enough: true, .. } => {
+            let next = if problem.needs_restore() { "restore" } else { "next option" };
+            let text = format!("{UNCHANGED} If the fix does not help, --dry-run shows the {next}.");
+            vec![section(facts, Some(text), steps)]
+        }
+        Decision::FixCause { steps, otherwise, .. } if steps.is_empty() => {
+            preview_sections(case, otherwise)
+        }
+        Decision::FixCause { cause, steps, otherwise, .. } => {
+            let condition = if problem.needs_restore() && !facts.peers.is_empty() {
+                "Restore only if that does not help, or if the other hosts are really lost."
+            } else {
+                "If that does not help:"
+            };
+            let has_fallback = !cause.solves(problem) && !otherwise.steps().is_empty();
+            let fix = section(facts, Some(UNCHANGED.to_owned()), steps);
+            let fallback = section(facts, Some(condition.to_owned()), otherwise.steps());
+            [fix].into_iter().chain(has_fallback.then_some(fallback)).collect()
+        }
+    }
+}
+
+/// Returns `false` for the problems whose own steps lead to a restore.
+const fn is_restore_discouraged(problem: Problem) -> bool {
+    !problem.needs_restore()
+        && !matches!(
+            problem,
+            Problem::Behind
+                | Problem::NoSavedFiles
+                | Problem::AddressChanged
+                | Problem::EtcdElsewhere
+                | Problem::Rehearsal
+                | Problem::SettingsDiffer
+        )
+}
+
+pub(super) fn section(
+    facts: &RecoveryFacts,
+    introduction: Option<String>,
+    steps: &[Step],
+) -> BriefingSection {
+    let is_name_shared =
+        is_new_machine(facts) || facts.is_rehearsal() || facts.namesake().is_some();
+    let own = if is_name_shared { "this machine" } else { &facts.member_name };
+    let label = |step: &Step| RecoverInstruction {
+        host: match &step.place {
+            Place::ThisHost | Place::Option => Some(own.to_owned()),
+            Place::Member(name) => Some(facts.label_of(name)),
+            Place::Described => None,
+        },
+        why: step.why.clone(),
+        commands: step.commands.clone(),
+    };
+    BriefingSection { introduction, steps: steps.iter().map(label).collect() }
+}

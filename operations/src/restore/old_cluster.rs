@@ -1,0 +1,368 @@
+//! Detects a restore in the place of one member of a cluster that is still serving.
+//!
+//! The restored member would form a second cluster at an address of the first, and clients that use
+//! all addresses would write to both. The check asks only the other members that the source or the
+//! replaced data lists, and only if a restored member takes the peer address of a listed one.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use etcdr_node::ConnectOptions;
+use etcdr_repository::HostFile;
+use etcdr_restore_engine::facts::FormerMember;
+use etcdr_restore_engine::outfile::OutFile;
+use etcdr_restore_engine::restore::old_member;
+use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Revision};
+use futures_util::future::join_all;
+
+use super::PlannedRestore;
+use super::members::{MemberState, MemberStatus, query_member_state};
+use super::revision::was_restored_after_revision;
+use crate::Error;
+use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
+use crate::list::timeline;
+use crate::platform::detect::saved_member;
+use crate::platform::saved::{find_saved_tls_files, use_saved_tls_files};
+use crate::platform::{LocalControlPlane, SavedFiles};
+use crate::save::health::MAX_CLIENT_URLS;
+use crate::setup::settings::Settings;
+use crate::support::peer_addresses::{Overlap, PeerAddresses};
+use crate::support::response_timeout::response_timeout;
+
+/// The time that the old members have to respond.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of each request. It is shorter, because a read without quorum uses all of it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for reading the saved certificates or the loss alarm. A file can be restored while
+/// the repository is down.
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of snapshots to search for saved certificates.
+const MAX_SEARCHED_SNAPSHOTS: usize = 5;
+
+/// The cluster that a restore replaces, as the source and the replaced data directories record it.
+#[derive(Debug)]
+struct OldCluster {
+    members: Vec<FormerMember>,
+    member_ids: Vec<MemberId>,
+    cluster_ids: Vec<ClusterId>,
+    /// The revision of the source.
+    revision: Revision,
+    /// The peer addresses of the members that the restore writes.
+    taken_addresses: PeerAddresses,
+    new_cluster_id: ClusterId,
+}
+
+/// The state of an old member at one of its client URLs.
+#[derive(Debug)]
+struct Response {
+    name: String,
+    url: String,
+    state: MemberState,
+}
+
+/// Asks the old members whether their cluster is still serving. Returns a note if one is running,
+/// but cannot be asked. `new_file` creates the temporary files for saved certificates.
+///
+/// # Errors
+/// Returns [`RestoreRefusal::ClusterServing`] if the restore would create a second cluster.
+pub async fn check_stopped(
+    planned: &PlannedRestore,
+    settings: &Settings,
+    new_file: &(dyn Fn() -> Result<OutFile, Error> + Sync),
+    now: DateTime<Utc>,
+) -> Result<Option<Notice>, RestoreRefusal> {
+    let old = OldCluster::read(planned);
+    let peers = old.peers_to_ask();
+    if peers.is_empty() {
+        return Ok(None);
+    }
+
+    let configured = settings.own_member().unwrap_or_else(|_| ConnectOptions::new(""));
+    let mut responses = ask(&peers, &configured).await;
+    if needs_other_certificates(&responses)
+        && let Some(host) = LocalControlPlane::detect()
+    {
+        responses = ask(&peers, &host.connect).await;
+    }
+    if needs_other_certificates(&responses)
+        && let Some(files) = read_saved_certificates(settings, &configured).await
+    {
+        let mut connect = configured;
+        if let Ok(_temporary_files) = use_saved_tls_files(&mut connect, &files, new_file) {
+            responses = ask(&peers, &connect).await;
+        }
+    }
+
+    let Some(mut cluster) = old.find_serving(&responses) else {
+        return Ok(unqueryable_note(&responses));
+    };
+    if has_loss_alarm(settings, now).await {
+        cluster.state = ServingState::LostData;
+    }
+    Err(RestoreRefusal::ClusterServing(cluster))
+}
+
+impl OldCluster {
+    fn read(planned: &PlannedRestore) -> Self {
+        let (source, report) = (planned.source(), planned.report());
+        let mut old = Self {
+            members: source.members.clone(),
+            member_ids: source.facts.membership.members.clone(),
+            cluster_ids: Vec::new(),
+            revision: source.facts.revision,
+            taken_addresses: PeerAddresses::default(),
+            new_cluster_id: report.cluster_id,
+        };
+
+        for member in &report.members {
+            let Some(data_dir) = &member.data_dir else { continue };
+            let urls = member.peer_urls.iter().map(String::as_str);
+            old.taken_addresses = old.taken_addresses.with_urls(urls);
+
+            let wal_dir = member.wal_dir.as_deref().map(AsRef::as_ref);
+            if let Some(replaced) = old_member(data_dir.as_ref(), wal_dir) {
+                old.members.extend(replaced.members);
+                old.cluster_ids.extend(replaced.cluster_id);
+            }
+        }
+        old
+    }
+
+    /// Returns the name and each client URL of the members that the restore does not replace.
+    /// Returns none if the restore is to other addresses, as for a clone.
+    fn peers_to_ask(&self) -> Vec<(&str, &str)> {
+        let mut peers = Vec::new();
+        if !self.members.iter().any(|member| self.is_taken(&member.peer_urls)) {
+            return peers;
+        }
+        for member in self.members.iter().filter(|member| !self.is_taken(&member.peer_urls)) {
+            for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
+                let peer = (member.name.as_str(), url.as_str());
+                if !peers.contains(&peer) {
+                    peers.push(peer);
+                }
+            }
+        }
+        peers
+    }
+
+    fn is_taken(&self, peer_urls: &[String]) -> bool {
+        let addresses = PeerAddresses::default().with_urls(peer_urls.iter().map(String::as_str));
+        addresses.overlap(&self.taken_addresses) == Overlap::Shared
+    }
+
+    /// Returns the cluster that would keep serving beside the restored one, if there is one.
+    fn find_serving(&self, responses: &[Response]) -> Option<ServingCluster> {
+        let mut found = None;
+        for Response { name, url, state } in responses {
+            let Some(status) = state.status() else { continue };
+            if !self.is_served_by(status) {
+                continue;
+            }
+
+            let cluster = found.get_or_insert(ServingCluster {
+                cluster_id: status.cluster_id,
+                members: Vec::new(),
+                state: ServingState::NoQuorum,
+            });
+            if !cluster.members.contains(name) {
+                cluster.members.push(name.clone());
+            }
+            if cluster.state == ServingState::NoQuorum && state.status_if_serving().is_some() {
+                cluster.state = if status.revision < self.revision {
+                    ServingState::LostData
+                } else {
+                    ServingState::Healthy(url.clone())
+                };
+            }
+        }
+        found
+    }
+
+    /// Returns `true` if `status` is from a member that stays, and that serves this cluster or
+    /// another restore of it. Members that were restored with the same plan do not count.
+    fn is_served_by(&self, status: &MemberStatus) -> bool {
+        let mut lists_taken_address = false;
+        for member in status.members.iter().filter(|member| self.is_taken(&member.peer_urls)) {
+            // A loopback URL or a load balancer can lead to the member that is being replaced.
+            if member.id == status.member_id {
+                return false;
+            }
+            lists_taken_address = true;
+        }
+
+        status.cluster_id != self.new_cluster_id
+            && (lists_taken_address
+                || self.member_ids.contains(&status.member_id)
+                || self.cluster_ids.contains(&status.cluster_id)
+                || was_restored_after_revision(status.revision, self.revision))
+    }
+}
+
+/// Queries all `peers` at once.
+async fn ask(peers: &[(&str, &str)], connect: &ConnectOptions) -> Vec<Response> {
+    let mut queries = Vec::new();
+    for &(name, url) in peers {
+        let mut options = connect.with_endpoint(url);
+        options.dial_timeout = REQUEST_TIMEOUT;
+        options.command_timeout = REQUEST_TIMEOUT;
+        queries.push(async move {
+            let state = response_timeout(PEER_TIMEOUT, query_member_state(&options)).await;
+            let state = state.unwrap_or(MemberState::Unreachable);
+            Response { name: name.to_owned(), url: url.to_owned(), state }
+        });
+    }
+    join_all(queries).await
+}
+
+/// Returns `true` if no member has reported its status, and one has rejected a TLS connection.
+fn needs_other_certificates(responses: &[Response]) -> bool {
+    let mut is_rejected = false;
+    for Response { url, state, .. } in responses {
+        if state.status().is_some() {
+            return false;
+        }
+        is_rejected |= url.starts_with("https") && matches!(state, MemberState::Unqueryable(_));
+    }
+    is_rejected
+}
+
+/// Returns the CA certificate, the client certificate and the key in the newest host files.
+async fn read_saved_certificates(
+    settings: &Settings,
+    configured: &ConnectOptions,
+) -> Option<[HostFile; 3]> {
+    let search = async {
+        let cluster = &settings.config.cluster;
+        let identities = settings.identities().ok()?;
+        let repository = settings.open().await.ok()?;
+        let ids = repository.list(cluster).await.ok()?.ids.into_iter().take(MAX_SEARCHED_SNAPSHOTS);
+        // Every member accepts the client certificate of any host.
+        SavedFiles::find(&repository, cluster, ids, &identities, |_| true).await.ok()?
+    };
+    let saved = response_timeout(REPOSITORY_TIMEOUT, search).await.ok()??;
+
+    if let Some(files) = find_saved_tls_files(configured, &saved.files) {
+        return Some(files);
+    }
+    find_saved_tls_files(&saved_member(&saved.files, "", None)?.connect, &saved.files)
+}
+
+async fn has_loss_alarm(settings: &Settings, now: DateTime<Utc>) -> bool {
+    let read = async {
+        let repository = settings.open().await.ok()?;
+        timeline::read_latest(settings, &repository, now).await.ok()?.active_loss
+    };
+    matches!(response_timeout(REPOSITORY_TIMEOUT, read).await, Ok(Some(_)))
+}
+
+fn unqueryable_note(responses: &[Response]) -> Option<Notice> {
+    for Response { name, state, .. } in responses {
+        let has_responded =
+            responses.iter().any(|other| other.name == *name && other.state.status().is_some());
+        if matches!(state, MemberState::Unqueryable(_)) && !has_responded {
+            return Some(NoticeKind::RestoreOldCluster.with(format!(
+                "Make sure that the old cluster is stopped before you start this member: {name} {}",
+                state.describe()
+            )));
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use etcdr_schemas::manifest::Member;
+    use etcdr_schemas::{RaftIndex, Term};
+
+    use super::*;
+    use crate::lookup::records::RecordEvidence;
+
+    const OLD: u64 = 1;
+    const NEW: u64 = 2;
+    const OTHER: u64 = 3;
+
+    fn peer_url(host: char) -> String {
+        format!("http://{host}:2380")
+    }
+
+    /// Returns the members a, b and c at revision 100, of which a restore writes `restored`.
+    fn old_cluster(restored: &str) -> OldCluster {
+        let member = |host: char| FormerMember {
+            name: host.to_string(),
+            peer_urls: vec![peer_url(host)],
+            client_urls: vec![format!("http://{host}:2379")],
+        };
+        let urls: Vec<_> = restored.chars().map(peer_url).collect();
+        OldCluster {
+            members: "abcabc".chars().map(member).collect(),
+            member_ids: "abc".chars().map(|host| member_id(OLD, host)).collect(),
+            cluster_ids: Vec::new(),
+            revision: Revision(100),
+            taken_addresses: PeerAddresses::default().with_urls(urls.iter().map(String::as_str)),
+            new_cluster_id: ClusterId(NEW),
+        }
+    }
+
+    fn member_id(cluster: u64, host: char) -> MemberId {
+        MemberId(cluster * 1000 + u64::from(host))
+    }
+
+    /// Returns the status of the first of `hosts`.
+    fn status(cluster: u64, hosts: &str, revision: i64) -> MemberStatus {
+        let member = |host: char| Member {
+            id: member_id(cluster, host),
+            name: host.to_string(),
+            peer_urls: vec![peer_url(host)],
+            client_urls: Vec::new(),
+            learner: false,
+        };
+        let members: Vec<_> = hosts.chars().map(member).collect();
+        MemberStatus {
+            cluster_id: ClusterId(cluster),
+            member_id: members[0].id,
+            revision: Revision(revision),
+            raft_term: Term(1),
+            raft_index: RaftIndex(1),
+            cluster_uid: None,
+            alarms: Vec::new(),
+            members,
+            records: RecordEvidence::default(),
+        }
+    }
+
+    #[test]
+    fn only_a_restore_to_an_old_address_asks_the_remaining_members() {
+        for (restored, expected) in [("c", "ab"), ("bc", "a"), ("abc", ""), ("x", ""), ("xy", "")] {
+            let old = old_cluster(restored);
+            let asked: String = old.peers_to_ask().iter().map(|(name, _)| *name).collect();
+            assert_eq!(asked, expected, "{restored}");
+        }
+    }
+
+    #[test]
+    fn only_the_old_cluster_or_another_restore_of_it_stops_a_restore() {
+        use MemberState::{ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable};
+        const BUMPED: i64 = 1_000_000_100;
+        let healthy = || Some(ServingState::Healthy("url".to_owned()));
+        let cases = [
+            ("quorum", Serving(status(OLD, "abc", 100)), healthy()),
+            ("no quorum", NoQuorum(status(OLD, "abc", 90)), Some(ServingState::NoQuorum)),
+            ("restarted empty", Serving(status(OLD, "abc", 1)), Some(ServingState::LostData)),
+            ("the member was removed", Serving(status(OLD, "ab", 200)), healthy()),
+            ("an earlier restore", Serving(status(OTHER, "abc", 200)), healthy()),
+            ("a host restored alone", Serving(status(OTHER, "a", BUMPED)), healthy()),
+            ("the same restore", Serving(status(NEW, "abc", BUMPED)), None),
+            ("an unrelated cluster", Serving(status(OTHER, "ax", 200)), None),
+            ("the replaced member", NoQuorum(status(OLD, "cab", 100)), None),
+            ("stopped", ConnectionRefused, None),
+            ("waiting for its peers", NotReady, None),
+            ("no certificate", Unqueryable(String::new()), None),
+        ];
+        for (case, state, expected) in cases {
+            let response = Response { name: "a".to_owned(), url: "url".to_owned(), state };
+            let found = old_cluster("c").find_serving(&[response]);
+            assert_eq!(found.map(|cluster| cluster.state), expected, "{case}");
+        }
+    }
+}

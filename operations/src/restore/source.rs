@@ -1,0 +1,249 @@
+//! Opens the source of a restore, and falls back to an earlier recovery point if it is corrupt.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName};
+use etcdr_schemas::{
+    Diagnose as _, ExitCode, HasNotices as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
+};
+
+use super::{
+    OpenedSource, open_fetched, open_file_with, open_stored_snapshot, open_written_point_in_time,
+    previous_snapshot,
+};
+use crate::Error;
+use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
+use crate::lookup::files::{
+    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
+    MAX_FILES, MAX_RECENT_FILES,
+};
+use crate::lookup::{BuildOptions, Query, Resolver, Source, Stored, base_snapshot_warnings};
+use crate::setup::settings::Settings;
+
+/// A snapshot or a point in time to restore from a repository.
+#[derive(Clone, Copy)]
+pub enum Restorable<'a> {
+    /// The snapshot with this name. A point in time resolves to the last snapshot at or before it.
+    Snapshot(&'a SnapshotName),
+    /// Like `Snapshot`, but a point in time is rebuilt from the change archive if there is one.
+    /// Corrupt objects are skipped if the point can be reached without them.
+    Name(&'a SnapshotName, BuildOptions<'a>),
+    /// A point in time that has already been located. It is rebuilt from exactly the objects found.
+    Moment(&'a FoundMoment, BuildOptions<'a>),
+}
+
+/// Opens a resolved source. For a point in time, also returns the rebuilt database, which must be
+/// kept until the restore has finished. If `skip_hash_check` is set, the checksum at the end of a
+/// file is ignored.
+///
+/// # Errors
+/// Fails if the source is corrupt or cannot be decrypted, or if etcd is running on it.
+pub async fn open_source(
+    resolver: &Resolver<'_>,
+    source: Source<BuiltMoment>,
+    skip_hash_check: bool,
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+    let (repository, stored) = match source {
+        Source::Snapshot(repository, snapshot) => (repository, Stored::Snapshot(snapshot)),
+        Source::PointInTime(repository, built) => (repository, Stored::PointInTime(built)),
+        Source::External(file) => return Ok((open_fetched(&file, skip_hash_check).await?, None)),
+        Source::File(path) | Source::DataDirectory(path) => {
+            let identities = resolver.load_identities_for(&path)?;
+            return Ok((open_file_with(path, skip_hash_check, identities).await?, None));
+        }
+    };
+
+    let identities = repository.settings.identities()?;
+    open_in_repository(&repository.finder(&identities), stored).await
+}
+
+/// Opens a snapshot or a point in time in a repository. For a point in time, also returns the
+/// rebuilt database, which must be kept until the restore has finished.
+///
+/// # Errors
+/// Fails if the source is missing or corrupt, or if the finder's keys cannot decrypt it.
+pub async fn open(
+    finder: &Finder<'_>,
+    source: Restorable<'_>,
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+    let mut notices = Vec::new();
+    let stored = match source {
+        Restorable::Snapshot(name) => {
+            Stored::Snapshot(Query::find_snapshot(name, finder, &mut notices).await?)
+        }
+        Restorable::Name(name, options) => {
+            Query::new(name, false).build(finder, options, &mut notices).await?
+        }
+        Restorable::Moment(moment, BuildOptions { history, file, progress }) => {
+            let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
+            let built = BuiltMoment::new(moment.clone(), written);
+            notices = [base_snapshot_warnings(finder, moment).await?, built.notices()].concat();
+            Stored::PointInTime(built)
+        }
+    };
+
+    let (opened, built) = open_in_repository(finder, stored).await?;
+    Ok((opened.with_leading_notices(notices), built))
+}
+
+async fn open_in_repository(
+    finder: &Finder<'_>,
+    stored: Stored<BuiltMoment>,
+) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+    Ok(match stored {
+        Stored::Snapshot(snapshot) => (open_stored_snapshot(finder, &snapshot).await?, None),
+        Stored::PointInTime(built) => {
+            (open_written_point_in_time(finder, &built.written, &built.found).await?, Some(built))
+        }
+    })
+}
+
+/// The current source of a restore with `--fallback`. It starts as the source that the user named,
+/// and moves to an earlier recovery point after each failure.
+#[derive(Debug)]
+pub struct Fallback {
+    /// The snapshot or point in time to try next.
+    pub name: SnapshotName,
+    /// The warnings about the sources that were skipped, with the reasons.
+    pub warnings: Vec<String>,
+    /// The warnings and notes as typed values with stable codes.
+    pub notices: Vec<Notice>,
+    /// Whether to ignore the change archive and restore only snapshots.
+    pub snapshot_only: bool,
+}
+
+etcdr_schemas::has_notices!(Fallback { warnings: Warning });
+
+impl Fallback {
+    /// Starts with the snapshot or recovery point that the user named.
+    #[must_use]
+    pub const fn new(name: SnapshotName, snapshot_only: bool) -> Self {
+        Self { name, warnings: Vec::new(), notices: Vec::new(), snapshot_only }
+    }
+
+    /// Moves to the newest recovery point that `error` does not affect. Returns `false` if there is
+    /// none.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub async fn step_back(
+        &mut self,
+        settings: &Settings,
+        error: &Error,
+        scratch: &Path,
+        now: DateTime<Utc>,
+    ) -> Result<bool, Error> {
+        let is_damaged = error.exit_code() == ExitCode::Damaged;
+        // Do not fall back from a point in time that never existed, because it may be a typo.
+        let has_existed = self.name.is_now() || matches!(error, Error::Gone { .. });
+        if !(is_damaged || has_existed && error.exit_code() == ExitCode::NotCovered) {
+            return Ok(false);
+        }
+
+        let cluster = &settings.config.cluster;
+        if settings.config.repository.has_files() {
+            if !is_damaged {
+                return Ok(false);
+            }
+
+            let snapshots = self.list_external_snapshots(settings, scratch, now).await?;
+            let id = snapshots.find(&self.name)?.facts.id;
+            return self.fall_back_from_snapshot(
+                id,
+                snapshots.before(&id).map(|file| file.facts.id),
+                error,
+            );
+        }
+
+        if let Error::NotCovered { before: Some(before), .. }
+        | Error::DamagedSegment { before: Some(before), .. }
+        | Error::Gone { before: Some(before), .. } = error
+            && has_existed
+        {
+            let pinned = match error {
+                Error::Gone { gone, .. } => gone.pin_earlier_revision(*before),
+                _ => None,
+            };
+            let name = pinned.unwrap_or_else(|| self.name.with_revision(*before));
+            self.fall_back_from_archive(&format!("revision {before}"), name, error);
+            return Ok(true);
+        }
+
+        let repository = settings.open().await?;
+        let is_point_in_time = MomentName::from_snapshot_name(&self.name).is_some()
+            && !self.snapshot_only
+            && (matches!(error, Error::Gone { .. })
+                || !repository.histories(cluster).await?.is_empty());
+        let identities = Identities::none();
+        let finder = Finder::new(&repository, cluster, &identities, now);
+        let name = finder.snapshot_name(&self.name).await?;
+        let id = match repository.resolve(cluster, &name, now).await {
+            Err(RepositoryError::UnknownSnapshot { .. }) => return Ok(false),
+            id => id?,
+        };
+
+        if is_point_in_time {
+            self.fall_back_from_archive(&format!("snapshot {id}"), id.into(), error);
+            return Ok(true);
+        }
+        if !is_damaged {
+            return Ok(false);
+        }
+        self.fall_back_from_snapshot(
+            id,
+            previous_snapshot(&repository, cluster, &id, now).await?,
+            error,
+        )
+    }
+
+    /// Moves to the recovery point `name`, because later archived changes are unusable. The new
+    /// notice replaces any earlier notices.
+    fn fall_back_from_archive(&mut self, description: &str, name: SnapshotName, error: &Error) {
+        self.name = name;
+        self.set_notices(vec![
+            NoticeKind::FallbackEarlierRevision.with(format!(
+                "restoring {description} instead, so later changes are lost: {error}"
+            )),
+        ]);
+    }
+
+    /// Lists the external snapshots in the order in which they are tried.
+    async fn list_external_snapshots(
+        &self,
+        settings: &Settings,
+        scratch: &Path,
+        now: DateTime<Utc>,
+    ) -> Result<ClusterFiles, Error> {
+        let cluster = &settings.config.cluster;
+        let repository = &FileRepository::open(settings, now).await?;
+        let mut snapshots =
+            repository.examine_files(&repository.cluster(cluster).await?, MAX_FILES).await?;
+        let progress: &Arc<dyn Progress> = &(Arc::new(NoProgress) as _);
+        let fetcher = Fetcher { repository, settings, scratch, progress };
+        fetcher.mark_incomplete(&mut snapshots).await;
+        if self.name.time().is_none() {
+            let budget = FileFetchBudget::new(0, MAX_COMPARISON_TOTAL_BYTES);
+            DataOrder::apply(fetcher, &mut snapshots, MAX_RECENT_FILES, &budget).await;
+        }
+        Ok(snapshots)
+    }
+
+    /// Moves from the corrupt snapshot `id` to the `previous` one. Returns `false` if there is
+    /// none.
+    fn fall_back_from_snapshot(
+        &mut self,
+        id: SnapshotId,
+        previous: Option<SnapshotId>,
+        error: &Error,
+    ) -> Result<bool, Error> {
+        let Some(previous) = previous else { return Ok(false) };
+        self.name = previous.into();
+        self.add_notice(NoticeKind::FallbackEarlierSnapshot.with(format!(
+            "{id} is corrupt; restoring {previous} instead, so the changes between the two \
+             snapshots are lost: {error}"
+        )));
+        Ok(true)
+    }
+}

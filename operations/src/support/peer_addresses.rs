@@ -1,0 +1,104 @@
+//! Relates clusters by their members' peer addresses, without side effects.
+//!
+//! Cluster and member IDs cannot do this, because a restore changes them and a fork shares them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use etcdr_schemas::manifest::Member;
+
+/// The maximum number of addresses in a message.
+const MAX_SHOWN_ADDRESSES: usize = 7;
+
+/// The hosts and ports of peer URLs. The scheme is ignored, because a cluster can switch to TLS.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PeerAddresses(BTreeSet<(String, String)>);
+
+/// The relation between the addresses of two clusters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Overlap {
+    /// An address belongs to both.
+    Shared,
+    /// They run side by side on a host, like Kubespray's main and events clusters.
+    OtherPorts,
+    None,
+}
+
+impl PeerAddresses {
+    pub(crate) fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
+        let urls = members.into_iter().flat_map(|member| &member.peer_urls);
+        Self::default().with_urls(urls.map(String::as_str))
+    }
+
+    pub(crate) fn with_urls<'a>(mut self, urls: impl IntoIterator<Item = &'a str>) -> Self {
+        let addresses = urls.into_iter().filter_map(split_url);
+        self.0.extend(addresses.map(|(host, port)| (host.to_lowercase(), port.to_owned())));
+        self
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn overlap(&self, other: &Self) -> Overlap {
+        // Every host has the loopback addresses, so they do not identify one.
+        let is_on_shared_host = |(host, _): &(String, String)| {
+            !is_loopback_host(host) && other.0.iter().any(|(its, _)| its == host)
+        };
+        if !self.0.is_disjoint(&other.0) {
+            Overlap::Shared
+        } else if self.0.iter().any(is_on_shared_host) {
+            Overlap::OtherPorts
+        } else {
+            Overlap::None
+        }
+    }
+}
+
+impl fmt::Display for PeerAddresses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = self.0.iter().take(MAX_SHOWN_ADDRESSES);
+        let shown: Vec<_> = shown.map(|(host, port)| format!("{host}:{port}")).collect();
+        let more = if self.0.len() > shown.len() { " and more" } else { "" };
+        write!(f, "{}{more}", shown.join(", "))
+    }
+}
+
+/// Returns the host and the port of a URL.
+pub(crate) fn split_url(url: &str) -> Option<(&str, &str)> {
+    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').rsplit_once(':')
+}
+
+pub(crate) fn is_loopback_url(url: &str) -> bool {
+    split_url(url).is_some_and(|(host, _)| is_loopback_host(host))
+}
+
+fn is_loopback_host(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_compared_with_their_ports() {
+        let own = "http://10.0.0.1:2380 http://A.example:2380 http://[::1]:7 http://127.0.0.1:7";
+        let own = PeerAddresses::default().with_urls(own.split(' '));
+        let cases = [
+            ("https://10.0.0.1:2380/", Overlap::Shared),
+            ("http://a.example:2380 http://10.0.0.1:2382", Overlap::Shared),
+            ("http://127.0.0.1:7", Overlap::Shared),
+            ("http://10.0.0.1:2382", Overlap::OtherPorts),
+            ("http://10.0.0.11:2380", Overlap::None),
+            ("http://127.0.0.1:8 http://[::1]:8", Overlap::None),
+            ("", Overlap::None),
+        ];
+        for (urls, expected) in cases {
+            let other = PeerAddresses::default().with_urls(urls.split(' '));
+            assert_eq!([own.overlap(&other), other.overlap(&own)], [expected; 2], "{urls}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Decrypts and decodes the objects to restore, extracting the fields that the preflight checks.
+
+use bytes::Bytes;
+use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner, Task};
+use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding};
+use etcdr_schemas::Sha256Digest;
+
+use super::Object;
+use super::keys::RegistryRoot;
+use crate::lookup::key_reader::EncryptionConfig;
+
+/// The workload resources, whose controllers create pods or other workloads.
+const WORKLOAD_RESOURCES: [&str; 7] = [
+    "cronjobs",
+    "daemonsets",
+    "deployments",
+    "jobs",
+    "replicasets",
+    "replicationcontrollers",
+    "statefulsets",
+];
+
+/// An object from the recovery point that the preflight considers for writing.
+pub(super) struct UndeleteCandidate<'a> {
+    pub(super) object: &'a Object,
+    /// The parsed Kubernetes key, or `None` for a plain etcd key.
+    pub(super) parsed_key: Option<(RegistryRoot, ObjectKey<'a>)>,
+    pub(super) content: ObjectContent,
+}
+
+impl<'a> UndeleteCandidate<'a> {
+    pub(super) fn new(object: &'a Object, encryption: &EncryptionConfig) -> Self {
+        Self {
+            object,
+            parsed_key: RegistryRoot::from_key(&object.key).zip(ObjectKey::parse(&object.key)),
+            content: ObjectContent::new(&object.key, &object.value, encryption),
+        }
+    }
+
+    pub(super) const fn key(&self) -> &'a Bytes {
+        &self.object.key
+    }
+
+    /// Returns `true` if the object is of the given built-in resource type, such as `services`.
+    pub(super) fn is_resource(&self, resource: &str) -> bool {
+        self.parsed_key.is_some_and(|(_, name)| name.group.is_none() && name.resource == resource)
+    }
+
+    /// Returns `true` for a workload or a custom resource, whose controller may create dependents.
+    pub(super) fn is_workload_or_custom(&self) -> bool {
+        self.parsed_key.is_some_and(|(_, name)| {
+            name.group.is_some() && !name.is_definition()
+                || WORKLOAD_RESOURCES.contains(&name.resource)
+        })
+    }
+}
+
+/// A summary of a stored value: its checksum and its decoded fields.
+#[derive(Debug, Clone)]
+pub(super) struct ObjectContent {
+    /// The checksum of the plaintext. Ciphertexts cannot be compared, because they differ each
+    /// time.
+    pub(super) checksum: Sha256Digest,
+    /// Whether the value is a Kubernetes object that etcdr cannot decode (KMS-encrypted or CBOR).
+    pub(super) is_undecodable: bool,
+    /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
+    pub(super) decoded_fields: Option<Box<ObjectFacts>>,
+    pub(super) task: Option<Box<Task>>,
+}
+
+impl ObjectContent {
+    pub(super) fn new(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Self {
+        let decrypted = encryption.open(key, value);
+        let plaintext = decrypted.as_deref().unwrap_or(value);
+        let name = ObjectKey::parse(key);
+        let facts = name.and_then(|name| ObjectFacts::decode(&name, plaintext));
+
+        let is_kubernetes_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
+        Self {
+            checksum: Sha256Digest::of(plaintext),
+            is_undecodable: name.is_some() && facts.is_none() && is_kubernetes_object(),
+            decoded_fields: facts.map(Box::new),
+            task: name.and_then(|name| Task::decode(&name, plaintext)).map(Box::new),
+        }
+    }
+
+    /// Returns `true` if the key and the value both belong to a Kubernetes object.
+    pub(super) const fn is_kubernetes_object(&self) -> bool {
+        self.decoded_fields.is_some() || self.is_undecodable
+    }
+
+    /// Returns the object's UID, or an empty string if the UID is unknown.
+    pub(super) fn uid(&self) -> &str {
+        self.decoded_fields.as_ref().map_or("", |facts| &facts.uid)
+    }
+
+    pub(super) fn is_terminating(&self) -> bool {
+        self.decoded_fields.as_ref().is_some_and(|facts| facts.is_terminating)
+    }
+
+    pub(super) fn owners(&self) -> &[Owner] {
+        self.decoded_fields.as_ref().map_or(&[], |facts| &facts.owners)
+    }
+
+    pub(super) fn details(&self) -> &Details {
+        static NO_DETAILS: Details = Details::None;
+        self.decoded_fields.as_ref().map_or(&NO_DETAILS, |facts| &facts.details)
+    }
+
+    /// Returns `true` if the UIDs are equal and neither value is opaque.
+    pub(super) fn has_same_uid(&self, other: &Self) -> bool {
+        !self.is_undecodable && !other.is_undecodable && self.uid() == other.uid()
+    }
+}

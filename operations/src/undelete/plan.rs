@@ -1,0 +1,188 @@
+//! Plans an undelete by comparing the objects from a recovery point with the live cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use etcdr_node::{Client, Error};
+use etcdr_restore_engine::kubernetes::facts::Details;
+use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, PLAIN_KEYS, encoding};
+use etcdr_schemas::Revision;
+use etcdr_schemas::escape::key_text;
+use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Verdict};
+
+use super::candidate::UndeleteCandidate;
+use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
+use super::live::LiveClusterState;
+use super::options::PreflightInputs;
+use super::preflight::{self, CandidateDecision};
+use super::{Object, schedule};
+use crate::lookup::key_reader::EncryptionConfig;
+
+/// A planned write of one object to the live cluster.
+#[derive(Debug, Clone)]
+pub struct PendingWrite {
+    /// The key and the value to write.
+    pub object: Object,
+    /// The mod revision of the live value to replace, or `None` if the key does not exist.
+    pub replaces: Option<Revision>,
+    /// The version of the live value to replace.
+    pub(super) replaced_version: Option<PreviousVersion>,
+    pub(super) stage: usize,
+    pub(super) transaction_number: usize,
+    /// The transactions that this write depends on. If one of them conflicts, this write is
+    /// skipped.
+    pub(super) required_transactions: Vec<usize>,
+    /// The index of this object in [`Plan::verdicts`].
+    pub(super) verdict_index: usize,
+    /// Whether the key and the value both belong to a Kubernetes object.
+    pub(super) is_kubernetes_object: bool,
+    pub(super) has_owners: bool,
+    /// The volume whose disk Kubernetes would erase if this object were deleted again.
+    pub(super) volume_erased_on_delete: Option<String>,
+}
+
+/// The planned writes of an undelete, and the verdict for each object.
+#[derive(Debug, Clone, Default)]
+pub struct Plan {
+    /// The planned writes, in execution order.
+    pub lost: Vec<PendingWrite>,
+    /// The verdict for each object.
+    pub verdicts: Vec<ObjectVerdict>,
+    /// The number of requested objects that are already present in the live cluster.
+    pub left: usize,
+    /// The keys that are blocked because the object, its namespace or its CRD was already
+    /// terminating at the recovery point.
+    pub being_deleted: Vec<String>,
+    /// The terminating namespaces and CRDs that objects would be written into.
+    pub terminating: Vec<String>,
+}
+
+impl Plan {
+    /// Reads the related live objects, and gives each object a verdict. Nothing is written.
+    pub(super) async fn preflight(
+        client: &Client,
+        objects: &[Object],
+        inputs: PreflightInputs,
+        encryption: &EncryptionConfig,
+    ) -> Result<Self, Error> {
+        let candidates: Vec<_> =
+            objects.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
+        let live = LiveClusterState::read(client, &candidates, inputs, encryption).await?;
+        let decisions = preflight::decide_candidates(&candidates, &live, inputs);
+        Ok(Self::new(&candidates, &live, &decisions))
+    }
+
+    fn new(
+        candidates: &[UndeleteCandidate<'_>],
+        live: &LiveClusterState,
+        decisions: &[CandidateDecision],
+    ) -> Self {
+        let stages = schedule::assign_write_stages(candidates, decisions);
+        let terminating: BTreeSet<_> = candidates
+            .iter()
+            .filter(|candidate| candidate.content.is_terminating())
+            .map(UndeleteCandidate::key)
+            .collect();
+
+        let mut plan = Self::default();
+        for (candidate, decision) in candidates.iter().zip(decisions) {
+            let key = candidate.key();
+            if decision.is_unneeded_dependency {
+                continue;
+            }
+
+            if decision.verdict.is_write() {
+                let previous = live.objects.get(key).map(|object| object.version);
+                let requires = decision
+                    .required_candidates
+                    .iter()
+                    .map(|index| decisions[*index].transaction_number);
+                plan.lost.push(PendingWrite {
+                    object: candidate.object.clone(),
+                    replaces: previous.map(|version| version.mod_revision),
+                    replaced_version: previous,
+                    stage: stages[decision.transaction_number],
+                    transaction_number: decision.transaction_number,
+                    required_transactions: requires.collect(),
+                    verdict_index: plan.verdicts.len(),
+                    is_kubernetes_object: candidate.content.is_kubernetes_object(),
+                    has_owners: !candidate.content.owners().is_empty(),
+                    volume_erased_on_delete: volume_erased_on_delete(candidate, live),
+                });
+            }
+
+            let was_terminating = terminating.contains(key)
+                || namespace_and_crd_keys(key)
+                    .iter()
+                    .any(|container| terminating.contains(container));
+            if decision.verdict == Verdict::Blocked && was_terminating {
+                plan.being_deleted.push(key_text(key));
+            }
+
+            plan.left += usize::from(decision.verdict == Verdict::Present);
+            plan.verdicts.push(object_verdict(key, decision.verdict, decision.reasons.clone()));
+        }
+
+        plan.lost.sort_by_key(|write| (write.stage, write.transaction_number));
+        plan.terminating = plan.terminating_namespaces_and_crds(live);
+        plan
+    }
+
+    /// Returns the keys of the terminating namespaces and CRDs that objects would be written into.
+    fn terminating_namespaces_and_crds(&self, live: &LiveClusterState) -> Vec<String> {
+        let containers =
+            self.lost.iter().flat_map(|write| namespace_and_crd_keys(&write.object.key));
+        let terminating = containers.filter(|key| {
+            live.objects.get(key).is_some_and(|object| object.content.is_terminating())
+        });
+        terminating.collect::<BTreeSet<_>>().iter().map(|key| key_text(key)).collect()
+    }
+
+    /// Describes the values that an API server with the `encryption` configuration could not read.
+    /// Each entry names an encryption key or another cause, with the number of values affected.
+    #[must_use]
+    pub fn unreadable(&self, encryption: &EncryptionConfig) -> Vec<String> {
+        let mut counts = BTreeMap::<String, u64>::new();
+        for Object { key, value, .. } in self.lost.iter().map(|write| &write.object) {
+            if encryption.open(key, value).is_none() {
+                let cause = match encoding(value) {
+                    Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
+                    Encoding::Unknown { .. } => "malformed values".to_owned(),
+                    _ => "unencrypted values without the provider `identity`".to_owned(),
+                };
+                *counts.entry(cause).or_default() += 1;
+            }
+        }
+        counts.into_iter().map(|(cause, count)| format!("{cause} ({count} values)")).collect()
+    }
+}
+
+/// Builds the report entry for an etcd key.
+pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>) -> ObjectVerdict {
+    let (kind, namespace, name) = match ObjectKey::parse(key) {
+        Some(object) => {
+            (object.full_resource(), object.namespace.map(str::to_owned), object.name.to_owned())
+        }
+        None => (PLAIN_KEYS.to_owned(), None, key_text(key)),
+    };
+    ObjectVerdict { kind, namespace, name, verdict, reasons, result: None }
+}
+
+/// Returns the name of the volume whose disk Kubernetes would erase if the candidate were deleted.
+fn volume_erased_on_delete(
+    candidate: &UndeleteCandidate<'_>,
+    live: &LiveClusterState,
+) -> Option<String> {
+    let (root, name) = candidate.parsed_key?;
+    let (name, details) = match candidate.content.details() {
+        Details::Claim { volume, .. } => {
+            let live = live.objects.get(&root.key(PERSISTENT_VOLUMES, None, volume))?;
+            (volume.as_str(), live.content.details())
+        }
+        details => (name.name, details),
+    };
+
+    let Details::Volume(volume) = details else { return None };
+    let is_released_on_delete = candidate.is_resource(PERSISTENT_VOLUMES)
+        || volume.claim.as_ref().is_none_or(|claim| claim.uid == candidate.content.uid());
+    (is_released_on_delete && volume.is_erased_on_release()).then(|| name.to_owned())
+}

@@ -1,0 +1,101 @@
+//! Preflight rules for keys that already exist in the live cluster.
+
+use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
+
+use super::{CheckedObject, RuleFindings, UndeletePreflight};
+use crate::undelete::InclusionReason;
+use crate::undelete::candidate::UndeleteCandidate;
+use crate::undelete::keys::{
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
+    is_created_with_namespace,
+};
+use crate::undelete::live::LiveObject;
+use crate::undelete::options::Options;
+
+const TERMINATING_MESSAGE: &str = "the live object is terminating; retry when it is gone";
+
+/// Returns the verdict for a candidate whose live object is kept, or `None` if the live object is
+/// to be replaced.
+pub(super) fn verdict_if_live_object_kept(
+    candidate: &UndeleteCandidate<'_>,
+    live: &LiveObject,
+    options: Options,
+) -> Option<(Verdict, Option<Reason>)> {
+    let origin = candidate.object.inclusion_reason;
+    if origin == InclusionReason::Dependency {
+        return Some((Verdict::Present, None));
+    }
+    if live.content.is_terminating() && !options.replace {
+        let reason = Reason::warning(ReasonCode::Terminating, TERMINATING_MESSAGE);
+        return Some((Verdict::Blocked, Some(reason)));
+    }
+    if live.content.checksum == candidate.content.checksum {
+        return Some((Verdict::Present, None));
+    }
+
+    let is_recreated = !live.content.has_same_uid(&candidate.content);
+    let (code, text) = if is_recreated && candidate.is_resource("namespaces") {
+        (
+            ReasonCode::Recreated,
+            "the namespace was recreated with a different UID; the live namespace is kept",
+        )
+    } else if options.replace {
+        return None;
+    } else if is_recreated && !live.content.uid().is_empty() {
+        (
+            ReasonCode::Recreated,
+            "the object was recreated with a different UID; add --replace to overwrite it",
+        )
+    } else {
+        (ReasonCode::Differs, "the live value differs; add --replace to overwrite it")
+    };
+    let reason =
+        Reason { code, warning: origin == InclusionReason::RequestedName, text: text.to_owned() };
+    Some((Verdict::Present, Some(reason)))
+}
+
+/// Checks that it is safe to replace the live object. Controllers treat a changed UID as a deletion
+/// of the live object.
+pub(super) fn check_replacement_rules(
+    preflight: &UndeletePreflight<'_>,
+    subject: CheckedObject<'_>,
+    findings: &mut RuleFindings,
+) {
+    let Some(live) = subject.replaced_object else { return };
+    if live.content.is_terminating() {
+        findings.block(ReasonCode::Terminating, TERMINATING_MESSAGE);
+    }
+    if live.content.has_same_uid(subject.content) {
+        return;
+    }
+
+    let is_uid_unknown = live.content.is_undecodable || subject.content.is_undecodable;
+    let cause = if is_uid_unknown {
+        "the UIDs cannot be compared"
+    } else {
+        "the live object has a different UID"
+    };
+    let is_unmodified_default =
+        is_created_with_namespace(&subject.name) && live.version.version == 1;
+    let consequence = match (subject.name.group, subject.name.resource) {
+        (None, PERSISTENT_VOLUME_CLAIMS) => Some("release the volume of the live claim"),
+        (None, PERSISTENT_VOLUMES) => Some("break the binding of the live volume"),
+        (None, SERVICE_ACCOUNTS) if !is_unmodified_default => {
+            Some("invalidate the live service account's tokens")
+        }
+        _ => None,
+    };
+
+    let opaque_count = preflight.live.undecodable_dependent_count;
+    if let Some(consequence) = consequence {
+        findings.block(ReasonCode::Recreated, format!("{cause}; replacing it would {consequence}"));
+    } else if let Some(dependent) = preflight.live.dependent_key_by_uid.get(live.content.uid()) {
+        let text = format!("{cause}; replacing it would delete {}", describe_key(dependent));
+        findings.block(ReasonCode::Recreated, text);
+    } else if live.content.is_undecodable && !subject.content.is_undecodable {
+        findings.warn(ReasonCode::Unchecked, format!("{cause}: the live object is not readable"));
+    } else if opaque_count > 0 && !is_unmodified_default {
+        let text = format!("{cause}, and {opaque_count} possible dependents cannot be decoded");
+        findings.warn(ReasonCode::Unchecked, text);
+    }
+}
