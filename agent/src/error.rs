@@ -9,7 +9,6 @@ use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode, Message, Subcomman
 
 /// An error that prevents or aborts one of the agent's tasks.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// An operation, such as a save or a verification, failed.
     #[error(transparent)]

@@ -43,7 +43,6 @@ static PLACES: Mutex<BTreeMap<PathBuf, Place>> = Mutex::new(BTreeMap::new());
 
 /// The kind of an access. Their errors are tracked separately, because a full disk is readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Access {
     /// Reads a file or lists a directory.
     Read,
@@ -53,7 +52,6 @@ pub enum Access {
 
 /// A file or directory whose last access failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Failure {
     /// The path or name of the place.
     pub place: PathBuf,

@@ -96,7 +96,6 @@ fn elements(sequence: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
 
 /// The time and the names for which a certificate is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CertificateScope {
     /// The expiration time, in seconds since the Unix epoch.
     pub expires_at: i64,

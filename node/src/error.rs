@@ -12,7 +12,6 @@ use tonic::Code;
 
 /// The error type of this crate.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The options are invalid or contradict each other.
     #[error("{what}")]
@@ -448,7 +447,6 @@ fn unresponsive_member_advice() -> Message {
 
 /// The reason that a TLS connection could not be established.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TlsFault {
     /// The server's certificate is not signed by a trusted CA.
     UnknownIssuer,
@@ -547,7 +545,6 @@ impl TlsFault {
 
 /// An error loading a certificate, private key or CA bundle.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TlsFilesError {
     /// A certificate is not valid PEM.
     #[error(transparent)]

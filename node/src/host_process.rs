@@ -163,7 +163,6 @@ fn read_command_line(pid: Pid) -> Vec<String> {
 
 /// The state of a process.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct ProcessStatus {
     /// The ID of the process.
     pub pid: i32,

@@ -32,7 +32,6 @@ pub use diagnosis::OperationKind;
 
 /// An error that prevented an operation from completing.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// A request to etcd failed, etcd could not be started, or a stream from etcd was interrupted.
     #[error(transparent)]

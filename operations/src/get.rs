@@ -50,7 +50,6 @@ impl Keys {
 }
 
 /// The result of [`Resolver::search_keys`].
-#[non_exhaustive]
 pub struct FoundKeys {
     /// The matching keys.
     pub matches: KeyMatches,

@@ -54,7 +54,6 @@ pub use storage::{NETWORK_VARIABLES, installed_variables};
 
 /// The options of `etcdr agent install`.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Request {
     /// The URL of the repository.
     pub repository: String,
@@ -106,7 +105,6 @@ impl Request {
 
 /// The confinement of an agent that needs private files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sandbox {
     /// The agent sees only the files that it needs.
     Strict,
@@ -116,7 +114,6 @@ pub enum Sandbox {
 
 /// The settings with which the agent connects to etcd. All paths are absolute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EtcdAccess {
     /// The client URL of this host's member.
     pub endpoint: Option<String>,

@@ -63,6 +63,7 @@ pub(crate) mod server_commands;
 pub(crate) mod unmanaged;
 
 pub use detect::LocalControlPlane;
+pub use kubeadm::host::MANIFESTS;
 pub(crate) use systemd::units::missing_mount;
 
 /// The host files from a snapshot that apply to this host.

@@ -86,7 +86,6 @@ pub struct Outcome {
 
 /// The outcome of a run, with the diagnosis that it rests on.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Conclusion {
     /// The report and the exit code.
     pub outcome: Outcome,

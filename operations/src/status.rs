@@ -48,7 +48,6 @@ const MAX_SIZE_AGE: TimeDelta = TimeDelta::hours(1);
 /// How a survey obtains the total size of each cluster. Only this takes a listing of the whole
 /// change archive; the problems are the same in each case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sizes {
     /// The sizes are measured.
     Current,

@@ -25,7 +25,6 @@ const MAX_SEARCHED_SEGMENTS: usize = 4;
 
 /// The times of a snapshot or an archived change, by two independent clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Activity {
     /// The time at which the data was read from etcd, by the writer's clock.
     pub at: DateTime<Utc>,

@@ -32,7 +32,6 @@ pub(crate) const WRITE_OPERATION: &str = "write";
 
 /// An error from a repository operation.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// A repository URL is invalid.
     #[error("invalid repository URL {text:?}: {reason}")]

@@ -58,7 +58,6 @@ pub struct HostDirectory {
 
 /// Everything that a snapshot has of a host. Those of earlier versions have only files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HostArchive {
     /// The files, sorted by path.
     pub files: Vec<HostFile>,

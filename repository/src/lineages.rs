@@ -40,7 +40,6 @@ const MAX_SEARCHED_LINEAGES: usize = 64;
 
 /// The evidence from the manifests of some snapshots, and from the change archive if it was read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SnapshotStates {
     /// Each snapshot's state, and whether the snapshot is suspect.
     snapshots: BTreeMap<SnapshotId, (State, bool)>,
@@ -98,7 +97,6 @@ impl<'a> FromIterator<&'a Manifest> for SnapshotStates {
 
 /// The snapshots under one cluster name, grouped into lineages. Imported snapshots belong to none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Lineages {
     /// The lineages in the order of their first snapshots.
     runs: Vec<Run>,
@@ -110,7 +108,6 @@ pub struct Lineages {
 
 /// The last backups of a lineage that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct End {
     /// The newest healthy snapshot.
     pub last_snapshot: SnapshotId,

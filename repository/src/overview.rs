@@ -49,7 +49,6 @@ pub struct Overview {
 
 /// All that one listing of a cluster's objects shows.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct ClusterOverview {
     /// The totals and the newest objects.
     pub overview: Overview,

@@ -22,7 +22,6 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error from reading, checking or writing a database or a data directory.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// Reading the database from its underlying storage failed.
     #[error("cannot read the database at byte {offset}: {source}")]
@@ -510,7 +509,6 @@ fn etcdutl_advice(backup: Option<&str>) -> Message {
 
 /// A feature of a directory's layout that prevents a restore from replacing the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Obstacle {
     /// The data directory contains a database but no WAL, so the WAL is stored elsewhere.
     LogElsewhere {

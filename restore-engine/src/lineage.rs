@@ -30,7 +30,6 @@ const KUBE_SYSTEM_KEY: &[u8] = b"namespaces/kube-system";
 /// The number of some MVCC records and the wrapping sum of their hashes, which does not depend on
 /// the order in which the records are added.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RecordSum {
     pub(crate) records: u64,
     pub(crate) sum: u64,
@@ -61,7 +60,6 @@ impl RecordSum {
 
 /// The evidence that was read from a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Measured {
     /// The state with the database's own ranges. A manifest may store them.
     pub state: State,

@@ -101,7 +101,6 @@ pub struct LedgerChanges {
 
 /// An error from parsing a deletion log page.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LedgerError {
     /// The page has an unsupported format version.
     #[error("unsupported deletion log format {0}: this version of etcdr reads format {FORMAT}")]

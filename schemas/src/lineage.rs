@@ -35,7 +35,6 @@ pub const MAX_CHECKS: usize = 4;
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(transparent)]
-#[non_exhaustive]
 pub struct LineageId(SnapshotId);
 
 impl LineageId {
@@ -60,7 +59,6 @@ impl fmt::Display for LineageId {
 
 /// The lineage of a snapshot, as determined when the snapshot was saved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct LineageRecord {
     /// The name of the lineage.
     pub id: LineageId,
@@ -111,7 +109,6 @@ impl Manifest {
 
 /// The result of comparing a new snapshot with an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Check {
     /// The earlier snapshot.
     pub snapshot: SnapshotId,
@@ -133,7 +130,6 @@ impl Check {
 
 /// The event that separates a lineage from its parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Break {
     /// The kind of event.
     pub kind: BreakKind,
@@ -184,7 +180,6 @@ impl fmt::Display for Break {
 /// The kind of a break between lineages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum BreakKind {
     /// The cluster was restored. It has a new cluster ID and a raised revision, or lacks nothing
     /// that the last snapshot contains.
@@ -221,7 +216,6 @@ impl fmt::Display for BreakKind {
 
 /// A summary of a database's MVCC records, from which a later state can be recognized.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Fingerprint {
     /// Digests of the records in some ranges of revisions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -247,7 +241,6 @@ impl Fingerprint {
 
 /// The number and the digest of the MVCC records in a range of revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct RecordRange {
     /// The first revision.
     pub first: Revision,

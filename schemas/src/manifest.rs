@@ -318,7 +318,6 @@ impl Alarm {
 
 /// An error from parsing a snapshot manifest.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ManifestError {
     /// The manifest has an unsupported format version.
     #[error("unsupported manifest format {0}: this version of etcdr reads format {FORMAT}")]

@@ -10,7 +10,6 @@ use tonic::{Code, Status};
 
 /// An error in serving or calling the admin API.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The agent address is invalid.
     #[error("invalid agent address {address:?}: {reason}")]

@@ -13,7 +13,7 @@ use std::time::Instant;
 use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::lookup::LeftBehind;
-use etcdr_operations::platform::kubeadm::host::MANIFESTS;
+use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::{
     self, Action, AgentFailure, Conclusion, Context, JoinOptions, LeaseChoice, Mode, Options,
     Request,

@@ -34,7 +34,6 @@ pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data tha
 
 /// The reason why a recovery cannot proceed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RecoverError {
     /// A static pod manifest cannot be interpreted.
     #[error("cannot recover this host: {0}")]
@@ -89,7 +88,6 @@ pub enum RecoverError {
     },
     /// A unit or a container that only the operator controls is not in the state for the next step.
     #[error("cannot continue with {starter}: {reason}")]
-    #[non_exhaustive]
     ManualStepNeeded {
         /// The unit or the container.
         starter: String,

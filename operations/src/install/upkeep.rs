@@ -31,7 +31,6 @@ pub use heartbeat::{conclude_run, local_status};
 /// The options of `etcdr upkeep install`. An absent option keeps its installed value, and all paths
 /// are absolute.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Request {
     /// The tasks. If empty, an update selects the installed ones, and an installation all.
     pub tasks: Vec<UpkeepTask>,

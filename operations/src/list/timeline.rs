@@ -22,7 +22,6 @@ const RECENT_AUDIT_REPORTS: usize = 8;
 
 /// The backups of a cluster.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Backups {
     /// The restorable periods, oldest first.
     pub periods: Vec<TimelinePeriod>,
@@ -64,7 +63,6 @@ pub async fn read_backups(
 
 /// The latest backups of a cluster.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LatestBackups {
     /// The time of the latest recovery point.
     pub until: Option<DateTime<Utc>>,

@@ -241,7 +241,6 @@ pub(crate) fn server_token_file(endpoint: &str) -> Option<PathBuf> {
 
 /// The defaults of the commands that read or write Kubernetes objects on a control-plane host.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct LocalControlPlane {
     /// The options for connecting to this host's member.
     pub connect: ConnectOptions,

@@ -70,7 +70,6 @@ pub struct Request {
 
 /// Further options, most of them for a host whose etcd runs as a systemd unit.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub struct Options {
     /// The unit that runs etcd, or `None` to detect it.

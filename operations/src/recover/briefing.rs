@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// What is wrong, whether data is at risk, and what to type where. Its text may change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Briefing {
     /// The machine, and what is wrong with it.
     pub headline: String,
@@ -19,7 +18,6 @@ pub struct Briefing {
 
 /// Steps that apply under the same condition.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct BriefingSection {
     /// The sentences that precede the steps, if there are any.
     pub introduction: Option<String>,

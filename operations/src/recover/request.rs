@@ -42,7 +42,6 @@ pub(crate) struct RecoveryRequest {
 
 /// The treatment of leased keys in a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LeaseChoice {
     /// Restore the keys. Each lease starts again with its full TTL.
     Keep,

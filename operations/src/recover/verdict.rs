@@ -104,7 +104,6 @@ impl Situation {
 
 /// The result of a diagnosis: a [`Situation`], or a more specific finding that replaces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     /// No more specific finding applies.
     Situation(Situation),

@@ -41,7 +41,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An etcd cluster that has stored new backups since a copy of it was restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LivingAncestor {
     /// The cluster name under which the ancestor is backed up.
     pub cluster: ClusterName,
@@ -113,7 +112,6 @@ impl fmt::Display for LivingAncestor {
 
 /// The party that decided to save a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Initiator {
     /// An operator, whose snapshot takes over the cluster name with a warning.
     Operator,
@@ -123,7 +121,6 @@ pub enum Initiator {
 
 /// The start of a series of failed checks. Clones share it, so that it outlasts an attempt to save.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct FailedChecks(Arc<Mutex<Option<(ClusterId, Instant)>>>);
 
 impl FailedChecks {
@@ -145,7 +142,6 @@ impl FailedChecks {
 
 /// The search for the living ancestor of a restored cluster.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct AncestorCheck {
     cluster: ClusterName,
     initiator: Initiator,

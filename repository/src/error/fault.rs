@@ -12,7 +12,6 @@ use super::response::StoreErrorResponse;
 
 /// The cause of a storage backend error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StoreFault {
     /// The object does not exist.
     Missing,

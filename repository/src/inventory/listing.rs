@@ -76,7 +76,6 @@ pub struct ClusterObjects {
 
 /// The part of a cluster's objects to list. Segments and locks can far outnumber all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ListingScope {
     /// All objects.
     Everything,

@@ -17,7 +17,6 @@ const MAX_HANDOVERS: usize = 4;
 
 /// A restored etcd cluster, and the cluster that it replaced, which still runs on other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SplitBrain {
     /// The ID of the restored cluster.
     pub restored: ClusterId,

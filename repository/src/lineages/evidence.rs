@@ -30,7 +30,6 @@ pub enum Placement {
 
 /// The evidence for a [`Placement`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reason {
     /// The state is from another etcd cluster.
     ClusterId,
@@ -90,7 +89,6 @@ impl Placement {
 
 /// A change in the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ArchivedChange {
     /// The timeline that contains the change.
     pub history: HistoryId,
@@ -110,7 +108,6 @@ impl ArchivedChange {
 
 /// The start and the end of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ArchivedTimeline {
     /// The timeline ID.
     pub id: HistoryId,

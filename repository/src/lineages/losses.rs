@@ -22,7 +22,6 @@ const MAX_EMPTY_START: TimeDelta = TimeDelta::hours(1);
 
 /// A break that may have lost data, with the last snapshot that contains that data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Loss {
     /// The break.
     pub origin: Break,

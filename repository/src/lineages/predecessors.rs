@@ -13,7 +13,6 @@ use etcdr_schemas::{ClusterId, Revision};
 /// The last snapshots of the most recent lineages. They must be read before the new snapshot
 /// starts, which orders them before it without relying on a clock.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Predecessors(Vec<State>);
 
 impl Predecessors {

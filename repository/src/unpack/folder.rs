@@ -69,7 +69,6 @@ pub struct ListedFile {
 
 /// A local file or directory that exists, but that the file system failed to examine.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct FailedPath {
     /// The path relative to the listed directory.
     pub name: String,

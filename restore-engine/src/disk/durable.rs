@@ -28,7 +28,6 @@ use crate::error::{Error, Result};
 
 /// A file system change that is about to be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Step<'a> {
     /// Creating a directory.
     CreateDir(&'a Path),

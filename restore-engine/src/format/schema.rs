@@ -33,7 +33,6 @@ const VERSION_MARKERS: [(&[u8], &[u8]); 2] =
 
 /// Data that is marked with a 3.x version that is newer than the tested ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UntestedData {
     /// The highest version in the data's markers.
     pub version: EtcdVersion,

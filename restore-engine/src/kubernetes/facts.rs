@@ -62,7 +62,6 @@ pub struct Reference {
 
 /// The fields that are specific to a kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Details {
     /// A kind for which no additional fields are decoded.
     #[default]
@@ -116,7 +115,6 @@ pub enum Details {
 
 /// The fields that determine whether Kubernetes starts a one-time task for a restored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Task {
     /// A pod with the restart policy `Never` or `OnFailure`.
     Once,
@@ -126,7 +124,6 @@ pub enum Task {
 
 /// The schedule of a CronJob.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CronSchedule {
     /// The value of `spec.schedule`.
     pub expression: String,

@@ -44,7 +44,6 @@ pub enum Agreement {
 
 /// The result of comparing a base with a WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Comparison {
     /// The verdict.
     pub agreement: Agreement,

@@ -55,7 +55,6 @@ impl Default for ReplayLimits {
 
 /// The result of comparing a replay with a [`RecordSample`], as numbers of sampled records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SampleMatches {
     /// The records that the replay reproduced.
     pub equal: usize,

@@ -18,7 +18,6 @@ const MAX_FIRST_RANGE_END: Revision = Revision(64);
 /// The observations about one state of a cluster's data: a snapshot, an archived point, a data
 /// directory or a live cluster. Anything that was not observed keeps its default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct State {
     /// The etcd cluster ID.
     pub cluster_id: Option<ClusterId>,
@@ -120,7 +119,6 @@ impl State {
 /// The relation of a state to an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Relation {
     /// The later state includes the whole history of the earlier one.
     Continues,
@@ -143,7 +141,6 @@ impl Relation {
 /// The observation that a [`Verdict`] rests on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Evidence {
     /// There is no evidence.
     None,
@@ -163,7 +160,6 @@ pub enum Evidence {
 
 /// The relation between two states, with its evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Verdict {
     /// The relation of the later state to the earlier one.
     pub relation: Relation,

@@ -74,7 +74,6 @@ macro_rules! subcommands {
     ($($name:ident = $code:literal, [$($word:literal),*];)*) => {
         /// A subcommand that messages can suggest.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        #[non_exhaustive]
         pub enum Subcommand {
             $(#[doc = concat!("The command with the code `", $code, "`.")] $name,)*
         }

@@ -7,7 +7,6 @@ macro_rules! notice_kinds {
     ($(#[doc = $description:literal] $name:ident = $code:literal, $level:ident;)*) => {
         /// A kind of warning or note.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum NoticeKind {
             $(#[doc = $description] $name,)*
         }

@@ -56,7 +56,6 @@ pub struct AuditReport {
 /// The report of `etcdr audit`, with its results for the change archive.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AuditReport")]
-#[non_exhaustive]
 pub struct AuditWithArchive {
     /// The results for the snapshots, and all findings.
     #[serde(flatten)]
@@ -79,7 +78,6 @@ impl AuditWithArchive {
 /// An audit that reaches a limit leaves the remaining segments to the next one at the same level,
 /// whose totals include the earlier results.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ArchiveAudit {
     /// The number of segments. Most short segments that a merged one contains are not counted.
     pub segments: u64,
@@ -104,7 +102,6 @@ pub struct ArchiveAudit {
 
 /// Consecutive segments of one kind in a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct SegmentRange {
     /// The timeline.
     pub history: HistoryId,
@@ -131,7 +128,6 @@ impl SegmentRange {
 
 /// Damage in the change archive that prevents restoring `now` until a new snapshot is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct DamagedChanges {
     /// The time of the last recovery point before the damage.
     pub restorable_until: DateTime<Utc>,

@@ -8,7 +8,6 @@ use crate::SnapshotId;
 
 /// The report of `etcdr agent install`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct InstallReport {
     /// The name of the host.
     pub host: String,
@@ -32,7 +31,6 @@ pub struct InstallReport {
 
 /// The report of `etcdr upkeep install` and `etcdr upkeep uninstall`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct UpkeepInstallReport {
     /// The name of the host.
     pub host: String,

@@ -82,7 +82,6 @@ pub struct RecoverReport {
 /// The report of `etcdr recover`, with the reason why this host's etcd does not serve.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RecoverReport")]
-#[non_exhaustive]
 pub struct RecoverWithCause {
     /// The diagnosis, the recovery points and the steps that were run.
     #[serde(flatten)]
@@ -112,7 +111,6 @@ impl RecoverWithCause {
 
 /// The reason why a member does not serve, although its data may be intact.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct RecoverCause {
     /// The cause as a stable code. Newer versions may add others.
     ///

@@ -140,7 +140,6 @@ pub struct SalvageAdvice {
 
 /// A report, together with what its WAL replay assumed for lack of evidence.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct WithAssumptions<T> {
     /// The report itself.
     #[serde(flatten)]

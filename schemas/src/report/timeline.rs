@@ -64,7 +64,6 @@ pub enum PeriodKind {
 
 /// A report, together with the breaks between the lineages of the backups that it lists.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct WithBreaks<T> {
     /// The report itself.
     #[serde(flatten)]
@@ -88,7 +87,6 @@ impl<T: Named> Named for WithBreaks<T> {
 
 /// A break between two lineages, with the backups on either side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct BreakReport {
     /// The break.
     #[serde(flatten)]

@@ -23,7 +23,6 @@ pub struct UndeleteTarget {
 /// The relationship between a live cluster and the cluster that was backed up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ClusterRelation {
     /// The target has the same cluster ID, and nothing shows a break.
     Source,
@@ -71,7 +70,6 @@ impl ObjectVerdict {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Verdict {
     /// The object is missing, and is written.
     Create,
@@ -98,7 +96,6 @@ impl Verdict {
 /// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum WriteResult {
     /// etcd accepted the write. A Kubernetes object was not checked afterwards.
     Written,
@@ -138,7 +135,6 @@ impl Reason {
 /// The rules of `undelete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ReasonCode {
     /// The key is private state of the API servers.
     InternalKey,

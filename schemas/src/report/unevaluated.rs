@@ -8,7 +8,6 @@ use crate::{Message, Notice, NoticeKind};
 
 /// Data that could not be read or trusted, and that may be newer than the chosen data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Unevaluated {
     /// The path, object key, snapshot ID or repository.
     pub name: String,

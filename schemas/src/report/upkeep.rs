@@ -11,7 +11,6 @@ use crate::ids::ClusterName;
 
 /// A report, together with the last prune, audit and drill.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct WithUpkeep<T, U = Option<Upkeep>> {
     /// The report itself.
     #[serde(flatten)]
@@ -50,7 +49,6 @@ impl ClustersWithUpkeep {
 
 /// The last prune, audit and drill of one of several clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct ClusterUpkeep {
     /// The name of the cluster's repository.
     pub repository: String,
@@ -71,7 +69,6 @@ impl ClusterUpkeep {
 
 /// The last prune, audit and drill of a cluster, on any host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Upkeep {
     /// The last prune; null if none is recorded.
     pub prune: Option<UpkeepRun>,
@@ -134,7 +131,6 @@ impl UpkeepTask {
 
 /// One run of a prune, an audit or a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct UpkeepRun {
     /// When the prune started, or when the audit or drill wrote its report.
     pub at: DateTime<Utc>,
@@ -156,7 +152,6 @@ impl UpkeepRun {
 /// The result of a prune, an audit or a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum UpkeepOutcome {
     /// Nothing needs attention.
     Ok,

@@ -20,7 +20,6 @@ pub const MAX_TIMELINE_CHECKS: usize = 16;
 /// A state of a timeline: the checksum of all records after `anchor` and up to `revision`. It does
 /// not depend on how the records are divided into segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct Position {
     /// The revision after which the checksum starts.
     pub anchor: Revision,
@@ -81,7 +80,6 @@ impl SegmentHead {
 
 /// The result of comparing a snapshot with the changes of a timeline when the snapshot was saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct TimelineCheck {
     /// The timeline.
     pub history: HistoryId,
@@ -97,7 +95,6 @@ pub struct TimelineCheck {
 /// Whether a snapshot has the writes of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum TimelineAnswer {
     /// The member had the same records as the timeline.
     Contains,

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
-use etcdr_operations::platform::kubeadm::host::MANIFESTS;
+use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::Event;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, StatusReport};

@@ -16,7 +16,6 @@ const MAX_REPORTED_FORKS: usize = 16;
 /// Changes that an agent spooled and could not add to their timeline, and that no snapshot is
 /// proved to contain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ForkedChanges {
     /// The name that restores the state after the changes.
     pub name: SnapshotName,

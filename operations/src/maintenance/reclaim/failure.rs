@@ -9,7 +9,6 @@ const SAFETY_NOTE: &str = "No keys were changed or deleted, and every step is sa
 
 /// The reason why space could not be reclaimed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Failure {
     /// A member does not respond.
     #[error("cannot reclaim space: member {member} is unreachable: {cause}")]

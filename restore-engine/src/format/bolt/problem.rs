@@ -6,7 +6,6 @@ use crate::findings::CORRUPT_SNAPSHOT_ADVICE;
 
 /// A defect in a data page, a meta page, a key or the freelist of a bbolt file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "each variant's sentence is its message")]
 pub enum Problem {
     #[error("{}", describe_file_too_short(*size))]

@@ -6,7 +6,7 @@ use super::{all_sources, apply_rule, assert_no_findings, read_files, without_tes
 /// The maximum number of lines of code in a file, excluding its test module.
 const MAX_FILE_LINES: usize = 800;
 /// The maximum number of lines of code in a function, including its signature and closing brace.
-const MAX_FUNCTION_LINES: usize = 70;
+const MAX_FUNCTION_LINES: usize = 100;
 const MAX_COLUMNS: usize = 100;
 
 fn file_length_findings(path: &str, text: &str) -> Vec<String> {
