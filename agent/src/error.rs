@@ -115,7 +115,7 @@ impl Error {
                     "."
                 ]
             }
-            _ => self.diagnosis().advice(),
+            _ => self.diagnosis().next,
         }
     }
 

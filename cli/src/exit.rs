@@ -178,7 +178,7 @@ pub(crate) fn exit_code_for_error(error: &Failure) -> ExitCode {
 /// Builds the report for `error`: what happened, what is safe and what to do next.
 pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorReport {
     let diagnosis = &error.diagnosis;
-    let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.advice()), flags);
+    let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.next.clone()), flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
         error: join_error_causes(error),

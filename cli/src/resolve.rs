@@ -1,11 +1,12 @@
 //! Runs the resolver for a command, and prints its warnings and notes.
 
+use etcdr_operations::lookup::Purpose;
 use std::path::Path;
 
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{
-    self, BuildOptions, BuildToRead, DATABASE, Locate, Lookup, Reference, Resolution, Resolver,
+    self, BuildOptions, DATABASE, Locate, Lookup, Reference, Resolution, Resolver,
     Scope, Selection, Source,
 };
 use etcdr_operations::setup::trust::memory::Memory;
@@ -116,7 +117,9 @@ impl<'a> RecoveryPointLookup<'a> {
         &self,
         name: &SnapshotName,
     ) -> Result<ResolvedWithNotices<SnapshotName>> {
-        self.report_selection(self.resolver.select(name).await)
+        let (mut selection, left_behind) = self.resolver.select(name).await;
+        selection.notices.extend(left_behind.notices());
+        self.report_selection(selection)
     }
 
     /// Prints the notices of a selection, and switches to its repository.
@@ -157,8 +160,8 @@ impl<'a> RecoveryPointLookup<'a> {
     ) -> Result<Lookup<Source<BuiltMoment>>> {
         self.require_repository(reference)?;
         let options =
-            BuildOptions { history: History::All, file, progress: &self.resolver.progress };
-        Ok(self.resolver.look_up(reference, BuildToRead(options)).await)
+            BuildOptions { purpose: Purpose::Read, history: History::All, file, progress: &self.resolver.progress };
+        Ok(self.resolver.look_up(reference, options).await)
     }
 
     /// Prints the notices of a lookup, and returns its source.

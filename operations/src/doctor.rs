@@ -12,7 +12,7 @@ use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
-use etcdr_schemas::{Diagnose, Message, Subcommand, message};
+use etcdr_schemas::{Notice, Diagnose, Message, Subcommand, message};
 
 use crate::Clock;
 use crate::platform::detect::server_token_file;
@@ -118,7 +118,7 @@ impl ConfigChecker<'_> {
             name,
             Checked::Failed,
             error.to_string(),
-            Some(error.diagnosis().advice()),
+            Some(error.diagnosis().next),
         );
     }
 
@@ -187,10 +187,10 @@ impl ConfigChecker<'_> {
 
         match key_pairs::check_signing_keys(self.settings) {
             Some(fault) if has_signing_key => {
-                self.record_result(NAME, Checked::Failed, &fault.text, Some(fault.advice()));
+                self.record_result(NAME, Checked::Failed, &fault.text, Some(fault.next.clone()));
             }
             Some(fault) if self.task.is_none() && key_pairs::is_used_for_saving(config) => {
-                self.record_result(NAME, Checked::Warning, &fault.text, Some(fault.advice()));
+                self.record_result(NAME, Checked::Warning, &fault.text, Some(fault.next.clone()));
             }
             None if has_signing_key && has_public_key => {
                 self.record_passed(NAME, "the public key matches the signing key");
@@ -208,7 +208,7 @@ impl ConfigChecker<'_> {
     /// Reports the recipients that snapshots are encrypted to, and the source of that list.
     fn check_recipients(&mut self, chosen: &RecipientChoice) {
         const NAME: &str = "keys.recipients";
-        if let Some(warning) = &chosen.warning {
+        if let Some(Notice { text: warning, .. }) = chosen.notices.iter().find(|notice| notice.is_warning()) {
             let advice = message![
                 "Run ",
                 Subcommand::RepositoryShow,

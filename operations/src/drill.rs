@@ -75,14 +75,8 @@ pub struct DrillResult {
     /// The exit code that corresponds to the verdict.
     pub code: ExitCode,
     /// Advice on what to do next, or `None` if no action is needed.
-    pub next: Option<String>,
-    /// The parts of `next`; empty if it is plain text.
-    pub next_parts: Vec<MessagePart>,
-    /// The warnings that `etcdr restore` would have printed.
-    pub warnings: Vec<String>,
-    /// Information that does not affect the verdict.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    pub next: Option<Message>,
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
     /// The paths of the sandboxes that were kept because of [`DrillRequest::keep`].
     pub kept: Vec<PathBuf>,
@@ -171,9 +165,6 @@ fn combine_scenario_outcomes(
         report: report.clone(),
         code: ExitCode::Done,
         next: None,
-        next_parts: Vec::new(),
-        warnings: Vec::new(),
-        notes: Vec::new(),
         notices: Vec::new(),
         kept: Vec::new(),
     };
@@ -183,12 +174,10 @@ fn combine_scenario_outcomes(
         if is_worst {
             report.verdict = outcome.run_report.verdict;
             report.summary = format!("{}: {}", report.cluster, outcome.run_report.summary);
-            let (next, next_parts) = outcome.advice.map(Message::into_fields).unzip();
             drilled.code = outcome.exit_code;
-            drilled.next = next;
-            drilled.next_parts = next_parts.unwrap_or_default();
+            drilled.next = outcome.advice;
         }
-        drilled.add_notices(outcome.warnings);
+        drilled.notices.extend(outcome.warnings);
         drilled.kept.extend(outcome.kept_sandbox);
         report.scenarios.push(outcome.run_report);
     }
@@ -277,4 +266,3 @@ fn drill_not_started_error(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
 
-etcdr_schemas::has_notices!(DrillResult { warnings: Warning, notes: Note });

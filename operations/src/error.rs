@@ -13,7 +13,7 @@ use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, FindingKind};
 use etcdr_schemas::stream::HistoryId;
-use etcdr_schemas::{ClusterId, ClusterName, MemberId, MessagePart, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, MemberId, Message, Revision, SnapshotId};
 
 use self::recover::RecoverError;
 use self::restore::RestoreRefusal;
@@ -514,9 +514,7 @@ pub enum Error {
         /// A description of the problem.
         what: String,
         /// Advice on how to fix the problem.
-        next: String,
-        /// The parts of `next`; empty if it is plain text.
-        next_parts: Vec<MessagePart>,
+        next: Message,
     },
 
     // Recovery by the supervisor (`etcdr node`).

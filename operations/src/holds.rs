@@ -60,15 +60,14 @@ pub async fn hold_folded(
     let requested = target.new_hold(format!("folded from {label}"), None, None, now);
     let hold = archive::hold(repository, cluster, requested).await?;
 
-    let mut notices = saved.notices();
+    let notices = &mut saved.notices;
     // That note advises the hold which now exists.
     notices.retain(|notice| !notice.is(NoticeKind::ImportTakenAt));
     notices.push(NoticeKind::HoldFolded.with(message![
         "the snapshot is held. To let the retention policy delete it, run ",
         Subcommand::SnapshotHold.command().value(snapshot).args(["--release"])
     ]));
-    saved.set_notices(notices);
-    Ok(hold)
+        Ok(hold)
 }
 
 impl Target<'_> {

@@ -46,12 +46,13 @@
 //!
 //! ```
 //! use etcdr_operations::restore;
+//! use etcdr_repository::Identities;
 //! use etcdr_restore_engine::membership::InitialCluster;
 //! use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 //!
 //! # tokio::runtime::Runtime::new()?.block_on(async {
 //! let file = "../restore-engine/tests/data/history-3.5.30.db";
-//! let opened = restore::open_file(file.into(), false).await?;
+//! let opened = restore::open_file(file.into(), false, Identities::none()).await?;
 //! let planned = opened.plan(RestoreOptions {
 //!     command: "etcdr restore --file snapshot.db".to_owned(),
 //!     initial_cluster: InitialCluster::parse("a=http://localhost:2380")?,
@@ -69,6 +70,9 @@
 //!     skip_hash_check: false,
 //!     keep_alarms: false,
 //!     selection: Selection::default(),
+//!     owner: None,
+//!     has_receipt_in_volume: false,
+//!     pinned_name: None,
 //!     now: chrono::DateTime::UNIX_EPOCH,
 //! })?;
 //! assert_eq!(planned.report().members.len(), 1);

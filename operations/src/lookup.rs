@@ -42,7 +42,7 @@ pub use crate::platform::layout::DATABASE;
 pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 pub use checked::{LeftBehind, Lookup};
 use depth::Depth;
-pub use depth::{BuildOptions, BuildToRead, Locate};
+pub use depth::{BuildOptions, Locate, Purpose};
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
 pub(crate) use query::base_snapshot_warnings;
 pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
@@ -179,7 +179,7 @@ impl Resolver<'_> {
         };
 
         let (Selection { secondary, name, mut notices }, left_behind) =
-            self.select_and_compare(name).await;
+            self.select(name).await;
         let lookup = if self.settings.config.repository.has_files() {
             match Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await {
                 Ok(file) => external_lookup(file),
@@ -192,16 +192,9 @@ impl Resolver<'_> {
         lookup.after_selection(secondary, notices, left_behind)
     }
 
-    /// Selects the repository that has the newest match for a name.
-    pub async fn select(&self, name: &SnapshotName) -> Selection {
-        let (mut selection, left_behind) = self.select_and_compare(name).await;
-        selection.notices.extend(left_behind.notices());
-        selection
-    }
-
-    /// Like [`Self::select`], but returns the newer data outside the selected repository as a
-    /// value instead of as warnings.
-    pub async fn select_and_compare(&self, name: &SnapshotName) -> (Selection, LeftBehind) {
+    /// Selects the repository that has the newest match for a name. Also returns the newer data
+    /// outside that repository.
+    pub async fn select(&self, name: &SnapshotName) -> (Selection, LeftBehind) {
         match self.scope {
             Scope::OneRepository => (Selection::primary_repository(name), LeftBehind::default()),
             Scope::AllRepositories => {
@@ -245,13 +238,13 @@ impl Resolver<'_> {
     ) -> Result<FetchedFile, Error> {
         let Self { settings, scratch, progress, .. } = self;
         let repository = &FileRepository::open(settings, self.now).await?;
-        notices.extend(repository.notices());
+        notices.extend(repository.notices.clone());
 
         let cluster = repository.cluster(&settings.config.cluster).await?;
         let fetcher = Fetcher { repository, settings, scratch, progress };
         let fetched = fetcher.fetch_by_name(&cluster, name).await?;
 
-        notices.extend(fetched.notices().into_iter().filter(|it| !is_about_skipped_data(it)));
+        notices.extend(fetched.notices.iter().filter(|notice| !is_about_skipped_data(notice)).cloned());
         let description = fetched.file.describe();
         notices
             .push(NoticeKind::ExternalResolved.with(format!("{name} resolves to {description}")));

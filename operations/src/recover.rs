@@ -10,7 +10,8 @@
 //! [`Mode::Execute`], it changes nothing, and reports the commands to run on each host.
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::report::{RecoverCause, RecoverReport, Unevaluated};
+use etcdr_schemas::report::{RecoverCause, RecoverReport};
+use etcdr_schemas::notice::Unevaluated;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
 use crate::error::recover::wrap_error_after_changes;

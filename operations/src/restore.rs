@@ -18,10 +18,11 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
+use etcdr_restore_engine::durable::Disk;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::{self, Bump, Plan, RestoreOptions, RestoreRequest, Target};
 use etcdr_restore_engine::restore as engine;
-use etcdr_restore_engine::restore::{SourceBytes, TargetNotices};
+use etcdr_restore_engine::restore::SourceBytes;
 use etcdr_restore_engine::stream::{
     ExpectedChecksum, HashVerifier, RestoreSource, has_kubernetes_data,
 };
@@ -30,7 +31,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::{
-    ClusterName, HasNotices as _, Notice, NoticeKind, Progress, Revision, SnapshotId,
+    ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId,
 };
 use tokio::task::spawn_blocking;
 
@@ -40,7 +41,7 @@ use crate::archive::writing::accounts::stale_accounts_warning;
 use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
 pub use crate::lookup::BuildOptions;
-use crate::lookup::{StoredSnapshot, base_snapshot_warnings};
+use crate::lookup::StoredSnapshot;
 use crate::save::v2_store::v2_keys_warning;
 use crate::setup::trust::memory::Memory;
 use crate::support::download_cache::with_short_cache;
@@ -50,7 +51,7 @@ use crate::support::stop::{StopFlag, StoppableProgress};
 
 pub use choice::{Ambiguity, Choice};
 pub use export::export_with_bumped_revision;
-pub use file::{open_fetched, open_file, open_file_with};
+pub use file::{open_fetched, open_file};
 pub use nested::check_no_nested_data;
 pub use replay::open_with_replay;
 pub use revision::{check_fixed_bump, highest_in_receipts, low_revision_warning};
@@ -279,20 +280,6 @@ pub async fn open_image(
 ///
 /// # Errors
 /// Fails if the file or the repository cannot be read.
-pub async fn open_moment(
-    repository: &Repository,
-    cluster: &ClusterName,
-    written: &WrittenMoment,
-    moment: &FoundMoment,
-    now: DateTime<Utc>,
-) -> Result<OpenedSource, Error> {
-    let identities = Identities::none();
-    let finder = Finder::new(repository, cluster, &identities, now);
-    let warnings = base_snapshot_warnings(&finder, moment).await?;
-    Ok(open_written_point_in_time(&finder, written, moment).await?.with_leading_notices(warnings))
-}
-
-/// Like [`open_moment`], but omits the warnings that the resolver already returns.
 async fn open_written_point_in_time(
     finder: &Finder<'_>,
     written: &WrittenMoment,
@@ -439,10 +426,7 @@ impl OpenedSource {
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
 
-        let mut plan = plan::plan(RestoreRequest { source, options })?;
-        // These notices come first, because they show whether this is the intended snapshot.
-        plan.report.prepend_notices(notices);
-        plan.report.salvage = salvage;
+        let plan = plan::plan(RestoreRequest { source, options, notices, salvage })?;
         Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp })
     }
 }
@@ -451,7 +435,7 @@ impl PlannedRestore {
     /// Returns the description of the planned restore.
     #[must_use]
     pub const fn report(&self) -> &RestorePlan {
-        &self.plan.report
+        self.plan.report()
     }
 
     /// Returns the metadata of the source.
@@ -459,15 +443,16 @@ impl PlannedRestore {
         self.plan.source()
     }
 
-    /// Returns the plan, so that its owner and its receipt can be set.
-    pub const fn plan_mut(&mut self) -> &mut Plan {
-        &mut self.plan
+    /// Appends warnings and notes for the receipt.
+    #[must_use]
+    pub fn with_notices(self, notices: Vec<Notice>) -> Self {
+        Self { plan: self.plan.with_notices(notices), ..self }
     }
 
     /// Converts the plan into its description without running it, as for a dry run.
     #[must_use]
     pub fn into_report(self) -> RestorePlan {
-        self.plan.report
+        self.plan.into_report()
     }
 
     /// Returns `true` if an earlier run has already completed this restore, and etcd has not run on
@@ -483,7 +468,7 @@ impl PlannedRestore {
     /// # Errors
     /// Returns [`Error::Engine`] for a target that [`PlannedRestore::carry_out`] would reject
     /// before reading the source.
-    pub fn preflight(&self) -> Result<TargetNotices, Error> {
+    pub fn preflight(&self) -> Result<Vec<Notice>, Error> {
         Ok(engine::preflight(&self.plan)?)
     }
 
@@ -509,13 +494,7 @@ impl PlannedRestore {
         let work = move || {
             // Keep the temporary file until the restore has finished.
             let _source_file = temporary_file;
-            engine::restore_with_summary(
-                &plan,
-                bytes,
-                written_records.as_deref(),
-                &*clock,
-                &progress,
-            )
+            engine::restore(&Disk::default(), &plan, bytes, written_records.as_deref(), &*clock, &progress)
         };
         let result = spawn_blocking(work).await?.map_err(Error::from);
         match stamp {

@@ -134,14 +134,10 @@ impl SaveRequest {
 pub struct SaveOutcome {
     /// The manifest, as stored in the repository.
     pub manifest: Manifest,
-    /// Problems that need attention, including the manifest's `suspect` reasons.
-    pub warnings: Vec<String>,
-    /// Informational messages that need no action.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes, including the manifest's `suspect` reasons.
     pub notices: Vec<Notice>,
     /// The relationship to earlier snapshots with the same cluster name. It is kept separate from
-    /// `warnings`, because an agent reports it as a persistent condition.
+    /// `notices`, because an agent reports it as a persistent condition.
     pub succession: Succession,
     /// Whether the cluster had lost quorum when the snapshot was taken.
     pub without_quorum: bool,
@@ -149,23 +145,7 @@ pub struct SaveOutcome {
     pub stages: Stages,
 }
 
-etcdr_schemas::has_notices!(SaveOutcome { warnings: Warning, notes: Note });
-
 impl SaveOutcome {
-    /// Creates the result for a stored snapshot, without notices or timings.
-    #[must_use]
-    pub fn new(manifest: Manifest, succession: Succession) -> Self {
-        Self {
-            manifest,
-            warnings: Vec::new(),
-            notes: Vec::new(),
-            notices: Vec::new(),
-            succession,
-            without_quorum: false,
-            stages: Stages::default(),
-        }
-    }
-
     /// Returns the notices about other etcd clusters that use the same cluster name.
     #[must_use]
     pub fn lineage(&self) -> LineageRemarks {
@@ -175,7 +155,7 @@ impl SaveOutcome {
     /// Returns all warnings and notes, including those of [`Self::lineage`].
     #[must_use]
     pub fn all_notices(&self) -> Vec<Notice> {
-        [self.notices(), self.lineage().notices()].concat()
+        [self.notices.clone(), self.lineage().notices()].concat()
     }
 }
 
@@ -192,26 +172,15 @@ impl SaveOutcome {
 /// `gate` is consulted immediately before each manifest is written. It can reject the commit, or
 /// limit the time that the commit may take.
 ///
+/// `check` is applied before the first snapshot of a restored cluster.
+///
 /// The snapshots are only guaranteed to exist if this function returns `Ok`.
 ///
 /// # Errors
 /// Returns an [`Error`] or the gate's error. No manifest has been written in that case, except that
 /// some groups may already have been saved if there is no majority.
+/// Returns [`Error::AncestorRunning`] if the save must wait for an operator.
 pub async fn save<G: Gate>(
-    repository: &Repository,
-    request: SaveRequest,
-    clock: &Clock,
-    progress: &Arc<dyn Progress>,
-    gate: &G,
-) -> Result<Vec<SaveOutcome>, G::Error> {
-    save_with_check(repository, request, None, clock, progress, gate).await
-}
-
-/// Like [`save`], but applies `check` before the first snapshot of a restored cluster.
-///
-/// # Errors
-/// Fails like [`save`], and with [`Error::AncestorRunning`] if the save must wait for an operator.
-pub async fn save_with_check<G: Gate>(
     repository: &Repository,
     request: SaveRequest,
     check: Option<&AncestorCheck>,
@@ -261,7 +230,7 @@ pub async fn save_with_check<G: Gate>(
         snapshots.push(context.write_manifest(image, &source, comparison, gate).await?);
     }
     if let Some(first) = snapshots.first_mut() {
-        first.add_notices(ancestor_warning);
+        first.notices.extend(ancestor_warning);
     }
     if let Some((check, cluster_id)) = check.zip(cluster_id) {
         check.end_wait(cluster_id);
@@ -487,8 +456,8 @@ impl SnapshotSaveContext<'_> {
         stages.stream = stream_duration.unwrap_or(stages.stream);
 
         let without_quorum = health.lost_quorum().is_some();
-        Ok(SaveOutcome { without_quorum, stages, ..SaveOutcome::new(manifest, succession) }
-            .with_notices(warnings.into_iter().chain(facts.empty_note())))
+        let notices = warnings.into_iter().chain(facts.empty_note()).collect();
+        Ok(SaveOutcome { manifest, notices, succession, without_quorum, stages })
     }
 
     /// Returns the manifest with its lineage record and its answers about timelines.

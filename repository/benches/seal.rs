@@ -134,7 +134,7 @@ async fn main() {
     let save_timer = Stopwatch::start();
     let options = SealOptions::new(Some(recipients));
     let mut upload = repository
-        .begin_image(&cluster, options, id.time(), 1, RunningSha256::new())
+        .begin_image(&cluster, options, id.time(), 1, RunningSha256::new(), 0)
         .await
         .unwrap();
     for _ in 0..rounds {

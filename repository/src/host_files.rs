@@ -94,21 +94,6 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Encrypt`] or [`Error::Store`].
-    pub async fn store_host_files(
-        &self,
-        cluster: &ClusterName,
-        id: &SnapshotId,
-        files: Vec<HostFile>,
-        recipients: &Recipients,
-    ) -> Result<FilesArchive> {
-        let archive = HostArchive { files, ..HostArchive::default() };
-        self.store_host_archive(cluster, id, archive, recipients).await
-    }
-
-    /// Like [`Repository::store_host_files`], with the directories and the names of the owners.
-    ///
-    /// # Errors
-    /// Returns [`Error::Encrypt`] or [`Error::Store`].
     pub async fn store_host_archive(
         &self,
         cluster: &ClusterName,
@@ -163,18 +148,6 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::sealed_host_files`], and [`Error::NoIdentity`] or
     /// [`Error::WrongIdentity`] if the tarball cannot be decrypted.
-    pub async fn host_files(
-        &self,
-        manifest: &Manifest,
-        identities: &Identities,
-    ) -> Result<Vec<HostFile>> {
-        Ok(self.host_archive(manifest, identities).await?.files)
-    }
-
-    /// Like [`Repository::host_files`], with the directories and the names of the owners.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Repository::host_files`].
     pub async fn host_archive(
         &self,
         manifest: &Manifest,

@@ -75,7 +75,7 @@
 //!
 //! let cluster = ClusterName::default();
 //! let options = SealOptions::new(None);
-//! let mut upload = repository.begin_image(&cluster, options, now, 7, ()).await?;
+//! let mut upload = repository.begin_image(&cluster, options, now, 7, (), 0).await?;
 //! upload.write("the bytes of a snapshot file".into()).await?;
 //! let (staged, ()) = upload.finish().await?;
 //! let stored = repository.publish_image(staged, &SnapshotId::new(now, Revision(12), 7)).await?;

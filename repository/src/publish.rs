@@ -53,24 +53,6 @@ impl From<ProvenImage> for Discard {
 }
 
 impl Repository {
-    /// Starts uploading snapshot data.
-    ///
-    /// `started_at` and the random `nonce` form the staging key. The snapshot ID must use the same
-    /// nonce. `tap` observes the plaintext.
-    ///
-    /// # Errors
-    /// Returns [`Error::Encrypt`] if the recipients cannot be used.
-    pub async fn begin_image<T: Tap>(
-        &self,
-        cluster: &ClusterName,
-        options: SealOptions,
-        started_at: DateTime<Utc>,
-        nonce: u32,
-        tap: T,
-    ) -> Result<ImageUpload<T>> {
-        self.begin_image_of_size(cluster, options, started_at, nonce, tap, 0).await
-    }
-
     /// Tests that the storage backend accepts a part of snapshot data, without storing anything.
     ///
     /// # Errors
@@ -80,11 +62,15 @@ impl Repository {
         crate::store::upload::send_test_part(&self.store, &key, &self.retry_policy).await
     }
 
-    /// Like [`Self::begin_image`], with equal parts for a snapshot of up to `max_bytes`.
+    /// Starts uploading snapshot data.
+    ///
+    /// `started_at` and the random `nonce` form the staging key. The snapshot ID must use the same
+    /// nonce. `tap` observes the plaintext. The parts are sized for a snapshot of up to
+    /// `max_bytes`, which is 0 if the size is unknown.
     ///
     /// # Errors
-    /// Returns the same errors as [`Self::begin_image`].
-    pub async fn begin_image_of_size<T: Tap>(
+    /// Returns [`Error::Encrypt`] if the recipients cannot be used.
+    pub async fn begin_image<T: Tap>(
         &self,
         cluster: &ClusterName,
         options: SealOptions,

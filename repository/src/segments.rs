@@ -495,14 +495,6 @@ impl Repository {
         Ok((head, bytes, body_offset))
     }
 
-    /// Deletes a segment. Returns `false` if it did not exist.
-    ///
-    /// # Errors
-    /// Returns [`Error::Store`] if the request fails.
-    pub async fn delete_segment(&self, segment: &ListedSegment) -> Result<bool> {
-        self.delete_object(&segment.key).await
-    }
-
     /// Deletes segments in batches. Returns the number that the storage backend refused to delete.
     ///
     /// # Errors

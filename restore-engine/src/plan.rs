@@ -8,13 +8,13 @@ use std::path::{Component, Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan};
+use etcdr_schemas::report::{History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan, Salvage};
 use etcdr_schemas::{
     EtcdVersion, HasNotices as _, Notice, NoticeKind, Revision, Sha256Digest, TargetVersion,
 };
 use serde::Serialize;
 
-use crate::disk::local::FileOwner;
+pub use crate::disk::local::FileOwner;
 use crate::error::{Error, Result};
 use crate::format::facts::ImageFacts;
 use crate::format::membership::{InitialCluster, NewCluster, PeerUrl};
@@ -60,6 +60,11 @@ pub struct RestoreRequest {
     pub source: RestoreSource,
     /// The restore options.
     pub options: RestoreOptions,
+    /// The warnings and notes about the choice of the source. They come first in the plan, because
+    /// they show whether this is the intended snapshot.
+    pub notices: Vec<Notice>,
+    /// The result of the WAL replay that produced the source, if there was one.
+    pub salvage: Option<Salvage>,
 }
 
 /// The options of a restore, which are independent of its source.
@@ -90,6 +95,13 @@ pub struct RestoreOptions {
     pub keep_alarms: bool,
     /// The part of the source to restore.
     pub selection: Selection,
+    /// The owner of the restored files and their data directory, instead of that of the old ones.
+    pub owner: Option<FileOwner>,
+    /// Whether a data directory that is a mount point also gets a receipt inside. In a container,
+    /// nothing next to that directory outlives the restore.
+    pub has_receipt_in_volume: bool,
+    /// The name that always refers to the source, if it is in a repository.
+    pub pinned_name: Option<String>,
     /// The current time, used to name staging directories and directories that are moved aside.
     pub now: DateTime<Utc>,
 }
@@ -117,6 +129,9 @@ impl RestoreOptions {
             skip_hash_check: false,
             keep_alarms: false,
             selection: Selection::default(),
+            owner: None,
+            has_receipt_in_volume: false,
+            pinned_name: None,
             now,
         }
     }
@@ -125,16 +140,12 @@ impl RestoreOptions {
 /// A validated restore plan, ready to be printed or executed.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The description of the plan, for text output and `--output json`.
-    pub report: RestorePlan,
+    pub(crate) report: RestorePlan,
     pub(crate) source: RestoreSource,
     pub(crate) cluster: NewCluster,
     pub(crate) targets: Vec<Target>,
-    /// The version that the caller has asked for, if any.
-    pub(crate) requested_version: Option<TargetVersion>,
-    /// The owner of the restored files, instead of that of the old ones.
+    pub(crate) version_goal: VersionGoal,
     pub(crate) owner: Option<FileOwner>,
-    /// Whether a data directory that is a mount point also gets a receipt inside.
     pub(crate) has_receipt_in_volume: bool,
     pub(crate) replace_existing_data: bool,
     pub(crate) skip_hash_check: bool,
@@ -149,15 +160,23 @@ impl Plan {
         &self.source
     }
 
-    /// Gives the restored files and their data directory to this user and group.
-    pub const fn set_owner(&mut self, uid: u32, gid: u32) {
-        self.owner = Some(FileOwner { uid, gid });
+    /// Returns the description of the plan, for text output and `--output json`.
+    #[must_use]
+    pub const fn report(&self) -> &RestorePlan {
+        &self.report
     }
 
-    /// Also writes the receipt into a data directory that is a mount point. In a container, nothing
-    /// next to that directory outlives the restore.
-    pub const fn keep_receipt_in_volume(&mut self) {
-        self.has_receipt_in_volume = true;
+    /// Converts the plan into its description.
+    #[must_use]
+    pub fn into_report(self) -> RestorePlan {
+        self.report
+    }
+
+    /// Appends warnings and notes for the receipt. They do not change what the restore does.
+    #[must_use]
+    pub fn with_notices(mut self, notices: Vec<Notice>) -> Self {
+        self.report.add_notices(notices);
+        self
     }
 
     /// Returns the timestamp used in the names of staging directories and moved-aside directories.
@@ -212,11 +231,15 @@ impl Plan {
 ///
 /// Returns [`Error::Newer`] if the source cannot be converted for the target version.
 pub fn plan(request: RestoreRequest) -> Result<Plan> {
-    let RestoreRequest { source, options } = request;
+    let RestoreRequest { source, options, notices, salvage } = request;
     let facts = &source.facts;
     let bump = options.bump.resolve(facts.revision, options.mark_compacted)?;
     let target_version = options.target_version.unwrap_or(DEFAULT_TARGET);
-    let untested_warning = check_version(facts.storage_version.as_deref(), options.target_version)?;
+    let version_goal = match options.target_version {
+        Some(_) => VersionGoal::Convert,
+        None => VersionGoal::AsStoredIfUntested,
+    };
+    let untested_warning = check_version(facts.storage_version.as_deref(), version_goal)?;
     let rebuild = options.selection.resolve(options.now)?;
 
     let content = InitialDataInputs {
@@ -238,7 +261,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         .then(|| kubernetes::post_restore_checklist(None, bump.is_some(), keeps_leases));
     let mut report = RestorePlan {
         source: source.label.clone(),
-        pinned_name: None,
+        pinned_name: options.pinned_name.clone(),
         revision: facts.revision,
         taken_at: options.selection.taken_at,
         target_version,
@@ -257,10 +280,11 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         comparison: None,
         member_commands: Vec::new(),
         join_commands: commands::member_add_commands(&cluster, &source.members),
-        salvage: None,
+        salvage,
     };
 
     report.steps = describe_restore_steps(&report, &source, &options);
+    report.add_notices(notices);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
     report.add_notices(untested_warning);
     report.add_notices(source.notes(options.skip_hash_check));
@@ -276,9 +300,9 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         source,
         cluster,
         targets: options.targets,
-        requested_version: options.target_version,
-        owner: None,
-        has_receipt_in_volume: false,
+        version_goal,
+        owner: options.owner,
+        has_receipt_in_volume: options.has_receipt_in_volume,
         replace_existing_data: options.replace,
         skip_hash_check: options.skip_hash_check,
         keep_alarms: options.keep_alarms,
@@ -286,10 +310,10 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     })
 }
 
-/// Checks that the data can get the `requested` version, and returns a warning if it is untested.
-fn check_version(stored: Option<&str>, requested: Option<TargetVersion>) -> Result<Option<Notice>> {
+/// Checks that the data can get the target version, and returns a warning if it is untested.
+fn check_version(stored: Option<&str>, goal: VersionGoal) -> Result<Option<Notice>> {
     let stored = stored.unwrap_or_default().as_bytes();
-    require_convertible("storage version", stored, requested)?;
+    require_convertible("storage version", stored, goal)?;
     Ok(parse_version(stored).and_then(untested_version_warning))
 }
 
@@ -669,15 +693,24 @@ impl Bump {
 // have not changed since 3.4 (FORMATS.md 8). A later minor version could have changed the meaning
 // of anything, so its data keeps its markers and is never converted.
 
-/// Rejects a later major version, and an untested minor version if there is a `target`. Text that
+/// What to do with the data of a minor version that etcdr has not been tested with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VersionGoal {
+    /// The caller asked for a version, so data that cannot be converted is refused.
+    Convert,
+    /// Such data keeps its markers, and the plan's target version does not apply to it.
+    AsStoredIfUntested,
+}
+
+/// Rejects a later major version, and an untested minor version that must be converted. Text that
 /// is not a valid version is accepted. `what` names the version marker in the error.
 pub(crate) fn require_convertible(
     what: &'static str,
     text: &[u8],
-    target: Option<TargetVersion>,
+    goal: VersionGoal,
 ) -> Result<()> {
     match parse_version(text) {
-        Some(version) if version.major > 3 || version.is_untested() && target.is_some() => {
+        Some(version) if version.major > 3 || version.is_untested() && goal == VersionGoal::Convert => {
             Err(Error::Newer { what, version: version.to_string(), newest: TargetVersion::NEWEST })
         }
         _ => Ok(()),
@@ -765,9 +798,12 @@ mod tests {
             skip_hash_check: false,
             keep_alarms: false,
             selection: Selection::default(),
+            owner: None,
+            has_receipt_in_volume: false,
+            pinned_name: None,
             now: Utc.with_ymd_and_hms(2026, 11, 22, 7, 0, 0).unwrap(),
         };
-        RestoreRequest { source: test_source(), options }
+        RestoreRequest { source: test_source(), options, notices: Vec::new(), salvage: None }
     }
 
     fn plan_error(request: RestoreRequest) -> String {
@@ -986,8 +1022,8 @@ mod tests {
     #[test]
     fn newer_versions_are_never_converted() {
         let accepts = |text: &str| {
-            [None, Some(TargetVersion::V3_7)]
-                .map(|target| require_convertible("version", text.as_bytes(), target).is_ok())
+            [VersionGoal::AsStoredIfUntested, VersionGoal::Convert]
+                .map(|goal| require_convertible("version", text.as_bytes(), goal).is_ok())
         };
         for text in ["3.8.0", "3.8.0-alpha.0", "3.10.1"] {
             assert_eq!(accepts(text), [true, false], "{text}");

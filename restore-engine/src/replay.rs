@@ -154,10 +154,13 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
 ) -> Result<ReplayOutput<W>> {
     let needed = NeededLiveRecords::new(moment, false);
     let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
-    complete_replay(&first, source, moment, out, progress)
+    Ok(complete_replay(&first, source, moment, false, out, progress)?.0)
 }
 
 /// Completes a [`replay`] whose `first` pass was made for `moment.at`.
+///
+/// With `needs_summary`, also returns a summary that makes a restore of `out` for Kubernetes
+/// faster, unless that would take another pass or too much memory.
 ///
 /// # Errors
 /// See [`replay`].
@@ -165,36 +168,11 @@ pub fn complete_replay<R: ReadAt, W: Write + Seek>(
     first: &FirstPass<'_, R>,
     source: &mut dyn RowSource,
     moment: ReplayTarget,
-    out: W,
-    progress: &dyn Progress,
-) -> Result<ReplayOutput<W>> {
-    let needed = NeededLiveRecords::new(moment, false);
-    Ok(write_database(first, source, moment, needed, out, progress)?.0)
-}
-
-/// Like [`complete_replay`]. Also returns a summary that makes a restore of `out` for Kubernetes
-/// faster, unless that would take another pass or too much memory.
-///
-/// # Errors
-/// See [`replay`].
-pub fn replay_and_summarize<R: ReadAt, W: Write + Seek>(
-    first: &FirstPass<'_, R>,
-    source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    needs_summary: bool,
     out: W,
     progress: &dyn Progress,
 ) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
-    write_database(first, source, moment, NeededLiveRecords::new(moment, true), out, progress)
-}
-
-fn write_database<R: ReadAt, W: Write + Seek>(
-    first: &FirstPass<'_, R>,
-    source: &mut dyn RowSource,
-    moment: ReplayTarget,
-    needed: NeededLiveRecords,
-    out: W,
-    progress: &dyn Progress,
-) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
+    let needed = NeededLiveRecords::new(moment, needs_summary);
     let base = &first.base;
     let mut out = Writer::create(out, base.db().page_size())?;
     let base_buckets = base.buckets()?;

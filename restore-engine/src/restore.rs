@@ -41,7 +41,7 @@ pub use old_member::{
 pub use rebuild::WrittenRecords;
 pub use receipt::{receipt_path_in_volume, receipt_paths, receipt_text};
 pub use space::{RequiredSpace, free_space};
-pub use targets::{TargetNotices, check_replaceable};
+pub use targets::check_replaceable;
 
 /// The permissions of every directory that is created for a member.
 const MEMBER_DIR_MODE: u32 = 0o700;
@@ -51,7 +51,7 @@ const MEMBER_DIR_MODE: u32 = 0o700;
 ///
 /// # Errors
 /// Returns the [`Error`] with which [`restore`] would reject a target before reading the source.
-pub fn preflight(plan: &Plan) -> Result<TargetNotices> {
+pub fn preflight(plan: &Plan) -> Result<Vec<Notice>> {
     RequiredSpace::for_plan(plan, None)?.check()?;
     examine_targets(plan).map(|(_, remarks)| remarks)
 }
@@ -80,51 +80,15 @@ pub fn is_already_restored(plan: &Plan) -> bool {
 
 /// Executes a plan and returns its receipt.
 ///
-/// `bytes` provides the entire source, for example as an iterator over chunks. `clock` provides the
-/// finish time for the receipt.
+/// All writes go through `disk`, whose watcher observes each change. `bytes` provides the entire
+/// source. `written` is the summary from the replay that wrote the source, which saves passes over
+/// it. `clock` provides the finish time for the receipt.
 ///
 /// # Errors
 /// Returns an [`Error`] if a target is occupied or lacks space, if the source is corrupt, truncated
-/// or different from the planned source, or if disk I/O fails. The target is then left unchanged.
+/// or different from the planned source or from `written`, or if disk I/O fails. The target is then
+/// left unchanged.
 pub fn restore<I: Iterator<Item = io::Result<Bytes>>>(
-    plan: &Plan,
-    bytes: impl Into<SourceBytes<I>>,
-    clock: &dyn Fn() -> DateTime<Utc>,
-    progress: &dyn Progress,
-) -> Result<RestoreReceipt> {
-    restore_on(&Disk::default(), plan, bytes, clock, progress)
-}
-
-/// Like [`restore`], but performs all writes through `disk`, whose watcher observes each change.
-///
-/// # Errors
-/// Returns the same errors as [`restore`], and any error from the watcher.
-pub fn restore_on<I: Iterator<Item = io::Result<Bytes>>>(
-    disk: &Disk,
-    plan: &Plan,
-    bytes: impl Into<SourceBytes<I>>,
-    clock: &dyn Fn() -> DateTime<Utc>,
-    progress: &dyn Progress,
-) -> Result<RestoreReceipt> {
-    execute(disk, plan, bytes.into(), None, clock, progress)
-}
-
-/// Like [`restore`], with the summary from the replay that wrote the source, which saves passes
-/// over the source.
-///
-/// # Errors
-/// Also fails if the records that are read back differ from the summary.
-pub fn restore_with_summary<I: Iterator<Item = io::Result<Bytes>>>(
-    plan: &Plan,
-    bytes: SourceBytes<I>,
-    written: Option<&WrittenRecords>,
-    clock: &dyn Fn() -> DateTime<Utc>,
-    progress: &dyn Progress,
-) -> Result<RestoreReceipt> {
-    execute(&Disk::default(), plan, bytes, written, clock, progress)
-}
-
-fn execute<I: Iterator<Item = io::Result<Bytes>>>(
     disk: &Disk,
     plan: &Plan,
     bytes: SourceBytes<I>,
@@ -164,7 +128,7 @@ fn execute<I: Iterator<Item = io::Result<Bytes>>>(
     // unchanged.
     let InstallOutcome { moved_aside, cleanup_messages: notices, target_notices: mut remarks } =
         staging.move_into_place(plan)?;
-    remarks.add_notices(version_warning);
+    remarks.extend(version_warning);
     built.change_descriptions.extend(notices);
     Ok(receipt::write_receipts(
         disk,

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 
-use crate::{Message, MessagePart};
+use crate::Message;
 
 /// The exit codes of `etcdr`. They are a stable contract, documented in `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -86,9 +86,7 @@ pub struct Diagnosis {
     /// A description of the data that the error left unchanged or intact.
     pub safe: Cow<'static, str>,
     /// The recommended next step.
-    pub next: Cow<'static, str>,
-    /// `next` split into text, code and commands; empty if it is plain text.
-    pub next_parts: Vec<MessagePart>,
+    pub next: Message,
 }
 
 impl Diagnosis {
@@ -98,20 +96,13 @@ impl Diagnosis {
         safe: impl Into<Cow<'static, str>>,
         next: impl Into<Message>,
     ) -> Self {
-        let (next, next_parts) = next.into().into_fields();
-        Self { permanent: true, code, safe: safe.into(), next: next.into(), next_parts }
-    }
-
-    /// Returns the recommended next step as a message with structured commands.
-    #[must_use]
-    pub fn advice(&self) -> Message {
-        Message::from_fields(&self.next, &self.next_parts)
+        Self { permanent: true, code, safe: safe.into(), next: next.into() }
     }
 
     /// Replaces the recommended next step.
     #[must_use]
     pub fn with_advice(self, advice: Message) -> Self {
-        Self { permanent: self.permanent, ..Self::permanent(self.code, self.safe, advice) }
+        Self { next: advice, ..self }
     }
 
     /// Creates the diagnosis of an error for which only a message is available.

@@ -6,6 +6,8 @@
 use std::borrow::Cow;
 use std::io;
 
+use encoding_rs::UTF_8;
+
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const ZERO_WIDTH_SPACE: char = '\u{200b}';
 
@@ -22,7 +24,7 @@ pub fn key(bytes: &[u8]) -> String {
 #[must_use]
 pub fn lines(bytes: &[u8]) -> String {
     let is_padding = |c: char| c.is_whitespace() || matches!(c, BYTE_ORDER_MARK | ZERO_WIDTH_SPACE);
-    let text = String::from_utf8_lossy(&to_utf8(bytes)).replace("\r\n", "\n").replace('\r', "\n");
+    let text = UTF_8.decode(bytes).0.replace("\r\n", "\n").replace('\r', "\n");
     text.lines().flat_map(|line| [line.trim_matches(is_padding), "\n"]).collect()
 }
 
@@ -32,33 +34,32 @@ pub fn lines(bytes: &[u8]) -> String {
 /// # Errors
 /// Fails if the file is not text.
 pub fn password(bytes: &[u8]) -> io::Result<String> {
-    let text = io::read_to_string(to_utf8(bytes).as_ref())?;
+    let text = decode_strictly(bytes)?;
     let line = text.trim_start_matches(BYTE_ORDER_MARK).split(['\n', '\r']).next();
     Ok(line.unwrap_or_default().trim_end().to_owned())
 }
 
-/// Returns the passphrase in a file: every character of its first line. Removing any of them would
-/// make existing encrypted files unreadable.
+/// Returns the passphrase in a file: every character of its first line, including a UTF-8 byte
+/// order mark. Removing any of them would make existing encrypted files unreadable.
 ///
 /// # Errors
 /// Fails if the file is not text.
 pub fn passphrase(bytes: &[u8]) -> io::Result<String> {
-    let text = io::read_to_string(to_utf8(bytes).as_ref())?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
+    let text = decode_strictly(bytes)?;
+    let line = text.lines().next().unwrap_or_default();
+    if bytes.starts_with("\u{feff}".as_bytes()) {
+        return Ok(format!("{BYTE_ORDER_MARK}{line}"));
+    }
+    Ok(line.to_owned())
 }
 
-/// Converts UTF-16 with a byte order mark, which `>` writes in Windows PowerShell, to UTF-8.
-/// Anything else, including invalid UTF-16, is returned unchanged.
-fn to_utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let (to_unit, rest): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        _ => return bytes.into(),
-    };
-    let (pairs, []) = rest.as_chunks() else { return bytes.into() };
-
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(to_unit)).collect();
-    text.map_or(bytes.into(), |text| text.into_bytes().into())
+/// Decodes UTF-8, or the UTF-16 with a byte order mark that `>` writes in Windows PowerShell.
+fn decode_strictly(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+    if has_errors {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8 or UTF-16"));
+    }
+    Ok(text)
 }
 
 #[cfg(test)]

@@ -61,6 +61,7 @@
 //! # }
 //! ```
 
+pub mod address;
 pub mod ids;
 pub mod revision;
 pub mod version;

@@ -3,9 +3,9 @@
 //! Libraries build a [`Message`] with [`message!`](crate::message!). The command line and the
 //! status page render it, and adapt its commands without searching the text.
 //!
-//! Reports and public structs store a message in two fields: the rendered string, such as `next`,
-//! and its parts, such as `next_parts`. [`Message::into_fields`] produces both, and
-//! [`Message::from_fields`] reads them.
+//! JSON reports store a message in two fields: the rendered string, such as `next`, and its parts,
+//! such as `next_parts`. [`Message::into_fields`] produces both, and [`Message::from_fields`] reads
+//! them.
 
 use std::borrow::Cow;
 use std::fmt;

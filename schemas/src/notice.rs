@@ -3,9 +3,8 @@
 //! Create a [`Notice`] where the condition is detected, with [`NoticeKind::with`], and pass it on
 //! as a value. Code must branch on a notice's code or level, never on its text.
 //!
-//! Reports and some public structs also expose the texts in fields such as `warnings` and `notes`.
-//! They implement [`HasNotices`], which derives those fields from the notices. A type without such
-//! fields only needs a `Vec<Notice>`.
+//! JSON reports also have the texts in the fields `warnings` and `notes`. They implement
+//! [`HasNotices`], which derives those fields from the notices. Other types have a `Vec<Notice>`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,8 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::message::{Message, MessagePart};
 
 mod kinds;
+mod unevaluated;
 
 pub use kinds::NoticeKind;
+pub use unevaluated::Unevaluated;
 
 /// A warning or a note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -28,6 +29,9 @@ pub struct Notice {
     /// `text` split into text, code and commands; absent if it is plain text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_parts: Vec<MessagePart>,
+    /// The data that the warning is about, which a restore's report lists in a field of its own.
+    #[serde(skip)]
+    pub unevaluated: Option<Box<Unevaluated>>,
 }
 
 /// The level of a notice.
@@ -44,7 +48,7 @@ impl NoticeKind {
     /// Creates a notice of this kind.
     pub fn with(self, message: impl Into<Message>) -> Notice {
         let (text, text_parts) = message.into().into_fields();
-        Notice { code: self.code().to_owned(), level: self.level(), text, text_parts }
+        Notice { code: self.code().to_owned(), level: self.level(), text, text_parts, unevaluated: None }
     }
 }
 

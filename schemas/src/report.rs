@@ -34,7 +34,6 @@ mod stream;
 mod timeline;
 mod trust;
 pub mod undelete;
-mod unevaluated;
 mod upkeep;
 mod verify;
 mod version;
@@ -106,7 +105,6 @@ pub use stream::{
 };
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
-pub use unevaluated::Unevaluated;
 pub use upkeep::{
     ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
 };

@@ -10,6 +10,7 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use unit_prefix::NumberPrefix;
 
 /// A duration in Go's notation (`300ms`, `5s`, `2m`, `1h30m`), extended with `6min`, `7d`, `2w`,
 /// `6mo` (31 days each) and `1y` (365 days). A number without a unit is in seconds.
@@ -346,9 +347,26 @@ impl FromStr for Zone {
     }
 }
 
+/// Formats a byte count for people, such as `1023 B` or `1.50 MiB`.
+#[must_use]
+pub fn format_bytes(count: u64) -> String {
+    match NumberPrefix::binary(count as f64) {
+        NumberPrefix::Standalone(_) => format!("{count} B"),
+        NumberPrefix::Prefixed(prefix, value) => format!("{value:.2} {prefix}B"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn byte_counts_use_binary_units() {
+        let cases = [(0, "0 B"), (1023, "1023 B"), (1536, "1.50 KiB"), (5 << 40, "5.00 TiB")];
+        for (count, text) in cases {
+            assert_eq!(format_bytes(count), text);
+        }
+    }
 
     #[test]
     fn durations_use_go_notation_and_round_trip() {

@@ -495,7 +495,7 @@ async fn save_snapshot(
     let failures = shared.upkeep.failed_ancestor_checks.clone();
     let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
     let save =
-        save::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
+        save::save(repository, request, Some(&check), &*shared.clock, progress, gate);
     let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;
 
     for snapshot in &saved {

@@ -42,7 +42,7 @@ const MAX_CHAINED_RECOVERIES: usize = 16;
 type RecoveryFailure = (String, Message);
 
 fn to_recovery_failure(error: &(impl etcdr_schemas::Diagnose + ?Sized)) -> RecoveryFailure {
-    (error.to_string(), error.diagnosis().advice())
+    (error.to_string(), error.diagnosis().next)
 }
 
 impl SupervisorLoop {

@@ -406,7 +406,7 @@ impl Args {
         recover::skip_unresponsive_primary(&self.action(), &global.settings).await;
         let name = self.to.clone().unwrap_or(SnapshotName::now());
         let lookup = RecoveryPointLookup::new(global, MomentFlags::default());
-        let (selection, left_behind) = lookup.resolver.select_and_compare(&name).await;
+        let (selection, left_behind) = lookup.resolver.select(&name).await;
         let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
         self.to = self.to.and(Some(selected.value));

@@ -8,6 +8,7 @@ mod render;
 mod replay;
 mod targets;
 
+use etcdr_operations::lookup::Purpose;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use etcdr_operations::lookup::{BuildOptions, Reference, Resolution, Source};
 use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::plan::{Bump, RestoreOptions};
+use etcdr_restore_engine::plan::{Bump, FileOwner, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, TargetVersion};
 use tokio::time::Instant;
@@ -323,7 +324,7 @@ impl Args {
         let lookup = RecoveryPointLookup::new(global, self.moment);
         let mut choice = Choice::new(name.clone());
         let ((mut selection, left_behind), ()) = tokio::join!(
-            lookup.resolver.select_and_compare(name),
+            lookup.resolver.select(name),
             choice.add_archived_changes(&lookup.resolver)
         );
         choice.add_selection(&selection, &left_behind);
@@ -401,18 +402,8 @@ impl Args {
         }
 
         let history = self.revision_history_to_keep(built.is_some());
-        let options = self.build_restore_options(command, history, members, bump)?;
-        let mut planned = opened.plan(options)?;
-        if self.snapshot.is_some() {
-            planned.plan_mut().report.pinned_name = Some(name);
-        }
-        if let Some((uid, gid)) = self.owner {
-            planned.plan_mut().set_owner(uid, gid);
-        }
-        if !self.like_etcdutl {
-            planned.plan_mut().keep_receipt_in_volume();
-        }
-        Ok((planned, built))
+        let options = self.build_restore_options(command, name, history, members, bump)?;
+        Ok((opened.plan(options)?, built))
     }
 
     /// Restores one source, or prints the plan for a dry run.
@@ -429,7 +420,7 @@ impl Args {
     ) -> Result<ExitCode> {
         let progress = progress::for_stderr(global.quiet);
         let earlier_notices = [repository_notices, fallback_notices].concat();
-        let (mut planned, built) = self.plan_restore(global, request, earlier_notices).await?;
+        let (planned, built) = self.plan_restore(global, request, earlier_notices).await?;
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
@@ -448,7 +439,7 @@ impl Args {
         }
 
         let notices = refusal::check(self, &planned, global).await?;
-        planned.plan_mut().report.add_notices(notices);
+        let planned = planned.with_notices(notices);
 
         if self.dry_run {
             let preflight = planned.preflight();
@@ -469,7 +460,7 @@ impl Args {
             // Print the notices last, so that the steps do not scroll them off the screen.
             print_new_notices(&notices);
             // Check the preflight result only now, so that a rejected plan is still printed.
-            let preflight_notices = preflight?.notices();
+            let preflight_notices = preflight?;
             output::print_notices(&preflight_notices, global.quiet);
             return Ok(exit_code::of_notices(&[notices, preflight_notices].concat()));
         }
@@ -523,7 +514,7 @@ impl Args {
         // A dry run must not create anything at the target, not even a directory.
         let data_dir = (!self.dry_run).then(|| self.targets.first_output_dir()).transpose()?;
         let create_file = || scratch::create_file_near_data_dir(data_dir.as_deref());
-        let options = BuildOptions {
+        let options = BuildOptions { purpose: Purpose::Restore,
             history: self.revision_history_to_keep(true),
             file: if self.dry_run { &scratch::create_encrypted_file } else { &create_file },
             progress: &resolver.progress,
@@ -592,6 +583,7 @@ impl Args {
     fn build_restore_options(
         &self,
         command: String,
+        pinned_name: String,
         history: History,
         RestoreMembership { cluster, targets, .. }: RestoreMembership,
         bump: Bump,
@@ -604,6 +596,9 @@ impl Args {
             skip_hash_check: self.skip_hash_check,
             keep_alarms: self.content.keep_alarms,
             selection: self.content.to_content_selection(history),
+            owner: self.owner.map(|(uid, gid)| FileOwner { uid, gid }),
+            has_receipt_in_volume: !self.like_etcdutl,
+            pinned_name: if self.snapshot.is_some() { Some(pinned_name) } else { None },
             ..RestoreOptions::new(
                 command,
                 cluster,

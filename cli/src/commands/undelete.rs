@@ -422,7 +422,7 @@ fn ensure_all_writes_finished(
     let (what, next, code) = match outcome.refused {
         Some((key, error)) => (
             format!("cannot write {}: {error}", shortened(&key)),
-            message![crate::exit::as_sentence(&error.diagnosis().advice()), " ", retry_advice],
+            message![crate::exit::as_sentence(&error.diagnosis().next), " ", retry_advice],
             ExitCode::Failed,
         ),
         None if stop.is_raised() => {

@@ -1,10 +1,11 @@
 //! `etcdr verify`: verifies a backup or a snapshot file, and prints the findings and contents.
 
+use etcdr_operations::lookup::Purpose;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::lookup::{BuildOptions, BuildToRead, Query, Reference, Source};
+use etcdr_operations::lookup::{BuildOptions, Query, Reference, Source};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{Error, exit_code, verify};
 use etcdr_repository::SnapshotName;
@@ -256,7 +257,7 @@ impl Args {
         {
             let hint = " To check only the stored object's size and checksum, use --level object. \
                 That level does not require a decryption key.";
-            let advice = failure.diagnosis.advice().then(hint);
+            let advice = failure.diagnosis.next.clone().then(hint);
             failure.diagnosis = failure.diagnosis.with_advice(advice);
         }
         failure
@@ -299,12 +300,12 @@ async fn run_verification(
 
     let resolver = &lookup.resolver;
     let create_file = &scratch::create_file_in_temp_dir;
-    let options = BuildOptions {
+    let options = BuildOptions { purpose: Purpose::Read,
         history: History::All,
         file: &scratch::create_encrypted_file,
         progress: &resolver.progress,
     };
-    let mut resolution = resolver.look_up(&reference, BuildToRead(options)).await.into_resolution();
+    let mut resolution = resolver.look_up(&reference, options).await.into_resolution();
 
     let mut lowest_level = Level::Content;
     if let Ok(Source::Snapshot(..)) = resolution.result {

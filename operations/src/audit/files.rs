@@ -195,7 +195,7 @@ impl<'a> ExternalSnapshotAudit<'a> {
 
         template.tool_version.clone_from(&request.tool_version);
         template.inventory.objects = repository.objects;
-        let mut notes = repository.notes.clone();
+        let mut notes = repository.notices.iter().map(|note| note.text.clone()).collect::<Vec<_>>();
         notes.extend(
             (listing.older > 0)
                 .then(|| format!("skipped {}", counted(listing.older, "older file"))),

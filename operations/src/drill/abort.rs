@@ -80,7 +80,7 @@ impl ScenarioAbort {
         match diagnosis.code {
             ExitCode::Damaged => Self::bad_backup(check, expected, found),
             code => {
-                let abort = Self::inconclusive(check, expected, found, diagnosis.advice());
+                let abort = Self::inconclusive(check, expected, found, diagnosis.next.clone());
                 Self { exit_code: code, ..abort }
             }
         }

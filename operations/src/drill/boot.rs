@@ -169,7 +169,7 @@ impl ScenarioRunner<'_> {
         let expected = counted(self.member_count, "healthy member");
         let is_unrelated_to_data = is_host_failure(&error)
             || !matches!(error, NodeError::Died { .. } | NodeError::NotReady { .. });
-        let advice = error.diagnosis().advice();
+        let advice = error.diagnosis().next;
         let abort = ScenarioAbort {
             detail: error.to_string(),
             ..ScenarioAbort::inconclusive(

@@ -88,7 +88,7 @@ impl RunningCluster<'_> {
 
 /// Creates an inconclusive abort, because a failed request is no evidence of a bad backup.
 fn failed_request_abort(check: &'static str, expected: &str, error: &NodeError) -> ScenarioAbort {
-    let advice = error.diagnosis().advice();
+    let advice = error.diagnosis().next;
     ScenarioAbort::inconclusive(check, expected, summarize_member_failure(error), advice)
 }
 

@@ -94,10 +94,10 @@ impl ScenarioRunner<'_> {
         let Manifest { id, revision, db_size, .. } = manifest;
         let listed = to_drilled_snapshot(&fetched.file);
         self.observations.snapshot = Some(DrilledSnapshot { id, revision, db_size, ..listed });
-        self.observations.warnings.extend(fetched.notices());
+        self.observations.warnings.extend(fetched.notices.clone());
         self.observations
             .warnings
-            .extend(repository.notices().into_iter().map(Notice::into_warning));
+            .extend(repository.notices.iter().cloned().map(Notice::into_warning));
         self.checks.record(names::OPENED, true, EXPECTED_READABLE_FILE, fetched.file.describe());
         self.check_file_freshness(fetcher, &cluster_files, &fetched, is_latest).await;
         self.fetched_file = Some(fetched);
@@ -114,7 +114,7 @@ impl ScenarioRunner<'_> {
     ) {
         self.timer.enter_stage(DrillStage::Checks);
         let is_conflict = |notice: &Notice| notice.is(NoticeKind::ExternalTimeConflict);
-        let mut notices: Vec<_> = fetched.notices().into_iter().filter(is_conflict).collect();
+        let mut notices: Vec<_> = fetched.notices.iter().cloned().filter(is_conflict).collect();
 
         if is_latest {
             let now = (self.caller.clock)();

@@ -184,7 +184,7 @@ impl ScenarioRunner<'_> {
                 names::MEMBER,
                 &*expected,
                 error.to_string(),
-                error.diagnosis().advice(),
+                error.diagnosis().next,
             )
         })?;
 

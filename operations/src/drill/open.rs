@@ -57,9 +57,7 @@ pub struct OpenRequest {
 pub struct TemporaryCluster {
     /// The endpoint, kubeconfig and revision of the copy.
     pub report: OpenReport,
-    /// The warnings to show to the user.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
     api_server: Option<ApiServer>,
     etcd: LocalCluster,
@@ -133,15 +131,7 @@ pub async fn open(
     let kubeconfig = api_server.as_ref().map(ApiServer::write_kubeconfig).transpose()?;
     let report = OpenReport { source: plan.source, revision: plan.revision, endpoint, kubeconfig };
 
-    Ok(TemporaryCluster {
-        report,
-        warnings: Vec::new(),
-        notices: Vec::new(),
-        api_server,
-        etcd,
-        _sandbox: sandbox,
-    }
-    .with_notices(warnings))
+    Ok(TemporaryCluster { report, notices: warnings, api_server, etcd, _sandbox: sandbox })
 }
 
 impl TemporaryCluster {
@@ -192,9 +182,7 @@ fn extend_leases_and_disable_auth(path: &Path) -> etcdr_restore_engine::Result<u
 impl Error {
     /// Creates an [`Error::Unfit`] from a description of the problem and advice on fixing it.
     fn unfit(problem: impl Into<String>, advice: impl Into<Message>) -> Self {
-        let (next, next_parts) = advice.into().into_fields();
-        Self::Unfit { what: problem.into(), next, next_parts }
+        Self::Unfit { what: problem.into(), next: advice.into() }
     }
 }
 
-etcdr_schemas::has_notices!(TemporaryCluster { warnings: Warning });

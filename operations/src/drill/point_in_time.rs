@@ -3,6 +3,7 @@
 //! Its database is built in the sandbox, compared with a HashKV recorded from a live member, and
 //! then restored like a snapshot.
 
+use crate::lookup::Purpose;
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -95,7 +96,7 @@ impl ScenarioRunner<'_> {
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");
         let file = &|| Ok(OutFile::create(&path)?.temporary()?);
-        let build = BuildOptions { history: History::Current, file, progress: self.progress() };
+        let build = BuildOptions { purpose: Purpose::Restore, history: History::Current, file, progress: self.progress() };
         let finder = self.recovery_point_finder(now).without_summary();
         let mut opened = restore::open(&finder, Restorable::Moment(point, build)).await;
         // An agent has merged the short segments since they were located.

@@ -101,7 +101,7 @@ impl Diagnose for Error {
             // Without `--repository`, the suggested command would act on the primary repository.
             Self::FurtherMissing { name, error } => {
                 let diagnosis = error.diagnosis();
-                let advice = diagnosis.advice().edit_commands(|command| {
+                let advice = diagnosis.next.clone().edit_commands(|command| {
                     if command.is(Subcommand::Init) {
                         command.args.splice(0..0, ["--repository".to_owned(), quote(name)]);
                     }
@@ -437,8 +437,8 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
-            Self::Unfit { next, next_parts, .. } => {
-                permanent_diagnosis(Failed, SANDBOX_REMOVED, Message::from_fields(next, next_parts))
+            Self::Unfit { next, .. } => {
+                permanent_diagnosis(Failed, SANDBOX_REMOVED, next.clone())
             }
             Self::NoPlan { key, .. } => transient_diagnosis(
                 Damaged,
@@ -679,9 +679,9 @@ mod tests {
         let error = Error::FurtherMissing { name: "usb".to_owned(), error: Box::new(missing) };
 
         let diagnosis = error.diagnosis();
-        let commands: Vec<_> = diagnosis.advice().commands().map(ToString::to_string).collect();
+        let commands: Vec<_> = diagnosis.next.clone().commands().map(ToString::to_string).collect();
         assert_eq!(commands, ["etcdr init --repository usb --recipient AGE"]);
-        assert!(diagnosis.next.contains(&commands[0]));
+        assert!(diagnosis.next.to_string().contains(&commands[0]));
     }
 
     #[test]

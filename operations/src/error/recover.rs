@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use etcdr_schemas::ExitCode::{Damaged, Failed, Key, NotCovered};
-use etcdr_schemas::report::Unevaluated;
+use etcdr_schemas::notice::Unevaluated;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 
 use crate::Error;

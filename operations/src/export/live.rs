@@ -48,11 +48,7 @@ pub struct SavedLive {
     pub cluster_id: Option<ClusterId>,
     /// The version that the snapshot stream reported, or `None` before etcd 3.6.
     pub server_version: Option<String>,
-    /// The warnings that need the user's attention.
-    pub warnings: Vec<String>,
-    /// Information that needs no action.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
 }
 
@@ -101,17 +97,14 @@ pub async fn live(
     let suspicions = health.suspect_reasons(scanned.facts.revision);
     let suspicions = suspicions.into_iter().map(|reason| NoticeKind::SnapshotSuspect.with(reason));
     let empty = scanned.facts.empty_note();
-    let saved = SavedLive {
+    Ok(SavedLive {
         endpoint: source.client.endpoint().to_owned(),
         member_id: source.member_id(),
         cluster_id: source.status().map(|status| status.cluster_id),
         server_version,
-        warnings: Vec::new(),
-        notes: Vec::new(),
-        notices: Vec::new(),
+        notices: suspicions.chain(health.warnings).chain(empty).collect(),
         scanned,
-    };
-    Ok(saved.with_notices(suspicions.chain(health.warnings).chain(empty)))
+    })
 }
 
 /// A chunk, or `None` for the end of etcd's stream. A closed channel without this marker means that
@@ -169,8 +162,6 @@ impl Iterator for VerifyingChunkIterator {
         }
     }
 }
-
-etcdr_schemas::has_notices!(SavedLive { warnings: Warning, notes: Note });
 
 #[cfg(test)]
 mod tests {

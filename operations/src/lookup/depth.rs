@@ -19,6 +19,8 @@ pub(crate) struct Verify<'a>(pub(crate) &'a Arc<dyn Progress>);
 /// The options for building the database of a point in time.
 #[derive(Clone, Copy)]
 pub struct BuildOptions<'a> {
+    /// What the database is built for.
+    pub purpose: Purpose,
     /// The revisions to keep.
     pub history: History,
     /// The function that creates the database file.
@@ -27,10 +29,14 @@ pub struct BuildOptions<'a> {
     pub progress: &'a Arc<dyn Progress>,
 }
 
-/// Makes a lookup build a database that is only read or exported, which takes less work than one
-/// that is restored.
-#[derive(Clone, Copy)]
-pub struct BuildToRead<'a>(pub BuildOptions<'a>);
+/// The use of the database of a point in time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The database is restored, which a summary of its records makes faster.
+    Restore,
+    /// The database is only read or exported, so the summary is not worth its work.
+    Read,
+}
 
 /// A way to obtain a point in time as a `P`.
 pub(crate) trait Depth<P> {
@@ -104,28 +110,17 @@ impl Depth<BuiltMoment> for BuildOptions<'_> {
         scope: SearchScope,
     ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
         Box::pin(async move {
+            let finder = match self.purpose {
+                Purpose::Restore => finder,
+                Purpose::Read => &finder.without_summary(),
+            };
             let search = finder.build_in_scope(name, scope, self.history, self.file, self.progress);
             search.await.map(|built| Prepared {
                 verification: Some(describe_verification(built.written.proven.as_ref())),
-                notices: built.notices(),
+                notices: built.found.notices(),
                 point: built,
             })
         })
-    }
-
-    fn found(built: &BuiltMoment) -> &FoundMoment {
-        &built.found
-    }
-}
-
-impl Depth<BuiltMoment> for BuildToRead<'_> {
-    fn search<'a>(
-        &'a self,
-        finder: &'a Finder<'_>,
-        name: MomentName,
-        scope: SearchScope,
-    ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
-        Box::pin(async move { self.0.search(&finder.without_summary(), name, scope).await })
     }
 
     fn found(built: &BuiltMoment) -> &FoundMoment {

@@ -71,9 +71,7 @@ pub struct FileRepository {
     now: DateTime<Utc>,
     /// The total number of listed objects.
     pub objects: u64,
-    /// The notes about paths that were skipped during the listing.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
 }
 
@@ -163,10 +161,8 @@ impl FileRepository {
             failed_paths,
             now,
             objects,
-            notes: Vec::new(),
-            notices: Vec::new(),
-        }
-        .with_notices(notes))
+            notices: notes.collect(),
+        })
     }
 
     /// Returns the URL of the repository, without credentials.
@@ -494,4 +490,3 @@ impl FoundFile {
     }
 }
 
-etcdr_schemas::has_notices!(FileRepository { notes: Note });

@@ -2,6 +2,7 @@
 //! after the newest snapshot into a snapshot of their own, so that all hosts restore the same
 //! bytes.
 
+use crate::lookup::Purpose;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ impl PointInTimeImport<'_> {
         let create_file = || Ok(OutFile::create(&path)?);
 
         let options =
-            BuildOptions { history: History::All, file: &create_file, progress: &self.progress };
+            BuildOptions { purpose: Purpose::Restore, history: History::All, file: &create_file, progress: &self.progress };
         let BuiltMoment { found: point, written: mut database, .. } =
             match query.build(finder, options, notices).await? {
                 Stored::Snapshot(snapshot) => return Ok(snapshot.id),

@@ -4,6 +4,7 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
+use etcdr_schemas::address::socket_of;
 use etcdr_restore_engine::restore::free_space;
 
 use super::etcd_settings::EtcdSettings;
@@ -32,8 +33,7 @@ pub fn find_startup_blocker(settings: &EtcdSettings) -> Option<String> {
 /// Returns the reason why etcd cannot listen on `url`, if the address is in use or is not assigned
 /// to this host.
 fn bind_failure(url: &str) -> Option<String> {
-    let (_, address) = url.split_once("://")?;
-    let address: SocketAddr = address.replace("localhost:", "127.0.0.1:").parse().ok()?;
+    let address = socket_of(url)?;
     match TcpListener::bind(address).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => Some(format!("another process is listening on {address}")),
         Err(ErrorKind::AddrNotAvailable) => {

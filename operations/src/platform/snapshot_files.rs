@@ -49,7 +49,7 @@ impl SavedFileSearch<'_> {
                 if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
                     return Ok(Vec::new());
                 }
-                let files = repository.host_files(&manifest, identities).await?;
+                let files = repository.host_archive(&manifest, identities).await?.files;
                 searched.push(archive.fingerprint);
                 Ok::<_, Error>(files)
             };

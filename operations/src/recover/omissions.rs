@@ -3,7 +3,7 @@
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::Revision;
-use etcdr_schemas::report::Unevaluated;
+use etcdr_schemas::notice::Unevaluated;
 
 use super::host::local::LocalDatabase;
 use super::probe::facts::RecoveryFacts;

@@ -216,7 +216,7 @@ fn describe_cause(Cause { fault, start }: &Cause, steps: Vec<RecoverInstruction>
 }
 
 fn failure_warning(error: &Error) -> Notice {
-    let text = message![format!("the recovery would fail: {error}. "), error.diagnosis().advice()];
+    let text = message![format!("the recovery would fail: {error}. "), error.diagnosis().next];
     NoticeKind::RecoverPreflightFailed.with(text)
 }
 

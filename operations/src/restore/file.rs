@@ -19,18 +19,12 @@ use crate::support::file_stamp::FileStamp;
 /// data directory of a stopped member. If `skip_hash_check` is set, the checksum at the end of the
 /// file is ignored.
 ///
-/// # Errors
-/// Fails if the file cannot be read or is not a snapshot, or if etcd is running on the directory.
-pub async fn open_file(path: PathBuf, skip_hash_check: bool) -> Result<OpenedSource, Error> {
-    open_file_with(path, skip_hash_check, Identities::none()).await
-}
-
-/// Like [`open_file`], but also opens files that are encrypted with age, such as snapshot data from
-/// a repository that no longer exists.
+/// The file may be encrypted with age, like the snapshot data of a repository.
 ///
 /// # Errors
-/// Fails in the same cases as [`open_file`], and if none of `identities` can decrypt the file.
-pub async fn open_file_with(
+/// Fails if the file cannot be read, cannot be decrypted with `identities` or is not a snapshot, or
+/// if etcd is running on the directory.
+pub async fn open_file(
     path: PathBuf,
     skip_hash_check: bool,
     identities: Identities,
@@ -81,7 +75,7 @@ pub async fn open_fetched(
     fetched: &FetchedFile,
     skip_hash_check: bool,
 ) -> Result<OpenedSource, Error> {
-    let mut opened = open_file(fetched.path(), skip_hash_check).await?;
+    let mut opened = open_file(fetched.path(), skip_hash_check, Identities::none()).await?;
 
     let file = &fetched.file.facts;
     let id = SnapshotId::new(file.id.time(), opened.source.facts.revision, file.id.nonce());

@@ -10,14 +10,14 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::future::join_all;
-use reqwest::Url;
+use etcdr_schemas::address::{Address, host_of};
 use tokio::net::TcpStream;
 
 use crate::lookup::records::RecordEvidence;
 use crate::save::health::{
     MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
 };
-use crate::support::peer_addresses::{Overlap, PeerAddresses, is_loopback_url, split_url};
+use crate::support::peer_addresses::{Overlap, PeerAddresses, is_loopback_url};
 use crate::support::response_timeout::response_timeout;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
@@ -192,10 +192,11 @@ pub(crate) async fn query_peers(
 /// Returns the client URLs of a member that has published none, assuming that it uses the scheme
 /// and the port of `endpoint`. A member that has never had a quorum knows only its peers' URLs.
 fn assumed_client_urls(member: &Member, endpoint: &str) -> Vec<String> {
-    let scheme = endpoint.split_once("://").map_or("http", |(scheme, _)| scheme);
-    let port = split_url(endpoint).map_or("2379", |(_, port)| port);
-    let hosts = member.peer_urls.iter().filter_map(|url| split_url(url));
-    hosts.map(|(host, _)| format!("{scheme}://{host}:{port}")).collect()
+    let endpoint = Address::parse(endpoint);
+    let port = endpoint.as_ref().and_then(|endpoint| endpoint.port).unwrap_or(2379);
+    let scheme = endpoint.and_then(|endpoint| endpoint.scheme).unwrap_or_else(|| "http".to_owned());
+    let hosts = member.peer_urls.iter().filter_map(|url| host_of(url));
+    hosts.map(|host| format!("{scheme}://{host}:{port}")).collect()
 }
 
 /// Returns the options for querying this host's member, whose database lists `members`. A member
@@ -344,9 +345,8 @@ async fn state_if_port_closed(endpoint: &str, limit: Duration) -> Option<MemberS
 
 /// Opens a TCP connection to a URL. Returns `None` if the URL has no host or no port.
 async fn connect_to_port(endpoint: &str, limit: Duration) -> Option<Result<(), ErrorKind>> {
-    let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
-    let url = Url::parse(&format!("tcp://{address}")).ok()?;
-    let address = format!("{}:{}", url.host_str()?, url.port()?);
+    let Address { host, port, .. } = Address::parse(endpoint)?;
+    let address = format!("{host}:{}", port?);
 
     Some(match response_timeout(limit, TcpStream::connect(address)).await {
         Ok(connected) => connected.map(drop).map_err(|error| error.kind()),

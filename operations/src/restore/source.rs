@@ -10,7 +10,7 @@ use etcdr_schemas::{
 };
 
 use super::{
-    OpenedSource, open_fetched, open_file_with, open_stored_snapshot, open_written_point_in_time,
+    OpenedSource, open_fetched, open_file, open_stored_snapshot, open_written_point_in_time,
     previous_snapshot,
 };
 use crate::Error;
@@ -51,7 +51,7 @@ pub async fn open_source(
         Source::External(file) => return Ok((open_fetched(&file, skip_hash_check).await?, None)),
         Source::File(path) | Source::DataDirectory(path) => {
             let identities = resolver.load_identities_for(&path)?;
-            return Ok((open_file_with(path, skip_hash_check, identities).await?, None));
+            return Ok((open_file(path, skip_hash_check, identities).await?, None));
         }
     };
 
@@ -76,10 +76,10 @@ pub async fn open(
         Restorable::Name(name, options) => {
             Query::new(name, false).build(finder, options, &mut notices).await?
         }
-        Restorable::Moment(moment, BuildOptions { history, file, progress }) => {
+        Restorable::Moment(moment, BuildOptions { history, file, progress, .. }) => {
             let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
             let built = BuiltMoment::new(moment.clone(), written);
-            notices = [base_snapshot_warnings(finder, moment).await?, built.notices()].concat();
+            notices = [base_snapshot_warnings(finder, moment).await?, built.found.notices()].concat();
             Stored::PointInTime(built)
         }
     };
@@ -106,21 +106,17 @@ async fn open_in_repository(
 pub struct Fallback {
     /// The snapshot or point in time to try next.
     pub name: SnapshotName,
-    /// The warnings about the sources that were skipped, with the reasons.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
     /// Whether to ignore the change archive and restore only snapshots.
     pub snapshot_only: bool,
 }
 
-etcdr_schemas::has_notices!(Fallback { warnings: Warning });
-
 impl Fallback {
     /// Starts with the snapshot or recovery point that the user named.
     #[must_use]
     pub const fn new(name: SnapshotName, snapshot_only: bool) -> Self {
-        Self { name, warnings: Vec::new(), notices: Vec::new(), snapshot_only }
+        Self { name, notices: Vec::new(), snapshot_only }
     }
 
     /// Moves to the newest recovery point that `error` does not affect. Returns `false` if there is
@@ -202,11 +198,11 @@ impl Fallback {
     /// notice replaces any earlier notices.
     fn fall_back_from_archive(&mut self, description: &str, name: SnapshotName, error: &Error) {
         self.name = name;
-        self.set_notices(vec![
+        self.notices = vec![
             NoticeKind::FallbackEarlierRevision.with(format!(
                 "restoring {description} instead, so later changes are lost: {error}"
             )),
-        ]);
+        ];
     }
 
     /// Lists the external snapshots in the order in which they are tried.
@@ -240,7 +236,7 @@ impl Fallback {
     ) -> Result<bool, Error> {
         let Some(previous) = previous else { return Ok(false) };
         self.name = previous.into();
-        self.add_notice(NoticeKind::FallbackEarlierSnapshot.with(format!(
+        self.notices.push(NoticeKind::FallbackEarlierSnapshot.with(format!(
             "{id} is corrupt; restoring {previous} instead, so the changes between the two \
              snapshots are lost: {error}"
         )));

@@ -96,7 +96,7 @@ pub async fn import(
     chunks: Chunks,
     clock: &Clock,
     progress: &Arc<dyn Progress>,
-) -> Result<SaveOutcome, Error> {
+) -> Result<SaveOutcome, Stages, Error> {
     // The ID contains the time at which the snapshot was taken, so that sorting and retention work
     // correctly.
     let taken_at = request.taken_at.time().map(|time| time.trunc_subsecs(0));
@@ -137,8 +137,8 @@ pub async fn import(
 
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
-    let warnings = import_warnings(form, &manifest.id);
-    Ok(SaveOutcome::new(manifest, succession).with_notices(warnings).with_notices(notes))
+    let notices = import_warnings(form, &manifest.id).into_iter().chain(notes).collect();
+    Ok(SaveOutcome { manifest, notices, succession, without_quorum: false, stages: Stages::default() })
 }
 
 /// Builds a manifest for an imported file, containing only the information found in the file

@@ -98,7 +98,7 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
 
     let start = Instant::now();
     let mut upload = repository
-        .begin_image_of_size(cluster, encoding_options, started_at, nonce, tap, size)
+        .begin_image(cluster, encoding_options, started_at, nonce, tap, size)
         .await?;
     let copy = write_stream_to_upload(&mut upload, stream, progress, pace);
     let copy_result = match pace {

@@ -17,23 +17,10 @@ pub struct KeyFault {
     /// A description of the problem.
     pub text: String,
     /// Advice on how to fix the problem.
-    pub next: String,
-    /// The parts of `next`; empty if it is plain text.
-    pub next_parts: Vec<MessagePart>,
+    pub next: Message,
 }
 
 impl KeyFault {
-    fn new(pair: KeyPair, text: String, advice: Message) -> Self {
-        let (next, next_parts) = advice.into_fields();
-        Self { pair, text, next, next_parts }
-    }
-
-    /// Returns `next` with typed commands.
-    #[must_use]
-    pub fn advice(&self) -> Message {
-        Message::from_fields(&self.next, &self.next_parts)
-    }
-
     /// Returns the fault and its advice as a notice for a command that saves.
     #[must_use]
     pub fn notice(&self) -> Notice {
@@ -42,7 +29,7 @@ impl KeyFault {
             // The matching identity may be on another host.
             KeyPair::Encryption => NoticeKind::KeysIdentityMismatch,
         };
-        kind.with(message![format!("{}. ", self.text), self.advice()])
+        kind.with(message![format!("{}. ", self.text), self.next.clone()])
     }
 }
 
@@ -78,11 +65,11 @@ pub fn is_used_for_saving(config: &Config) -> bool {
 
 /// Checks that the signing key matches the public key, and returns the problem if it does not.
 pub fn check_signing_keys(settings: &Settings) -> Option<KeyFault> {
-    let fault = |text, advice| Some(KeyFault::new(KeyPair::Signing, text, advice));
+    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Signing, text: text, next: advice });
     let (signer, public_key) = match (settings.signing_key(), settings.public_key()) {
         (Ok(signer), Ok(public_key)) => (signer, public_key?),
         (Err(error), _) | (_, Err(error)) => {
-            return fault(error.to_string(), error.diagnosis().advice());
+            return fault(error.to_string(), error.diagnosis().next);
         }
     };
 
@@ -117,12 +104,12 @@ async fn check_decryption_keys(
     settings: &Settings,
     recipients: Option<&Recipients>,
 ) -> Option<KeyFault> {
-    let fault = |text, advice| Some(KeyFault::new(KeyPair::Encryption, text, advice));
+    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Encryption, text: text, next: advice });
     let identities = match settings.identities() {
         Ok(identities) => identities,
         Err(error) => {
             let text = format!("cannot use a decryption key in restore.identities: {error}");
-            return fault(text, error.diagnosis().advice());
+            return fault(text, error.diagnosis().next);
         }
     };
 

@@ -40,15 +40,9 @@ pub struct RecipientChoice {
     /// The difference between `etcdr.json` and the local state, if any. A difference needs
     /// attention.
     pub change: Option<Change>,
-    /// A warning with advice, if `etcdr.json` has changed or looks suspicious.
-    pub warning: Option<String>,
-    /// A note about this host's local state, for example that it cannot be written.
-    pub note: Option<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
 }
-
-etcdr_schemas::has_notices!(RecipientChoice { warning: Warning, note: Note });
 
 /// Chooses the recipients for new snapshots, and records them in the local state.
 ///
@@ -348,15 +342,12 @@ impl RecipientAssessment {
         let warning =
             warning.or_else(|| self.first_use_warning.clone()).or_else(|| self.seen.warning());
 
-        let choice = RecipientChoice {
+        Ok(RecipientChoice {
             recipients,
             anchor: decision.anchor,
             change: decision.change.clone(),
-            warning: None,
-            note: None,
-            notices: Vec::new(),
-        };
-        Ok(choice.with_notices(warning).with_notices(note))
+            notices: warning.into_iter().chain(note).collect(),
+        })
     }
 
     /// Returns the warning that `etcdr.json` differs from the local state, with advice.

@@ -74,7 +74,7 @@ pub(super) async fn read_cluster_statuses(
     let (mut clusters, mut notes) = match &files {
         Some(files) => {
             let (clusters, note) = files.clusters_and_notes().await?;
-            (clusters, files.notices().into_iter().chain(note).collect())
+            (clusters, files.notices.iter().cloned().chain(note).collect())
         }
         None => (repository.clusters().await?, Vec::new()),
     };

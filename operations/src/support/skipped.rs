@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use etcdr_schemas::message::MessagePart::{Code, Text};
-use etcdr_schemas::report::Unevaluated;
+use etcdr_schemas::notice::Unevaluated;
 use etcdr_schemas::{Diagnose, ExitCode, Message, Notice, NoticeKind, Revision};
 
 use super::alternative::Alternative;
@@ -49,7 +49,7 @@ impl SkippedData {
         if error.exit_code() == ExitCode::Damaged {
             Self::corrupt(name, error)
         } else {
-            Self::unreadable(name, error, error.diagnosis().advice())
+            Self::unreadable(name, error, error.diagnosis().next)
         }
     }
 
@@ -85,7 +85,7 @@ impl SkippedData {
     }
 
     pub(crate) fn unreachable(name: impl Display, error: &impl Diagnose) -> Self {
-        let skipped = Self::unreadable(name, error, error.diagnosis().advice());
+        let skipped = Self::unreadable(name, error, error.diagnosis().next);
         Self { reason: SkipReason::Unreachable, ..skipped }
     }
 

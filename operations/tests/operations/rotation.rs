@@ -258,7 +258,7 @@ async fn forged_replacement_is_not_accepted() {
     // The forged snapshot has the same time and the new recipient, but different contents.
     let forged_id = SnapshotId::new(id_at_hour(1).time(), id_at_hour(1).revision(), 77);
     let options = crate::support::test_seal_options(&new);
-    let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, ());
+    let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, (), 0);
     let mut upload = upload.await.unwrap();
     upload.write(snapshot_data(9).into()).await.unwrap();
     let (staged, ()) = upload.finish().await.unwrap();

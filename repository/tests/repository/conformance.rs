@@ -377,7 +377,7 @@ async fn orphan_image_is_not_listed_and_missing_image_is_corruption() {
     for (repository, backend) in init_on_all_backends(&keys).await {
         let cluster = ClusterName::default();
         let mut upload = repository
-            .begin_image(&cluster, test_seal_options(&keys), id_at_hour(5).time(), 5, ())
+            .begin_image(&cluster, test_seal_options(&keys), id_at_hour(5).time(), 5, (), 0)
             .await
             .unwrap();
         upload.write(compressible_bytes(40_000).into()).await.unwrap();
@@ -406,7 +406,7 @@ async fn dropped_uploads_leave_nothing_in_the_store() {
         let data = incompressible_bytes(20 << 20, 1);
         for abort_explicitly in [true, false] {
             let started = repository
-                .begin_image(&cluster, test_seal_options(&keys), id_at_hour(1).time(), 1, ())
+                .begin_image(&cluster, test_seal_options(&keys), id_at_hour(1).time(), 1, (), 0)
                 .await;
             let mut upload = started.unwrap();
             for chunk in data.chunks(1 << 20) {

@@ -177,7 +177,7 @@ async fn upload_aborted_at_any_offset_leaves_no_objects() {
         let tap = FailingTap { remaining_bytes: u64::MAX, fails_at_end: false };
         let options = test_seal_options(&fixture.keys);
         let started =
-            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap).await;
+            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0).await;
         let mut upload = started.unwrap();
         for chunk in data[..length].chunks(7_000) {
             upload.write(Bytes::copy_from_slice(chunk)).await.unwrap();
@@ -203,7 +203,7 @@ async fn tap_error_at_any_offset_leaves_no_objects() {
     {
         let options = test_seal_options(&fixture.keys);
         let started =
-            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap).await;
+            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0).await;
         let mut upload = started.unwrap();
         let mut outcome = Ok(());
         for chunk in data.chunks(7_000) {

@@ -89,7 +89,7 @@ impl Fixture {
         let name = ClusterName::default();
         let data = compressible_bytes(1_000);
         let seal_options = SealOptions::new(None);
-        let started = self.repository.begin_image(&name, seal_options, time, self.count, ());
+        let started = self.repository.begin_image(&name, seal_options, time, self.count, (), 0);
         let mut upload = started.await.unwrap();
         upload.write(Bytes::from(data.clone())).await.unwrap();
         let (staged, ()) = upload.finish().await.unwrap();

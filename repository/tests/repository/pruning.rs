@@ -424,7 +424,7 @@ async fn manifest_committed_after_the_inventory_protects_its_image() {
 
     let data = compressible_bytes(20_000);
     let started = repository
-        .begin_image(&cluster(), test_seal_options(&keys), id_at_hour(5).time(), 5, ())
+        .begin_image(&cluster(), test_seal_options(&keys), id_at_hour(5).time(), 5, (), 0)
         .await;
     let mut upload = started.unwrap();
     upload.write(data.clone().into()).await.unwrap();

@@ -93,9 +93,11 @@ pub(crate) struct FileAttributes {
 
 /// A user ID and a group ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileOwner {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
+pub struct FileOwner {
+    /// The user ID.
+    pub uid: u32,
+    /// The group ID.
+    pub gid: u32,
 }
 
 impl FileOwner {

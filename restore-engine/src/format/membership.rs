@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use etcdr_schemas::address::Address;
 use etcdr_schemas::pb::disk::ConfState;
 use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Sha256Digest};
 use serde::{Deserialize, Serialize};
@@ -73,11 +74,11 @@ impl PeerUrl {
     /// host name is replaced with the wildcard address on the same port.
     #[must_use]
     pub fn listen_url(&self) -> String {
-        let Some((scheme, rest)) = self.0.split_once("://") else { return self.0.clone() };
-        let Some((host, port)) = rest.rsplit_once(':') else { return self.0.clone() };
-        let is_bindable = host.starts_with('[')
-            || host == "localhost"
-            || host.parse::<std::net::Ipv4Addr>().is_ok();
+        let Some(address) = Address::parse(&self.0) else { return self.0.clone() };
+        let is_bindable = address.host.starts_with('[') || address.ip().is_some();
+        let (Some(scheme), Some(port)) = (address.scheme, address.port) else {
+            return self.0.clone();
+        };
         if scheme.starts_with("unix") || is_bindable {
             return self.0.clone();
         }

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::report::{MemberCommand, Placeholder, RestorePlan};
 
 use super::{Plan, RestoreOptions, Target, selection};
@@ -158,21 +159,21 @@ fn client_urls(
     }
 
     let is_single_member = cluster.members().len() == 1;
-    let is_local = member.peer_urls.iter().all(|url| is_loopback(url.as_str()));
+    let is_local = member.peer_urls.iter().all(|url| is_loopback_url(url.as_str()));
     (is_single_member && is_local).then(|| vec!["http://localhost:2379".to_owned()])
 }
 
 /// Returns the client URLs of `previous` without duplicates. If the member moved to another host,
 /// the new host replaces the old one in every URL except loopback URLs.
 fn relocate_client_urls(previous: &FormerMember, member: &Member) -> Vec<String> {
-    let new_hosts: Vec<&str> =
-        member.peer_urls.iter().filter_map(|url| url_host(url.as_str())).collect();
+    let new_hosts: Vec<String> =
+        member.peer_urls.iter().filter_map(|url| host_of(url.as_str())).collect();
     let is_same_host = previous
         .peer_urls
         .iter()
-        .any(|url| url_host(url).is_some_and(|old_host| new_hosts.contains(&old_host)));
-    let relocate = |url: &String| match (new_hosts.first(), url_host(url)) {
-        (Some(new), Some(old)) if !is_same_host && !is_loopback(url) => {
+        .any(|url| host_of(url).is_some_and(|old_host| new_hosts.contains(&old_host)));
+    let relocate = |url: &String| match (new_hosts.first(), host_of(url)) {
+        (Some(new), Some(old)) if !is_same_host && !is_loopback_url(url) => {
             url.replacen(&format!("://{old}"), &format!("://{new}"), 1)
         }
         _ => url.clone(),
@@ -198,17 +199,6 @@ fn listen_urls(urls: &[String]) -> String {
         }
     }
     unique_urls.join(",")
-}
-
-/// Returns the host of a URL, including the brackets of an IPv6 address.
-fn url_host(url: &str) -> Option<&str> {
-    let rest = url.split_once("://")?.1;
-    Some(rest.rsplit_once(':').map_or(rest, |(host, _)| host))
-}
-
-fn is_loopback(url: &str) -> bool {
-    let host = url_host(url).unwrap_or_default();
-    host == "localhost" || host == "[::1]" || host.starts_with("127.")
 }
 
 fn uses_tls(urls: &[String]) -> bool {
@@ -323,8 +313,8 @@ pub(crate) fn copy_data_dir_commands(plan: &Plan) -> Vec<MemberCommand> {
 
     let copy_command = |target: &Target| {
         let member = plan.cluster.member(&target.name)?;
-        let url = member.peer_urls.first().filter(|url| !is_loopback(url.as_str()))?;
-        let host = url_host(url.as_str())?.trim_matches(['[', ']']);
+        let url = member.peer_urls.first().filter(|url| !is_loopback_url(url.as_str()))?;
+        let host = Address::parse(url.as_str())?;
         let path = path_text(&target.data_dir);
         let path = path.strip_prefix('/')?;
         Some(MemberCommand {
@@ -332,7 +322,7 @@ pub(crate) fn copy_data_dir_commands(plan: &Plan) -> Vec<MemberCommand> {
             command: format!(
                 "tar -C / -cf - {} | ssh {} tar -C / -xpf -",
                 quote(path),
-                quote(host)
+                quote(host.bare_host())
             ),
         })
     };

@@ -65,7 +65,7 @@ pub(super) fn plan_database_changes<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Resul
 fn choose_target_version<R: ReadAt>(db: &Db<R>, plan: &Plan) -> Result<Option<TargetVersion>> {
     let records = read_metadata_bucket(db, buckets::CLUSTER)?;
     if let Some(version) = records.get(buckets::cluster::VERSION) {
-        plan::require_convertible("cluster version", version, plan.requested_version)?;
+        plan::require_convertible("cluster version", version, plan.version_goal)?;
     }
 
     let untested = schema::examine(db)?;

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::escape;
 use etcdr_schemas::plural::counted;
+use etcdr_schemas::Notice;
 use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt, WithAssumptions};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use super::build::BuiltDatabase;
 use super::staged_dir::undo_command_for;
-use super::targets::{RECEIPT_IN_VOLUME, TargetNotices, is_mount_point};
+use super::targets::{RECEIPT_IN_VOLUME, is_mount_point};
 use crate::disk::durable::{Disk, move_aside_path, sibling_path};
 use crate::error::Result;
 use crate::format::facts::no_keys_note;
@@ -22,7 +23,7 @@ use crate::plan::{Plan, commands};
 pub(super) struct RestoreOutcome {
     pub(super) database: BuiltDatabase,
     pub(super) moved_aside: Vec<MovedAside>,
-    pub(super) target_notices: TargetNotices,
+    pub(super) target_notices: Vec<Notice>,
     pub(super) finished_at: DateTime<Utc>,
 }
 
@@ -36,7 +37,7 @@ pub fn receipt_paths(data_dir: &Path) -> [PathBuf; 2] {
 }
 
 /// Returns the path of the text receipt inside a data directory that is a mount point. See
-/// [`Plan::keep_receipt_in_volume`].
+/// [`crate::plan::RestoreOptions::has_receipt_in_volume`].
 #[must_use]
 pub fn receipt_path_in_volume(data_dir: &Path) -> Option<PathBuf> {
     is_mount_point(data_dir).ok()?.then(|| data_dir.join(RECEIPT_IN_VOLUME))
@@ -91,7 +92,7 @@ fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
         NoticeKind::RestoreFinding
             .with(format!("{} at {}: {}", finding.code, finding.place, finding.message))
     }));
-    report.add_notices(outcome.target_notices.notices());
+    report.add_notices(outcome.target_notices);
     report.add_notices(built.other_prefix_warning);
     // The plan only has this note if the source has no records. Add it if all keys were deleted.
     let all_deleted = built.verification.live_keys == 0 && plan.source.facts.last_row.is_some();

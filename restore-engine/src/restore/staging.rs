@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_schemas::Notice;
 use etcdr_schemas::report::MovedAside;
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
@@ -19,7 +20,7 @@ use super::staged_dir::{
     self, ClearedTarget, LockedStagingDir, PendingDirSwap, RenameUndoLog, StagedDir,
 };
 use super::targets::{
-    self, SNAP_DIR, TargetDir, TargetDirState, TargetLayout, TargetNotices, WAL_DIR,
+    self, SNAP_DIR, TargetDir, TargetDirState, TargetLayout, WAL_DIR,
     examine_targets,
 };
 use crate::disk::durable::{Disk, STAGING_NAME_MARKER, containing_dir, sibling_path};
@@ -55,7 +56,7 @@ pub(super) struct RestoreStaging {
     /// one new parent directory.
     layouts: Vec<TargetLayout>,
     /// Warnings and notes about the targets.
-    target_notices: TargetNotices,
+    target_notices: Vec<Notice>,
     /// A message for each leftover of an interrupted restore that was removed.
     cleanup_messages: Vec<String>,
 }
@@ -65,7 +66,7 @@ pub(super) struct InstallOutcome {
     pub(super) moved_aside: Vec<MovedAside>,
     /// A message for each leftover of an interrupted restore that was removed.
     pub(super) cleanup_messages: Vec<String>,
-    pub(super) target_notices: TargetNotices,
+    pub(super) target_notices: Vec<Notice>,
 }
 
 /// The file name of the temporary copy of the source that a rebuild reads from.
@@ -236,7 +237,7 @@ impl RestoreStaging {
     pub(super) fn move_into_place(mut self, plan: &Plan) -> Result<InstallOutcome> {
         for dir in &self.staged_dirs {
             self.target_notices
-                .add_notices(staged_dir::inherit_file_attributes(&self.disk, &dir.staged_tree())?);
+                .extend(staged_dir::inherit_file_attributes(&self.disk, &dir.staged_tree())?);
             if let Some(owner) = plan.owner {
                 staged_dir::set_tree_owner(&self.disk, &dir.staging_dir.content_dir, owner)?;
             }
@@ -266,7 +267,7 @@ impl RestoreStaging {
                 && let Err(error) = staged_dir::set_owner(&self.disk, &dir.target_dir.path, owner)
             {
                 let warning = NoticeKind::RestoreAttributesNotKept.with(error.to_string());
-                self.target_notices.add_notice(warning);
+                self.target_notices.push(warning);
             }
         }
         self.staged_dirs.clear();

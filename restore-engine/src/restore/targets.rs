@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use chrono::NaiveDateTime;
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{Notice, NoticeKind};
 
 use crate::check::v2_store::v2_keys_warning;
 use crate::disk::durable::{MOVED_ASIDE_NAME_MARKER, STAGING_NAME_MARKER, containing_dir};
@@ -22,9 +22,9 @@ use crate::plan::{Plan, Target};
 
 /// Examines all targets, and fails if one cannot be written or replaced. Returns the layout of each
 /// target, and warnings and notes for the user.
-pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetNotices)> {
+pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, Vec<Notice>)> {
     let mut layouts = Vec::new();
-    let mut remarks = TargetNotices::default();
+    let mut notices = Vec::new();
     for target in &plan.targets {
         let layout = examine_target(target)?;
         let occupied =
@@ -35,14 +35,14 @@ pub(super) fn examine_targets(plan: &Plan) -> Result<(Vec<TargetLayout>, TargetN
             }
             require_replaceable_target(&layout, target)?;
         }
-        add_target_notices(plan, &layout, target, &mut remarks)?;
+        add_target_notices(plan, &layout, target, &mut notices)?;
         layouts.push(layout);
     }
 
     if plan.owner.is_none() {
-        add_owner_notice(plan, &layouts, &mut remarks);
+        add_owner_notice(plan, &layouts, &mut notices);
     }
-    Ok((layouts, remarks))
+    Ok((layouts, notices))
 }
 
 // The layout of a target's directories before a restore.
@@ -563,17 +563,6 @@ pub(super) fn existing_ancestor(path: &Path) -> PathBuf {
 // Warnings and notes about the target directories: the attributes that are inherited from the old
 // directories, and settings that must match etcd's command line.
 
-/// Warnings and notes about the target directories of a restore.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TargetNotices {
-    /// Problems to check before starting etcd.
-    pub warnings: Vec<String>,
-    /// Notes on inherited attributes and other consequences of the existing layout.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
-    pub notices: Vec<Notice>,
-}
-
 /// The note shown when the WAL is restored inside the data directory, but no old WAL was found
 /// there.
 const WAL_IN_DATA_DIR_NOTE: &str = "The WAL is written inside the data directory. If etcd uses \
@@ -584,15 +573,15 @@ fn add_target_notices(
     plan: &Plan,
     layout: &TargetLayout,
     target: &Target,
-    remarks: &mut TargetNotices,
+    notices: &mut Vec<Notice>,
 ) -> Result<()> {
     for target_dir in &layout.dirs {
-        remarks.add_notices(restored_in_place_notice(target_dir));
-        remarks.add_notices(other_entries_notice(target_dir));
-        remarks.add_notices(kept_attributes_notice(target_dir)?.filter(|_| plan.owner.is_none()));
+        notices.extend(restored_in_place_notice(target_dir));
+        notices.extend(other_entries_notice(target_dir));
+        notices.extend(kept_attributes_notice(target_dir)?.filter(|_| plan.owner.is_none()));
     }
-    add_wal_notices(layout, target, remarks);
-    remarks.add_notices(v2_keys_warning(&target.data_dir, target.wal_dir.as_deref()));
+    add_wal_notices(layout, target, notices);
+    notices.extend(v2_keys_warning(&target.data_dir, target.wal_dir.as_deref()));
     Ok(())
 }
 
@@ -645,7 +634,7 @@ fn kept_attributes_notice(target_dir: &TargetDir) -> Result<Option<Notice>> {
 }
 
 /// Adds a notice if the new WAL location may differ from the one in etcd's configuration.
-fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetNotices) {
+fn add_wal_notices(layout: &TargetLayout, target: &Target, notices: &mut Vec<Notice>) {
     let data_dir = &layout.data_dir;
     let default_wal_dir = data_dir.join(WAL_DIR);
     let had_default_wal = !wal_segments(&default_wal_dir).is_empty();
@@ -654,12 +643,12 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetN
     match (&target.wal_dir, &layout.relative_wal_dir) {
         (None, _) if had_default_wal => {}
         (None, _) => {
-            if !remarks.notices.iter().any(|notice| notice.is(NoticeKind::RestoreWalInside)) {
-                remarks.add_notice(NoticeKind::RestoreWalInside.with(WAL_IN_DATA_DIR_NOTE));
+            if !notices.iter().any(|notice| notice.is(NoticeKind::RestoreWalInside)) {
+                notices.push(NoticeKind::RestoreWalInside.with(WAL_IN_DATA_DIR_NOTE));
             }
         }
         (Some(_), Some(_)) if is_wal_elsewhere => {
-            remarks.add_notice(NoticeKind::RestoreOldWalElsewhere.with(format!(
+            notices.push(NoticeKind::RestoreOldWalElsewhere.with(format!(
                     "The old WAL of {} is in another directory, and etcd would replay it over the \
                  restored data. Remove --wal-dir and ETCD_WAL_DIR from etcd's configuration, or \
                  set them to {}.",
@@ -670,7 +659,7 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetN
                 )));
         }
         (Some(wal), None) if is_wal_elsewhere && wal_segments(wal).is_empty() => {
-            remarks.add_notice(NoticeKind::RestoreOldWalNotFound.with(format!(
+            notices.push(NoticeKind::RestoreOldWalNotFound.with(format!(
                 "The old WAL was not found in {} or {}. If etcd uses a different --wal-dir or \
                  ETCD_WAL_DIR, change that setting. Otherwise, etcd will replay the old WAL over \
                  the restored data.",
@@ -679,7 +668,7 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetN
             )));
         }
         (Some(wal), None) if had_default_wal => {
-            remarks.add_notice(NoticeKind::RestoreWalMoved.with(format!(
+            notices.push(NoticeKind::RestoreWalMoved.with(format!(
                 "The WAL location changes from {} to {}. Start etcd with --wal-dir set to the new \
                  location.",
                 default_wal_dir.display(),
@@ -692,7 +681,7 @@ fn add_wal_notices(layout: &TargetLayout, target: &Target, remarks: &mut TargetN
 
 /// Adds a notice about file ownership for targets that have no existing directory to inherit an
 /// owner from.
-fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetNotices) {
+fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], notices: &mut Vec<Notice>) {
     let new_targets = plan
         .targets
         .iter()
@@ -711,7 +700,7 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetN
     } else {
         String::new()
     };
-    remarks.add_notice(NoticeKind::RestoreOwner.with(format!(
+    notices.push(NoticeKind::RestoreOwner.with(format!(
         "The restored files are owned by {} (UID:GID). If etcd runs as another user, change the \
          owner of the files before you start etcd, for example with `chown -R etcd:etcd \
          {quoted_dirs}`{relabel}.",
@@ -719,4 +708,3 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], remarks: &mut TargetN
     )));
 }
 
-etcdr_schemas::has_notices!(TargetNotices { warnings: Warning, notes: Note });

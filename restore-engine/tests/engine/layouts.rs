@@ -18,9 +18,10 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{
     Bump, Plan, RestoreOptions, RestoreRequest, Selection, Target, plan,
 };
-use etcdr_restore_engine::restore::{TargetNotices, preflight, restore_on};
+use etcdr_restore_engine::restore::{SourceBytes, preflight, restore};
 use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::{Error, Obstacle, check};
+use etcdr_schemas::{Notice, NoticeLevel};
 use etcdr_schemas::report::RestoreReceipt;
 use etcdr_schemas::{Diagnose, NoProgress};
 use tempfile::TempDir;
@@ -53,14 +54,17 @@ fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan 
         skip_hash_check: false,
         keep_alarms: false,
         selection: Selection::default(),
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: now(),
     };
-    plan(RestoreRequest { source, options }).unwrap()
+    plan(RestoreRequest { source, options, notices: Vec::new(), salvage: None }).unwrap()
 }
 
 fn run_restore_on(disk: &Disk, plan: &Plan) -> Result<RestoreReceipt, Error> {
     let chunks = std::iter::once(Ok::<_, io::Error>(Bytes::from(snapshot())));
-    restore_on(disk, plan, chunks, &now, &NoProgress)
+    restore(disk, plan, SourceBytes::Chunks(chunks), None, &now, &NoProgress)
 }
 
 fn run_restore(plan: &Plan) -> Result<RestoreReceipt, Error> {
@@ -492,7 +496,12 @@ fn restore_is_rolled_back_if_a_file_is_opened_during_the_move() {
     }
 }
 
-fn preflight_remarks(plan: &Plan) -> TargetNotices {
+fn texts_at(notices: &[Notice], level: NoticeLevel) -> Vec<String> {
+    let matching = notices.iter().filter(|notice| notice.level == level);
+    matching.map(|notice| notice.text.clone()).collect()
+}
+
+fn preflight_remarks(plan: &Plan) -> Vec<Notice> {
     preflight(plan).unwrap()
 }
 
@@ -525,7 +534,7 @@ fn owner_mode_and_attributes_are_copied_from_the_replaced_files() {
         }
 
         let plan = plan_restore(&fixture.path("m"), None, true);
-        let notes = preflight_remarks(&plan).notes.join("\n");
+        let notes = texts_at(&preflight_remarks(&plan), NoticeLevel::Note).join("\n");
         if is_root {
             assert!(notes.contains("65534:65534"), "{notes}");
         }
@@ -561,15 +570,14 @@ fn restore_into_a_new_directory_suggests_a_chown_command() {
     let dir = TempDir::new().unwrap();
     let path = |name: &str| dir.path().join(name);
     let notes =
-        preflight_remarks(&plan_restore(&path("it's"), Some(&path("log")), false)).notes.join("\n");
+        texts_at(&preflight_remarks(&plan_restore(&path("it's"), Some(&path("log")), false)), NoticeLevel::Note).join("\n");
     let quoted = path("it's").display().to_string().replace('\'', r"'\''");
     let command = format!("chown -R etcd:etcd '{quoted}' {}", path("log").display());
     assert!(notes.contains(&command), "{notes}");
 
     // An existing empty directory already has an owner, so no `chown` is needed.
     fs::create_dir(path("volume")).unwrap();
-    let notes = preflight_remarks(&plan_restore(&path("volume"), Some(&path("log")), false))
-        .notes
+    let notes = texts_at(&preflight_remarks(&plan_restore(&path("volume"), Some(&path("log")), false)), NoticeLevel::Note)
         .join("\n");
     assert!(!notes.contains("chown"), "{notes}");
 }
@@ -592,16 +600,16 @@ fn new_wal_directory_gets_the_owner_of_the_data_directory() {
 fn preflight_explains_the_required_wal_dir_setting() {
     let dir = TempDir::new().unwrap();
     let remarks = preflight_remarks(&plan_restore(&dir.path().join("m"), None, false));
-    assert!(remarks.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+    assert!(texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
 
     let fixture = Fixture::new();
     let remarks = preflight_remarks(&plan_restore(&fixture.path("m"), None, true));
-    assert!(!remarks.notes.iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+    assert!(!texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
 
     let remarks =
         preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
     assert!(
-        remarks.notes.iter().any(|note| note.contains("Start etcd with --wal-dir")),
+        texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("Start etcd with --wal-dir")),
         "{remarks:?}"
     );
 
@@ -609,7 +617,7 @@ fn preflight_explains_the_required_wal_dir_setting() {
     fs::remove_dir_all(fixture.path("m/member/wal")).unwrap();
     let remarks =
         preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
-    assert!(remarks.warnings.iter().any(|text| text.contains("was not found")), "{remarks:?}");
+    assert!(texts_at(&remarks, NoticeLevel::Warning).iter().any(|text| text.contains("was not found")), "{remarks:?}");
     let error = preflight(&plan_restore(&fixture.path("m"), None, true)).unwrap_err();
     let is_wal_elsewhere =
         matches!(error, Error::Layout { obstacle: Obstacle::LogElsewhere { .. }, .. });

@@ -14,13 +14,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeZone, Utc};
+use etcdr_restore_engine::durable::Disk;
 use etcdr_restore_engine::bolt::{Db, patch};
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
 use etcdr_restore_engine::restore::{
-    SourceBytes, WrittenRecords, preflight, restore, restore_with_summary,
+    SourceBytes, WrittenRecords, preflight, restore,
 };
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::{Error, check, scan};
@@ -64,9 +65,12 @@ fn restore_request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequ
         skip_hash_check: false,
         keep_alarms: false,
         selection,
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: unix_time(NOW),
     };
-    RestoreRequest { source, options }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
 }
 
 /// The receipt of a restore and the bytes of the restored database.
@@ -85,7 +89,7 @@ impl RestoreOutput {
 fn execute_request(file: &[u8], request: RestoreRequest) -> Result<RestoreOutput, Error> {
     let chunks: Vec<_> = file.chunks(5000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
     let data_dir = request.options.targets[0].data_dir.clone();
-    let receipt = restore(&plan(request)?, chunks.into_iter(), &|| unix_time(NOW), &NoProgress)?;
+    let receipt = restore(&Disk::default(), &plan(request)?, SourceBytes::Chunks(chunks.into_iter()), None, &|| unix_time(NOW), &NoProgress)?;
 
     let verdict = check::data_dir(&data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
@@ -756,7 +760,7 @@ fn restore_summarized(
     let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
     let plan = plan(request)?;
     let receipt =
-        restore_with_summary(&plan, bytes, summary.as_ref(), &|| unix_time(NOW), progress)?;
+        restore(&Disk::default(), &plan, bytes, summary.as_ref(), &|| unix_time(NOW), progress)?;
     let database = dir.path().join("m/member/snap/db");
     let output = RestoreOutput { receipt, bytes: fs::read(&database).unwrap() };
     Ok((output, database.metadata().unwrap().ino() == inode))
@@ -886,7 +890,7 @@ fn snapshots_from_a_later_major_version_are_rejected() {
                 assert_eq!(error.exit_code(), ExitCode::Failed);
                 assert!(
                     error.to_string().contains(version)
-                        && error.diagnosis().next.contains("downgrade")
+                        && error.diagnosis().next.to_string().contains("downgrade")
                 );
             }
         }

@@ -24,7 +24,7 @@ use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::plan::{
     Bump, Plan, RestoreOptions, RestoreRequest, Selection, Target, plan,
 };
-use etcdr_restore_engine::restore::{SourceBytes, receipt_paths, restore, restore_on};
+use etcdr_restore_engine::restore::{SourceBytes, receipt_paths, restore};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::wal::Segment;
 use etcdr_restore_engine::wal::{Encoder, RecordKind};
@@ -66,9 +66,12 @@ fn request(file: &[u8], initial_cluster: &str, targets: Vec<Target>) -> RestoreR
         skip_hash_check: false,
         keep_alarms: false,
         selection: Selection::default(),
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: now(),
     };
-    RestoreRequest { source, options }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
 }
 
 fn target(name: &str, data_dir: PathBuf) -> Target {
@@ -96,7 +99,7 @@ fn chunks(file: &[u8]) -> impl Iterator<Item = io::Result<Bytes>> {
 }
 
 fn run_restore(plan: &Plan, file: &[u8]) -> Result<RestoreReceipt, Error> {
-    restore(plan, chunks(file), &now, &NoProgress)
+    restore(&Disk::default(), plan, SourceBytes::Chunks(chunks(file)), None, &now, &NoProgress)
 }
 
 /// Returns every path under `dir`, with the content of each file.
@@ -150,7 +153,7 @@ fn single_member_is_restored_as_planned() {
     let verdict = check::data_dir(&data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);
     let facts = verdict.structure.facts.unwrap();
-    assert_eq!(facts.revision, plan.report.bump.as_ref().unwrap().to);
+    assert_eq!(facts.revision, plan.report().bump.as_ref().unwrap().to);
     assert_eq!(facts.compact_revision, Some(facts.revision));
     assert_eq!(facts.raft_index.unwrap().0, 1);
     assert_eq!(receipt.hash_kv.revision, facts.revision);
@@ -165,7 +168,7 @@ fn single_member_is_restored_as_planned() {
     }
     for path in receipt_paths(&data_dir) {
         let text = fs::read_to_string(path).unwrap();
-        assert!(text.contains(&plan.report.cluster_id.to_string()));
+        assert!(text.contains(&plan.report().cluster_id.to_string()));
     }
     assert_eq!(staging_leftovers(dir.path()), Vec::<PathBuf>::new());
 }
@@ -188,7 +191,7 @@ fn all_members_share_one_database_and_one_cluster() {
 
     for (verdict, db) in &members {
         assert_eq!(verdict.findings, []);
-        assert_eq!(verdict.log.metadata.cluster_id, plan.report.cluster_id.0);
+        assert_eq!(verdict.log.metadata.cluster_id, plan.report().cluster_id.0);
         assert_eq!(verdict.log.state.commit, 3);
         assert!(*db == members[0].1);
     }
@@ -241,9 +244,9 @@ fn owned_source_file_becomes_the_database() {
             plan(request).unwrap()
         };
 
-        restore(&plan_for("chunks"), chunks(raw), &now, &NoProgress).unwrap();
+        restore(&Disk::default(), &plan_for("chunks"), SourceBytes::Chunks(chunks(raw)), None, &now, &NoProgress).unwrap();
         let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
-        restore(&plan_for("file"), bytes, &now, &NoProgress).unwrap();
+        restore(&Disk::default(), &plan_for("file"), bytes, None, &now, &NoProgress).unwrap();
 
         let [chunks, file] = ["chunks", "file"].map(|name| dir.path().join(name));
         assert!(is_complete(&file));
@@ -488,14 +491,14 @@ fn source_error_or_panic_leaves_no_files() {
     for failing_step in 0..file.len() / 5000 {
         let read_error = || Err(io::Error::other("connection lost"));
         let failing = chunks(&file).take(failing_step).chain(std::iter::once_with(read_error));
-        let error = restore(&plan, failing, &now, &NoProgress).unwrap_err();
+        let error = restore(&Disk::default(), &plan, SourceBytes::Chunks(failing), None, &now, &NoProgress).unwrap_err();
         assert!(error.to_string().contains("connection lost"), "{error}");
         assert!(read_tree(dir.path()).is_empty());
     }
 
     let panicking = chunks(&file).chain(std::iter::once_with(|| panic!("a bug in the source")));
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let _ = restore(&plan, panicking, &now, &NoProgress);
+        let _ = restore(&Disk::default(), &plan, SourceBytes::Chunks(panicking), None, &now, &NoProgress);
     }));
     assert!(caught.is_err());
     assert!(read_tree(dir.path()).is_empty());
@@ -530,7 +533,7 @@ fn kill_at_every_step(make_plan: impl Fn(&Path) -> Plan, members: &[&str], file:
         let dir = TempDir::new().unwrap();
         let plan = make_plan(dir.path());
         let (disk, steps) = disk_killed_at_step(failing_step);
-        let result = restore_on(&disk, &plan, chunks(file), &now, &NoProgress);
+        let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(file)), None, &now, &NoProgress);
 
         let complete: Vec<_> =
             members.iter().map(|member| is_complete(&dir.path().join(member))).collect();
@@ -600,7 +603,7 @@ fn an_error_at_any_step_of_a_rebuild_leaves_nothing() {
 
         let plan =
             plan_rebuild(ONE_MEMBER_CLUSTER, &file, vec![target("m", dir.path().join("x/m"))]);
-        let result = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
+        let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
         if result.is_err() {
             assert!(
                 read_tree(dir.path()).is_empty(),
@@ -642,7 +645,7 @@ fn cluster_in_a_new_directory_appears_atomically() {
         let dir = TempDir::new().unwrap();
         let (disk, steps) = disk_killed_at_step(failing_step);
         let plan = plan_three_members(&file, &dir.path().join("all"));
-        let _ = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
+        let _ = restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
         let complete = ["a", "b", "c"].map(|name| is_complete(&dir.path().join("all").join(name)));
         assert!(
             complete == [true; 3] || complete == [false; 3],
@@ -688,7 +691,7 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
                 }
             });
 
-            let result = restore_on(&disk, &plan, chunks(&file), &now, &NoProgress);
+            let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
             let entries = read_tree(dir.path());
             let has_old_data = |path: &Path| {
                 entries.contains(&(path.join("member/precious"), Some(b"old".to_vec())))
@@ -769,7 +772,7 @@ fn everything_is_synced_before_the_first_rename() {
     });
 
     let plan = plan_three_members(&file, &dir.path().join("all"));
-    restore_on(&disk, &plan, chunks(&file), &now, &NoProgress).unwrap();
+    restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress).unwrap();
     assert!(sync_state.lock().unwrap().2);
 }
 

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
-use super::unevaluated::Unevaluated;
+use crate::notice::Unevaluated;
 use crate::ids::{ClusterId, RaftIndex, Term};
 use crate::revision::Revision;
 

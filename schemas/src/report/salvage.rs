@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Named;
-use super::unevaluated::Unevaluated;
+use crate::notice::Unevaluated;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
 use crate::revision::Revision;
 use crate::{MessagePart, Notice, NoticeKind};

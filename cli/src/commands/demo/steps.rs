@@ -183,7 +183,7 @@ async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manif
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
     let saved =
-        save::save(repository, request, &context::now, &no_progress(), &AlwaysCommit).await?;
+        save::save(repository, request, None, &context::now, &no_progress(), &AlwaysCommit).await?;
     let saved = saved.into_iter().next().context("no snapshot was saved")?;
 
     let image = &saved.manifest.image;

@@ -75,7 +75,7 @@ fn with_override_commands(refusal: RestoreRefusal, args: &Args) -> Failure {
     let advice = message![advice, " To restore anyway, run ", rerun.args(["--force"]), "."];
 
     let mut failure = Failure::from(Error::Restore(refusal));
-    let advice = failure.diagnosis.advice().then(advice);
+    let advice = failure.diagnosis.next.clone().then(advice);
     failure.diagnosis = failure.diagnosis.with_advice(advice);
     failure
 }

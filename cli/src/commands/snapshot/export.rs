@@ -101,7 +101,7 @@ impl Args {
             code: ExitCode::NotCovered,
         })?;
 
-        let files = repository.host_files(&manifest, &global.load_identities()?).await?;
+        let files = repository.host_archive(&manifest, &global.load_identities()?).await?.files;
         host_files::export(&files, directory).map_err(|error| CliError {
             what: format!("cannot write {}: {error}", directory.display()),
             safe: "No existing files were overwritten.".into(),

@@ -256,7 +256,7 @@ pub(in crate::commands) async fn try_save_snapshot(
     let check = AncestorCheck::new(&global.settings, Initiator::Operator);
     tasks.spawn(async move {
         let check = Some(&check);
-        save::save_with_check(&repository, request, check, &context::now, &progress, &AlwaysCommit)
+        save::save(&repository, request, check, &context::now, &progress, &AlwaysCommit)
             .await
     });
 

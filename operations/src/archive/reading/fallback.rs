@@ -34,22 +34,15 @@ pub struct BuiltMoment {
     pub found: FoundMoment,
     /// The rebuilt database file.
     pub written: WrittenMoment,
-    /// Warnings about corrupt objects that were skipped, and about a rollback of the cluster.
-    pub warnings: Vec<String>,
-    /// Information that does not affect the exit code, such as guessed lease TTLs.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes.
     pub notices: Vec<Notice>,
 }
-
-etcdr_schemas::has_notices!(BuiltMoment { warnings: Warning, notes: Note });
 
 impl BuiltMoment {
     /// Creates the result, with a warning if the cluster was rolled back.
     pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
-        let notices = found.notices().into_iter().chain(written.lease_notices());
-        Self { found, written, warnings: Vec::new(), notes: Vec::new(), notices: Vec::new() }
-            .with_notices(notices)
+        let notices = found.notices().into_iter().chain(written.lease_notices()).collect();
+        Self { found, written, notices }
     }
 }
 
@@ -78,9 +71,10 @@ impl Finder<'_> {
     ) -> Result<Option<BuiltMoment>, Error> {
         let scope = SearchScope::Cluster(cluster_id);
         let search = self.build_in_scope(name, scope, history, create_file, progress).await;
-        Ok(search.result?.map(|built| {
+        Ok(search.result?.map(|mut built| {
             let left_behind = search.seen.left_behind(Some((&built.found).into()));
-            built.with_notices(left_behind.iter().map(SkippedData::notice))
+            built.notices.extend(left_behind.iter().map(SkippedData::notice));
+            built
         }))
     }
 
@@ -107,7 +101,7 @@ impl Finder<'_> {
 
         let to_built = |Replayed { found, output, notices }| {
             let mut built = BuiltMoment::new(found, output);
-            built.prepend_notices(notices);
+            built.notices.splice(..0, notices);
             built
         };
         finder.replay_in_scope(name, scope, write).await.map(to_built)

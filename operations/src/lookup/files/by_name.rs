@@ -73,7 +73,8 @@ impl Fetcher<'_> {
                 notices.retain(|notice| !notice.is(NoticeKind::ExternalTimeConflict));
             }
             notices.extend(order.notice);
-            let mut fetched = fetched?.with_notices(notices);
+            let mut fetched = fetched?;
+            fetched.notices.extend(notices);
             if name.before_latest() == 0 {
                 (fetched.skipped, fetched.dispute) = (order.skipped, order.dispute);
             }

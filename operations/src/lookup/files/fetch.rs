@@ -39,11 +39,7 @@ pub struct Fetcher<'a> {
 pub struct FetchedFile {
     /// The original file in the repository.
     pub file: FoundFile,
-    /// The warnings about the choice of this file, such as newer files that were skipped.
-    pub passed_over: Vec<String>,
-    /// The notes about the choice of this file.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings and notes about the choice of this file, such as newer files that were skipped.
     pub notices: Vec<Notice>,
     /// The paths that could not be examined, and may be newer. `notices` has their warnings.
     pub(crate) skipped: Vec<SkippedData>,
@@ -52,8 +48,6 @@ pub struct FetchedFile {
     /// The temporary copy, or `None` for a plain local file, which is read in place.
     temporary_copy: Option<OutFile>,
 }
-
-etcdr_schemas::has_notices!(FetchedFile { passed_over: Warning, notes: Note });
 
 impl FetchedFile {
     /// Returns the path of the plain file, which is valid as long as this value exists.
@@ -90,8 +84,6 @@ impl Fetcher<'_> {
             skipped: Vec::new(),
             dispute: None,
             file: file.clone(),
-            passed_over: Vec::new(),
-            notes: Vec::new(),
             notices: Vec::new(),
             temporary_copy: temporary,
         };

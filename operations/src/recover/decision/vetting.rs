@@ -62,7 +62,7 @@ impl Case<'_> {
         let repair = fault.as_ref().map(|it| self.repair_without_start(it)).unwrap_or_default();
         let reason = format!("`{}` would fail now: {error}.", order.to_command());
         let reason = if repair.is_empty() {
-            format!("{reason} {}", error.diagnosis().advice())
+            format!("{reason} {}", error.diagnosis().next)
         } else {
             reason
         };

@@ -1,5 +1,6 @@
 //! Restores this host's data directory in place, as a single-member cluster.
 
+use crate::lookup::Purpose;
 use std::sync::Arc;
 
 use etcdr_restore_engine::membership::InitialCluster;
@@ -46,7 +47,7 @@ pub(crate) async fn restore_in_place(
     let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
     let new_file = context.new_file;
     let create_file = move || new_file(Some(&host.data_dir));
-    let build_options = BuildOptions {
+    let build_options = BuildOptions { purpose: Purpose::Restore,
         history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,

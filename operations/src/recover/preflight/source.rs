@@ -1,5 +1,6 @@
 //! Finds the first source of a restore that passes verification.
 
+use crate::lookup::Purpose;
 use std::cmp::Reverse;
 use std::path::Path;
 
@@ -231,7 +232,7 @@ async fn older_backup(
 
     let scratch = std::env::temp_dir();
     let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
-    context.report_warnings(&fallback.notices());
+    context.report_warnings(&fallback.notices);
     has_older.ok()?.then(|| RestoreSource::from_name(fallback.name))
 }
 
@@ -348,7 +349,7 @@ async fn verify_source(
         Some(dir) => create_file(Some(dir)),
         None => create_file(spare_dir).map(lookup::encrypted),
     };
-    let options = BuildOptions {
+    let options = BuildOptions { purpose: Purpose::Restore,
         history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,

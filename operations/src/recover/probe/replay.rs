@@ -1,5 +1,6 @@
 //! Replays the WAL of a data directory on this host, on top of its own database or a snapshot.
 
+use crate::lookup::Purpose;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,7 @@ pub(crate) async fn build_database_from_wal(
 
     let mut wait = PollTimer::start(&|_| {});
     loop {
-        let build_options = BuildOptions {
+        let build_options = BuildOptions { purpose: Purpose::Restore,
             history: History::All,
             file: &create_file,
             progress: &resolver.progress,

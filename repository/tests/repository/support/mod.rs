@@ -116,7 +116,7 @@ pub(crate) async fn save(
     let id = id_at_hour(hour);
     let hasher = RunningSha256::new();
 
-    let mut upload = repository.begin_image(&cluster, options, id.time(), hour, hasher).await?;
+    let mut upload = repository.begin_image(&cluster, options, id.time(), hour, hasher, 0).await?;
     for chunk in data.chunks(64 << 10) {
         upload.write(Bytes::copy_from_slice(chunk)).await?;
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::mvcc::TakeRow;
-use etcdr_restore_engine::replay::{FirstPass, ReplayTarget, RowSource, replay_and_summarize};
+use etcdr_restore_engine::replay::{FirstPass, ReplayTarget, RowSource, complete_replay};
 
 use super::*;
 
@@ -77,7 +77,7 @@ fn replay(changes: &[Change], uncompacted: i64) -> (Vec<u8>, History, Option<Wri
     let first = FirstPass::read(&base, source, at, &NoProgress).unwrap();
     assert_eq!(first.facts().unwrap(), facts(&base).unwrap());
     let (replayed, summary) =
-        replay_and_summarize(&first, source, target, Cursor::new(Vec::new()), &NoProgress).unwrap();
+        complete_replay(&first, source, target, true, Cursor::new(Vec::new()), &NoProgress).unwrap();
     (replayed.out.into_inner(), target.history(), summary)
 }
 

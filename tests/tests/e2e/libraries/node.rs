@@ -338,7 +338,7 @@ async fn tls_requires_the_right_ca_and_host_name(version: &EtcdVersion) {
     let plaintext = valid.with_endpoint(format!("http://127.0.0.1:{port}"));
     let error = connection_error(&plaintext).await;
     assert!(
-        matches!(error, Error::Lost { .. }) && error.diagnosis().next.contains("https://"),
+        matches!(error, Error::Lost { .. }) && error.diagnosis().next.to_string().contains("https://"),
         "{error}"
     );
 }
@@ -482,7 +482,7 @@ async fn only_root_can_take_snapshots_with_authentication(version: &EtcdVersion)
         assert!(matches!(error, Error::Denied { .. }), "{error}");
         assert!(
             error.to_string().contains("bob")
-                && error.diagnosis().next.contains(wording("etcd.root-role-needed"))
+                && error.diagnosis().next.to_string().contains(wording("etcd.root-role-needed"))
         );
     }
 

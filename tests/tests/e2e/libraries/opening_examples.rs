@@ -79,7 +79,7 @@ mod repository {
 
         let cluster = ClusterName::default();
         let options = SealOptions::new(None);
-        let mut upload = repository.begin_image(&cluster, options, now, 7, ()).await?;
+        let mut upload = repository.begin_image(&cluster, options, now, 7, (), 0).await?;
         upload.write("the bytes of a snapshot file".into()).await?;
         let (staged, ()) = upload.finish().await?;
         let stored =
@@ -119,7 +119,7 @@ mod operations {
     fn compiles_and_runs() -> Result<(), Box<dyn std::error::Error>> {
         tokio::runtime::Runtime::new()?.block_on(async {
             let file = "../restore-engine/tests/data/history-3.5.30.db";
-            let opened = restore::open_file(file.into(), false).await?;
+            let opened = restore::open_file(file.into(), false, Identities::none()).await?;
             let planned = opened.plan(RestoreOptions {
                 command: "etcdr restore --file snapshot.db".to_owned(),
                 initial_cluster: InitialCluster::parse("a=http://localhost:2380")?,
@@ -137,6 +137,9 @@ mod operations {
                 skip_hash_check: false,
                 keep_alarms: false,
                 selection: Selection::default(),
+                owner: None,
+                has_receipt_in_volume: false,
+                pinned_name: None,
                 now: chrono::DateTime::UNIX_EPOCH,
             })?;
             assert_eq!(planned.report().members.len(), 1);

@@ -132,6 +132,9 @@ fn restore_options(root: &Path) -> RestoreOptions {
         skip_hash_check: false,
         keep_alarms: false,
         selection: Selection::default(),
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: now(),
     }
 }
@@ -209,7 +212,7 @@ async fn snapshot_and_file_restore_to_the_same_result() {
         .await
         .unwrap();
     let by_image = restore::open_image(repository, &manifest, identities).await.unwrap();
-    let by_file = restore::open_file(snapshot_file(), false).await.unwrap();
+    let by_file = restore::open_file(snapshot_file(), false, Identities::none()).await.unwrap();
 
     let mut results = Vec::new();
     for opened in [by_name, by_image, by_file] {
@@ -244,7 +247,7 @@ async fn interrupted_restore_writes_nothing() {
     let stop = StopFlag::default();
     stop.raise();
 
-    let planned = restore::open_file(snapshot_file(), false)
+    let planned = restore::open_file(snapshot_file(), false, Identities::none())
         .await
         .unwrap()
         .plan(restore_options(dir.path()))
@@ -298,7 +301,7 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved = save::save(repository, request, &now, &no_progress(), &AlwaysCommit).await.unwrap();
+    let saved = save::save(repository, request, None, &now, &no_progress(), &AlwaysCommit).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
 

@@ -16,7 +16,7 @@ use etcdr_restore_engine::durable::{Disk, Step};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{self, Bump, RestoreOptions, RestoreRequest, Selection, Target};
-use etcdr_restore_engine::restore::restore_on;
+use etcdr_restore_engine::restore::{SourceBytes, restore};
 use etcdr_restore_engine::{Error, check, stream};
 use etcdr_schemas::report::{RestoreReceipt, Severity};
 use etcdr_schemas::{NoProgress, TargetVersion};
@@ -59,16 +59,19 @@ fn restore_request(file: &Path, members: &[TestMember], targets: &[TestMember]) 
         skip_hash_check: false,
         keep_alarms: false,
         selection: Selection::default(),
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: now(),
     };
-    RestoreRequest { source, options }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
 }
 
 fn run_restore(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<RestoreReceipt, Error> {
     let bytes = fs::read(file).unwrap();
     let chunks: Vec<_> = bytes.chunks(1 << 16).map(Bytes::copy_from_slice).collect();
     let chunks = chunks.into_iter().map(io::Result::Ok);
-    restore_on(disk, &plan::plan(request).unwrap(), chunks, &now, &NoProgress)
+    restore(disk, &plan::plan(request).unwrap(), SourceBytes::Chunks(chunks), None, &now, &NoProgress)
 }
 
 fn restore_for_version(

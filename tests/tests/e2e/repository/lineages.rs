@@ -65,7 +65,7 @@ fn save_with_clock_skew(backup: &BackupFixture, cluster: &Cluster, seconds: i64)
         let clock = move || chrono::Utc::now() + chrono::Duration::seconds(seconds);
         let progress: Arc<dyn Progress> = Arc::new(NoProgress);
         let saved =
-            save::save(&repository, request, &clock, &progress, &AlwaysCommit).await.unwrap();
+            save::save(&repository, request, None, &clock, &progress, &AlwaysCommit).await.unwrap();
         saved[0].manifest.id.to_string()
     })
 }

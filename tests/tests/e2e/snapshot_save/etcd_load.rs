@@ -66,7 +66,7 @@ async fn save(
     };
 
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    let saved = save::save(&repository, request, &Utc::now, &progress, &AlwaysCommit).await?;
+    let saved = save::save(&repository, request, None, &Utc::now, &progress, &AlwaysCommit).await?;
     Ok(saved.into_iter().next().unwrap())
 }
 
@@ -262,7 +262,7 @@ fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
     let error = runtime
         .block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None))
         .expect_err("it is too slow");
-    assert!(!error.is_permanent() && error.diagnosis().next.contains("spool"), "{error}");
+    assert!(!error.is_permanent() && error.diagnosis().next.to_string().contains("spool"), "{error}");
 
     assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
     let leftovers: Vec<_> =

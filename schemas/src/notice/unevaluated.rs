@@ -24,32 +24,26 @@ impl Unevaluated {
         Self { name, error, fix }
     }
 
-    /// Returns the warning for this entry. Each field is a separate part of its message.
+    /// Returns the warning for this entry.
     #[must_use]
     pub fn notice(&self) -> Notice {
         let Self { name, error, fix } = self.clone();
         let text = |text: &str| Text(text.to_owned());
-        NoticeKind::SourceUnevaluated.with(Message::from_iter([
+        let notice = NoticeKind::SourceUnevaluated.with(Message::from_iter([
             text("Cannot use "),
             Code(name),
             text(", which may have newer data: "),
             Text(error),
             text(". "),
             Text(fix),
-        ]))
+        ]));
+        Notice { unevaluated: Some(Box::new(self.clone())), ..notice }
     }
 
     /// Returns the entries whose warnings are among `notices`.
     #[must_use]
     pub fn among(notices: &[Notice]) -> Vec<Self> {
-        let to_entry = |notice: &Notice| match notice.text_parts.as_slice() {
-            [_, Code(name), _, Text(error), _, Text(fix)] => {
-                Some(Self::new(name.clone(), error.clone(), fix.clone()))
-            }
-            _ => None,
-        };
-        let warnings = notices.iter().filter(|notice| notice.is(NoticeKind::SourceUnevaluated));
-        warnings.filter_map(to_entry).collect()
+        notices.iter().filter_map(|notice| notice.unevaluated.as_deref().cloned()).collect()
     }
 }
 
