@@ -333,12 +333,8 @@ fn existing_file_is_replaced_only_by_a_complete_snapshot() {
     assert_eq!(std::fs::read(&file).unwrap(), b"the backup of yesterday");
     assert_eq!(Path::new(&backup.path("out")).read_dir().unwrap().count(), 1);
 
-    // `--replace` is accepted for compatibility, but is not required.
-    for extra_args in [&[][..], &["--replace"]] {
-        std::fs::write(&file, b"the backup of yesterday").unwrap();
-        backup.run(&[&["snapshot", "save", &file], extra_args].concat()).assert_ok();
-        backup.run(&["snapshot", "status", &file]).assert_ok();
-    }
+    backup.run(&["snapshot", "save", &file]).assert_ok();
+    backup.run(&["snapshot", "status", &file]).assert_ok();
 
     let output = backup.run(&["snapshot", "save", "-"]).assert_ok();
     let streamed = backup.path("out/streamed.db");

@@ -68,10 +68,6 @@ pub(in crate::commands) struct Args {
     /// - etcdr does not prompt for a password.
     file: Option<PathBuf>,
 
-    /// Has no effect, because an existing FILE is always replaced; accepted for older scripts
-    #[arg(long = "replace", requires = "file", hide = true)]
-    _replace: bool,
-
     #[command(flatten)]
     etcd: EtcdFlags,
 
