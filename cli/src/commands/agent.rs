@@ -29,7 +29,6 @@ use crate::{child, config, output};
 mod host_tools;
 pub(super) mod install;
 mod ready;
-mod replaced_files;
 mod schedules;
 
 /// Run the backup agent next to an etcd member
@@ -257,7 +256,6 @@ impl Args {
         let (settings, _state_dir) = with_default_state_dir(global);
         let watchdog = sd_notify::watchdog_enabled();
         let environment = build_agent_environment(global, &path, notify_systemd, watchdog)?;
-        tokio::spawn(replaced_files::stop_when_replaced(stop.clone()));
 
         if settings.config.has_etcd() {
             etcdr_agent::serve(settings, environment, &stop).await?;
