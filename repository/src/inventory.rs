@@ -75,7 +75,7 @@ impl Inventory {
         scope: ListingScope,
         on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) -> Result<Self> {
-        let objects = repository.list_objects_in(cluster, scope).await?;
+        let objects = repository.list_objects(cluster, scope).await?;
         let ids = objects.ids.clone();
         let mut inventory = Self { objects, ..Self::default() };
         inventory.read_manifests(repository, cluster, &ids, on_manifest).await;
@@ -88,7 +88,7 @@ impl Inventory {
     /// # Errors
     /// Returns the same errors as [`Inventory::read`].
     pub async fn read_again(&self, repository: &Repository, cluster: &ClusterName) -> Result<Self> {
-        let objects = repository.list_objects_in(cluster, ListingScope::WithoutArchive).await?;
+        let objects = repository.list_objects(cluster, ListingScope::WithoutArchive).await?;
         let current_ids: BTreeSet<_> = objects.ids.iter().copied().collect();
         let previous_ids: BTreeSet<_> = self.objects.ids.iter().copied().collect();
         let new_ids: Vec<_> = current_ids.difference(&previous_ids).copied().collect();

@@ -304,7 +304,7 @@ async fn summarize_repository(
     let now = (shared.clock)();
     let cluster = &settings.config.cluster;
     let repository = settings.open().await?;
-    let objects = repository.list_objects_in(cluster, ListingScope::Snapshots).await?;
+    let objects = repository.list_objects(cluster, ListingScope::Snapshots).await?;
     cache.refresh(&repository, shared, &objects).await;
 
     let listing = objects.listing();

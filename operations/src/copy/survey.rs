@@ -83,10 +83,8 @@ impl Survey {
 
         let target_error =
             |error| Error::CopyTarget { location: location.clone(), error: Box::new(error) };
-        let target = to
-            .list_objects_in(cluster, ListingScope::WithoutArchive)
-            .await
-            .map_err(target_error)?;
+        let target =
+            to.list_objects(cluster, ListingScope::WithoutArchive).await.map_err(target_error)?;
         let in_target: BTreeSet<_> = target.ids.iter().collect();
         // The deletion log is only needed if a snapshot is missing from the destination.
         let deleted = if source.entries.keys().all(|id| in_target.contains(id)) {

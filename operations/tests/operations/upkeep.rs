@@ -242,7 +242,10 @@ async fn old_audit_reports_are_not_searched_for_new_snapshots() {
             fixture.put_reports(saved_at - TimeDelta::days(day), Some(AuditVerdict::Good)).await;
         }
         let Fixture { repository, cluster, store, .. } = &fixture;
-        let objects = repository.list_objects(cluster).await.unwrap();
+        let objects = repository
+            .list_objects(cluster, etcdr_repository::ListingScope::Everything)
+            .await
+            .unwrap();
         store.take_counts();
         let now = crate::support::time_at_hour(2);
         audit::read_snapshot_results(repository, cluster, &objects, now).await.unwrap();

@@ -152,20 +152,12 @@ impl ClusterObjects {
 }
 
 impl Repository {
-    /// Lists and classifies all objects under a cluster's prefix.
+    /// Lists and classifies the objects of a cluster that are in `scope`. The totals cover only
+    /// those objects.
     ///
     /// # Errors
     /// Returns [`Error::TooManySnapshots`] or [`Error::Store`].
-    pub async fn list_objects(&self, cluster: &ClusterName) -> Result<ClusterObjects> {
-        self.list_objects_in(cluster, ListingScope::Everything).await
-    }
-
-    /// Like [`Repository::list_objects`], for the part of a cluster's objects in `scope`. The
-    /// totals cover only that part.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Repository::list_objects`].
-    pub async fn list_objects_in(
+    pub async fn list_objects(
         &self,
         cluster: &ClusterName,
         scope: ListingScope,

@@ -28,7 +28,7 @@ async fn listing_includes_the_directory_at_which_it_starts() {
         bucket.contents().objects.insert(key.into(), object);
     }
 
-    let objects = repository.list_objects_in(&lineage.name, ListingScope::Snapshots).await.unwrap();
+    let objects = repository.list_objects(&lineage.name, ListingScope::Snapshots).await.unwrap();
     let locks = repository.recent_open_claims(&lineage, "daily", 9, now).await.unwrap();
     assert_eq!((objects.images.len(), locks.len()), (1, 2));
 }
