@@ -14,7 +14,9 @@ mod warnings;
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, Inventory, Repository, SnapshotName};
+use etcdr_repository::{
+    Error as RepositoryError, Identities, Inventory, ListingScope, Repository, SnapshotName,
+};
 use etcdr_schemas::manifest::{Encryption, Image};
 use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
@@ -39,7 +41,7 @@ pub async fn list(
         current.iter().map(|recipient| (recipient.clone(), (0, None))).collect();
     let mut plain = 0;
     for cluster in repository.clusters().await? {
-        Inventory::read(repository, &cluster, |id, examined| {
+        Inventory::read(repository, &cluster, ListingScope::WithoutArchive, |id, examined| {
             let Some(manifest) = survey::trusted_manifest(examined) else { return };
             let recipients = snapshot_data_recipients(&manifest.image);
             plain += u64::from(recipients.is_empty());

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Clusters, Error, HoldState, Inventory, Lineages, Loss, PublicKey, Repository,
-    SnapshotTime, VerificationStatus, newest,
+    Candidate, Clusters, Error, HoldState, Inventory, Lineages, ListingScope, Loss, PublicKey,
+    Repository, SnapshotTime, VerificationStatus, newest,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
@@ -142,13 +142,14 @@ async fn read_inventory(
     cluster: &ClusterName,
 ) -> Result<(Inventory, BTreeMap<SnapshotId, ManifestSummary>), Error> {
     let mut manifests = BTreeMap::new();
-    let inventory = Inventory::read(repository, cluster, |id, examined| {
-        if let Ok(examined) = examined
-            && let Ok(manifest) = &examined.manifest
-        {
-            manifests.insert(*id, ManifestSummary::from_manifest(manifest));
-        }
-    });
+    let inventory =
+        Inventory::read(repository, cluster, ListingScope::WithoutArchive, |id, examined| {
+            if let Ok(examined) = examined
+                && let Ok(manifest) = &examined.manifest
+            {
+                manifests.insert(*id, ManifestSummary::from_manifest(manifest));
+            }
+        });
     let inventory = inventory.await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;

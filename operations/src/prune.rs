@@ -26,8 +26,8 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::retention::{self, Policy, Verdict};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, RecordedDeletions,
-    Repository, StoreFault, SweepSummary, newest,
+    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, ListingScope,
+    RecordedDeletions, Repository, StoreFault, SweepSummary, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -387,7 +387,11 @@ async fn read_prune_input(
     now: DateTime<Utc>,
 ) -> Result<PruneInput, Error> {
     let mut hosts = HostHistory::default();
-    let mut inventory = Inventory::read(repository, cluster, |_, read| hosts.add(read)).await?;
+    let mut inventory =
+        Inventory::read(repository, cluster, ListingScope::WithoutArchive, |_, read| {
+            hosts.add(read)
+        })
+        .await?;
     inventory.add_unlisted(repository, cluster, |_, read| hosts.add(read)).await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;

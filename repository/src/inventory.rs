@@ -49,7 +49,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Lists the objects of a cluster except its change archive, and reads all its manifests.
+    /// Lists the objects of a cluster that are in `scope`, and reads all its manifests.
     ///
     /// Calls `on_manifest` with each manifest or its read error, newest first. Manifests that
     /// disappear after the listing are skipped.
@@ -58,18 +58,6 @@ impl Inventory {
     /// Returns [`crate::Error::Store`] or [`crate::Error::TooManySnapshots`] if the listing fails.
     /// An unusable manifest is not an error.
     pub async fn read(
-        repository: &Repository,
-        cluster: &ClusterName,
-        on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
-    ) -> Result<Self> {
-        Self::read_in(repository, cluster, ListingScope::WithoutArchive, on_manifest).await
-    }
-
-    /// Like [`Inventory::read`], for the objects in `scope`.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Inventory::read`].
-    pub async fn read_in(
         repository: &Repository,
         cluster: &ClusterName,
         scope: ListingScope,
@@ -202,12 +190,12 @@ impl Inventory {
 }
 
 impl Repository {
-    /// Reads the inventory of a cluster.
+    /// Reads the inventory of a cluster, without its change archive.
     ///
     /// # Errors
     /// Returns the same errors as [`Inventory::read`].
     pub async fn inventory(&self, cluster: &ClusterName) -> Result<Inventory> {
-        Inventory::read(self, cluster, |_, _| ()).await
+        Inventory::read(self, cluster, ListingScope::WithoutArchive, |_, _| ()).await
     }
 }
 

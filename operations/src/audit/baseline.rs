@@ -229,7 +229,7 @@ async fn check_metadata(
     let cluster = &request.cluster;
     let mut facts = AuditedSnapshots::default();
     let mut findings = Findings::default();
-    let inventory = Inventory::read_in(repository, cluster, Everything, |id, examined| {
+    let inventory = Inventory::read(repository, cluster, Everything, |id, examined| {
         let (fact, manifest_findings) = manifest_facts::check_manifest(cluster, *id, examined);
         facts.manifests.push(fact);
         findings.extend(manifest_findings);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcdr_repository::{Error, ExaminedManifest, Inventory, Recipients, Repository};
+use etcdr_repository::{Error, ExaminedManifest, Inventory, ListingScope, Recipients, Repository};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
@@ -37,23 +37,27 @@ impl KeyRotationPlan {
         let own_id = &repository.info().repository_id;
 
         let mut survey = Self::default();
-        let inventory = Inventory::read(repository, cluster, |id, examined| {
-            let Some(manifest) = trusted_manifest(examined) else { return };
-            let recipients = snapshot_data_recipients(&manifest.image);
-            let is_copy = manifest.repository_id.as_ref().is_some_and(|origin| origin != own_id);
-            let is_foreign_copy =
-                is_copy && !recipients.is_empty() && recipient_set(recipients) != wanted;
-            survey.newest_snapshot = survey.newest_snapshot.max(Some((*id, is_foreign_copy)));
+        let inventory =
+            Inventory::read(repository, cluster, ListingScope::WithoutArchive, |id, examined| {
+                let Some(manifest) = trusted_manifest(examined) else { return };
+                let recipients = snapshot_data_recipients(&manifest.image);
+                let is_copy =
+                    manifest.repository_id.as_ref().is_some_and(|origin| origin != own_id);
+                let is_foreign_copy =
+                    is_copy && !recipients.is_empty() && recipient_set(recipients) != wanted;
+                survey.newest_snapshot = survey.newest_snapshot.max(Some((*id, is_foreign_copy)));
 
-            match recipients {
-                [] => survey.unencrypted.push(*id),
-                recipients if recipient_set(recipients) == wanted => {
-                    survey.up_to_date_count = survey.up_to_date_count.saturating_add(1);
-                    survey.existing_replacements.extend(manifest.replaces.map(|old| (old, *id)));
+                match recipients {
+                    [] => survey.unencrypted.push(*id),
+                    recipients if recipient_set(recipients) == wanted => {
+                        survey.up_to_date_count = survey.up_to_date_count.saturating_add(1);
+                        survey
+                            .existing_replacements
+                            .extend(manifest.replaces.map(|old| (old, *id)));
+                    }
+                    _ => survey.to_reencrypt.push(*id),
                 }
-                _ => survey.to_reencrypt.push(*id),
-            }
-        });
+            });
         survey.inventory = inventory.await?;
 
         let entries = &survey.inventory.entries;

@@ -6,7 +6,9 @@ use crate::support::s3::S3Server;
 use crate::support::{
     AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
 };
-use etcdr_repository::{Inventory, Location, PublicKey, Repository, SigningKey, layout, sign};
+use etcdr_repository::{
+    Inventory, ListingScope, Location, PublicKey, Repository, SigningKey, layout, sign,
+};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 /// Returns the number of snapshots to create. Set `ETCDR_LIST_SNAPSHOTS=10000` for a larger run.
@@ -21,7 +23,14 @@ async fn count_requests(
     repository: &Repository,
 ) -> (usize, usize, usize, usize) {
     server.interceptor.take_request_counts();
-    let inventory = Inventory::read(repository, &ClusterName::default(), |_, _| ()).await.unwrap();
+    let inventory = Inventory::read(
+        repository,
+        &ClusterName::default(),
+        ListingScope::WithoutArchive,
+        |_, _| (),
+    )
+    .await
+    .unwrap();
 
     let counts = server.interceptor.take_request_counts();
     let count_for = |name: &str| counts.get(name).copied().unwrap_or_default();
