@@ -66,19 +66,11 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`crate::Error::Store`] if the listing fails.
-    pub async fn overview(&self, cluster: &ClusterName) -> Result<Overview> {
-        Ok(self.cluster_overview(cluster).await?.overview)
-    }
-
-    /// Like [`Self::overview`], with the parts of the listing that save further requests.
-    ///
-    /// # Errors
-    /// Returns [`crate::Error::Store`] if the listing fails.
-    pub async fn cluster_overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
+    pub async fn overview(&self, cluster: &ClusterName) -> Result<ClusterOverview> {
         self.spawn_overview(cluster, ListingScope::Everything).await
     }
 
-    /// Like [`Self::cluster_overview`], but the result may be [partial], so that its cost does not
+    /// Like [`Self::overview`], but the result may be [partial], so that its cost does not
     /// depend on the age of the change archive.
     ///
     /// # Errors
@@ -91,7 +83,7 @@ impl Repository {
             return Ok(ClusterOverview { is_partial: true, ..listed });
         }
         // Only a complete listing shows that a cluster has nothing left.
-        self.cluster_overview(cluster).await
+        self.overview(cluster).await
     }
 
     async fn spawn_overview(

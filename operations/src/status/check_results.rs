@@ -54,7 +54,7 @@ pub async fn mark_files(
     let keys = settings.drill_public_keys()?;
     let reader = DrillAndAuditReader { repository: &repository, drill_public_keys: &keys, now };
 
-    let overview = repository.overview(&files.cluster).await?;
+    let overview = repository.overview(&files.cluster).await?.overview;
     let results = reader.read_results(&files.cluster, &overview, drills::MAX_REPORTS).await?;
     results.apply_to_files(files);
     Ok(())

@@ -141,7 +141,7 @@ async fn read_cluster_status(
     let read = async {
         let slot = listing_slots.acquire().await;
         let listed = if measures_sizes {
-            reader.repository.cluster_overview(&status.cluster).await?
+            reader.repository.overview(&status.cluster).await?
         } else {
             reader.repository.snapshot_overview(&status.cluster).await?
         };
