@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
@@ -304,7 +304,15 @@ impl RepositoryAccess for ConfiguredRepository {
 
             let rules = Rules::from_config(config).map_err(box_error)?;
             let memory = Memory::from_settings(&settings);
-            let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
+            let plan = prune::run(
+                &repository,
+                &config.cluster,
+                rules,
+                &memory,
+                now,
+                Mode::DryRun,
+                WhenFull::Fail,
+            );
             let report = plan.await.map_err(box_error)?;
             Ok(serde_json::to_string(&report.report()).unwrap_or_default())
         })

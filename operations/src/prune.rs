@@ -78,6 +78,17 @@ pub enum Mode<'a> {
     },
 }
 
+/// The action to take if there is no space for the deletion log, even after garbage collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WhenFull {
+    /// Returns the storage backend's error.
+    Fail,
+    /// Deletes the snapshots' data first, regardless of the grace period, and logs the deletions
+    /// afterwards. After a failure, snapshots that the policy does not keep may be listed without
+    /// their data until the next prune.
+    DeleteFirst,
+}
+
 /// The retention rules for a prune.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules<'a> {
@@ -106,35 +117,10 @@ pub async fn run(
     memory: &Memory,
     now: DateTime<Utc>,
     mode: Mode<'_>,
+    when_full: WhenFull,
 ) -> Result<PruneReport, Error> {
-    let result = apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::Fail).await;
-    record::record_result(repository, cluster, now, mode, result).await
-}
-
-/// Like [`run`]. If there is no space to log the deletions, deletes the snapshots' data first,
-/// regardless of the grace period, and logs the deletions afterwards.
-///
-/// # Errors
-/// Returns the errors of [`run`]. After a failure, snapshots that the policy does not keep may be
-/// listed without their data until the next prune.
-pub async fn run_deleting_first(
-    repository: &Repository,
-    cluster: &ClusterName,
-    rules: Rules<'_>,
-    memory: &Memory,
-    now: DateTime<Utc>,
-    mode: Mode<'_>,
-) -> Result<PruneReport, Error> {
-    let when_full = WhenFull::DeleteFirst;
     let result = apply_policy(repository, cluster, rules, memory, now, mode, when_full).await;
     record::record_result(repository, cluster, now, mode, result).await
-}
-
-/// The action to take if there is no space for the deletion log, even after garbage collection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WhenFull {
-    Fail,
-    DeleteFirst,
 }
 
 async fn apply_policy(

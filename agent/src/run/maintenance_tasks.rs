@@ -7,7 +7,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
 use etcdr_operations::Error as OperationError;
-use etcdr_operations::prune::{self, Rules};
+use etcdr_operations::prune::{self, Rules, WhenFull};
 use etcdr_operations::setup::alias;
 use etcdr_operations::setup::settings::Error as SettingsError;
 use etcdr_operations::setup::trust::memory::Memory;
@@ -220,7 +220,8 @@ async fn prune_all_repositories(shared: &SharedState) {
                 Rules::from_config(&replica_settings.config).map_err(|error| error.to_string())?;
             let memory = Memory::from_settings(&replica_settings);
             let now = (shared.clock)();
-            match prune::run(&repository, cluster, rules, &memory, now, mode).await {
+            match prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail).await
+            {
                 Err(prune::Error::NoRule) => Ok(None),
                 other => other.map(Some).map_err(|error| error.to_string()),
             }
@@ -254,7 +255,7 @@ async fn prune_primary_repository(shared: &SharedState) {
         let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
         let memory = Memory::from_settings(&settings);
         let rules = Rules::from_config(&settings.config).map_err(|error| error.to_string())?;
-        let run = prune::run(&repository, cluster, rules, &memory, now, mode);
+        let run = prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail);
         run.await.map_err(|error| error.to_string())
     };
 

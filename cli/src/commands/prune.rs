@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use etcdr_operations::exit_code;
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::plural::counted;
@@ -220,11 +220,8 @@ async fn prune_backups(
     let archive_retention =
         prune::archive_retention(&global.settings, &repository, cluster, now).await?;
     let rules = Rules { changes: archive_retention, ..rules };
-    let report = if *delete_first {
-        prune::run_deleting_first(&repository, cluster, rules, &memory, now, mode).await
-    } else {
-        prune::run(&repository, cluster, rules, &memory, now, mode).await
-    };
+    let when_full = if *delete_first { WhenFull::DeleteFirst } else { WhenFull::Fail };
+    let report = prune::run(&repository, cluster, rules, &memory, now, mode, when_full).await;
     let report = report.map_err(Failure::during_prune(*delete_first))?;
     // A policy in flags is usually for one run.
     let mut typed = ConfigOverrides::default();

@@ -14,7 +14,7 @@ use super::configuration::RETENTION;
 use super::trusted_keys::warn_about_snapshots;
 use crate::Error;
 use crate::platform::host_role::is_in_use;
-use crate::prune::{self, Mode, Rules};
+use crate::prune::{self, Mode, Rules, WhenFull};
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 
@@ -95,7 +95,9 @@ pub(super) async fn dry_run(
     let changes = prune::archive_retention(settings, repository, &config.cluster, now).await?;
     let rules = Rules { changes, ..Rules::from_config(config)? };
     let memory = Memory::from_settings(settings);
-    let report = prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun).await?;
+    let report =
+        prune::run(repository, &config.cluster, rules, &memory, now, Mode::DryRun, WhenFull::Fail)
+            .await?;
 
     Ok((report, changes))
 }

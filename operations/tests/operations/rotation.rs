@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use chrono::Utc;
 use etcdr_operations::keys::{Error, RotateRequest, Rotated};
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::keys::{AgePair, generate};
@@ -235,7 +235,8 @@ async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
     let mode = Mode::Execute { by: None };
     let now = Utc::now();
     let rules = Rules { retention: &policy, grace, changes: Span::days(7) };
-    let pruned = prune::run(&fixture.repository, &cluster, rules, &memory, now, mode);
+    let pruned =
+        prune::run(&fixture.repository, &cluster, rules, &memory, now, mode, WhenFull::Fail);
     let pruned = pruned.await.unwrap();
     let deleted: Vec<_> =
         pruned.snapshots.iter().filter(|row| row.action == PruneAction::Delete).collect();

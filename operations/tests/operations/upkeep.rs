@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::reports::upkeep::UpkeepReader;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
@@ -170,7 +170,7 @@ async fn run_prune(
     let retention = Retention { keep_last: Some(keep_last), ..Retention::default() };
     let rules = Rules { retention: &retention, grace: Span::days(1), changes: Span::days(7) };
     let memory = Memory::from_settings(&Settings::default());
-    prune::run(repository, cluster, rules, &memory, Utc::now(), mode).await
+    prune::run(repository, cluster, rules, &memory, Utc::now(), mode, WhenFull::Fail).await
 }
 
 const EXECUTE: Mode<'static> = Mode::Execute { by: None };

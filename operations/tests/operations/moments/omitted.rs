@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_repository::{SigningKey, layout, sign};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::hold::{HeldMoments, StreamHold};
@@ -83,7 +83,9 @@ async fn deleted_keys(case: &Case, signer: &str, omitted: Option<usize>) -> BTre
     let retention = &Retention { keep_last: Some(2), ..Retention::default() };
     let rules = Rules { retention, grace: Span::seconds(500), changes: Span::seconds(1000) };
     let mode = Mode::Execute { by: None };
-    prune::run(repository, cluster, rules, &world.memory(), now(), mode).await.unwrap();
+    prune::run(repository, cluster, rules, &world.memory(), now(), mode, WhenFull::Fail)
+        .await
+        .unwrap();
     store.omit_from_listings(None);
 
     let after = list_object_keys(store.as_ref()).await;

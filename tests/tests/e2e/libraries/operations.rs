@@ -13,7 +13,7 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_node::ConnectOptions;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
 use etcdr_operations::export::{self, Destination};
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::save::host_files::FileSelection;
 use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
@@ -268,7 +268,7 @@ async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
         let grace = Span::days(1);
         let changes = Span::days(7);
         let rules = Rules { retention: &policy, grace, changes };
-        prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun).await
+        prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun, WhenFull::Fail).await
     };
 
     assert!(matches!(dry_run_prune(None).await, Err(prune::Error::NoRule)));
