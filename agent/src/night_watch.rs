@@ -128,8 +128,7 @@ impl BackupMonitor {
         let mut hangups = stop.hangups();
         loop {
             let repositories = status::repositories(&settings);
-            let surveys =
-                status::survey_with_sizes(&repositories, false, Sizes::Hourly, self.now()).await;
+            let surveys = status::survey(&repositories, false, Sizes::Hourly, self.now()).await;
             for Survey { repository, .. } in &surveys {
                 if let Some(error) = &repository.error {
                     tracing::warn!(

@@ -113,12 +113,7 @@ pub fn repositories(settings: &Settings) -> Vec<Settings> {
 /// others.
 ///
 /// If `cached` is set, a recent survey of a large repository is reused.
-pub async fn survey(repositories: &[Settings], cached: bool, now: DateTime<Utc>) -> Vec<Survey> {
-    survey_with_sizes(repositories, cached, Sizes::Current, now).await
-}
-
-/// Like [`survey`], with a choice of how the total sizes are obtained.
-pub async fn survey_with_sizes(
+pub async fn survey(
     repositories: &[Settings],
     cached: bool,
     sizes: Sizes,

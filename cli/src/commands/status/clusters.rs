@@ -104,8 +104,7 @@ impl ClustersFlags {
         }
 
         let sizes = if self.no_size { Sizes::Omitted } else { Sizes::Current };
-        let mut surveys =
-            status::survey_with_sizes(&repositories, !self.refresh, sizes, started_at).await;
+        let mut surveys = status::survey(&repositories, !self.refresh, sizes, started_at).await;
         if let Some(primary) = surveys.first_mut().filter(|_| !global.has_explicit_repository()) {
             status::add_secondaries(primary, &global.settings, started_at).await;
         }
