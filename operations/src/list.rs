@@ -36,6 +36,8 @@ const DATA_MISSING_REASON: &str = "the snapshot data is missing or has the wrong
 pub struct Listed {
     /// The snapshots of the cluster.
     pub list: SnapshotList,
+    /// The lineages of the snapshots.
+    pub lineages: Lineages,
     /// Notes about metadata that could not be read: holds, audit reports or drill reports.
     pub notes: Vec<String>,
     /// The warnings and notes as typed values with stable codes.
@@ -59,20 +61,6 @@ pub async fn snapshots(
     drill_keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<Listed, Error> {
-    Ok(snapshots_with_lineages(repository, cluster, memory, drill_keys, now).await?.0)
-}
-
-/// Lists the snapshots like [`snapshots`], and also groups them into lineages.
-///
-/// # Errors
-/// See [`snapshots`].
-pub async fn snapshots_with_lineages(
-    repository: &Repository,
-    cluster: &ClusterName,
-    memory: &Memory,
-    drill_keys: &[PublicKey],
-    now: DateTime<Utc>,
-) -> Result<(Listed, Lineages), Error> {
     let (inventory, mut manifests) = read_inventory(repository, cluster).await?;
 
     let mut notes = Vec::new();
@@ -132,8 +120,8 @@ pub async fn snapshots_with_lineages(
 
     let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;
     missing.extend(missing_changes.into_iter().map(Missing::from));
-    let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
-    Ok((listed.with_notices(notes), lineages))
+    let listed = Listed { list, lineages, notes: Vec::new(), notices: Vec::new(), missing };
+    Ok(listed.with_notices(notes))
 }
 
 /// Lists the objects of a cluster, and summarizes its usable manifests.

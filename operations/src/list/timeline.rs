@@ -11,11 +11,12 @@ use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
+use crate::audit;
+use crate::list::{self, Listed};
 use crate::lookup::replicas;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 use crate::{Error, archive};
-use crate::{audit, list};
 
 /// The number of audit reports that [`read_latest`] reads.
 const RECENT_AUDIT_REPORTS: usize = 8;
@@ -47,18 +48,18 @@ pub async fn read_backups(
     let cluster = &settings.config.cluster;
     let keys = settings.drill_public_keys()?;
     let memory = Memory::from_settings(settings);
-    let (listed, lineages) =
-        list::snapshots_with_lineages(repository, cluster, &memory, &keys, now).await?;
+    let Listed { list, lineages, .. } =
+        list::snapshots(repository, cluster, &memory, &keys, now).await?;
 
     // The agents may keep changes for longer than this host's configuration does.
     let inferred = archive::infer_agent_retention(repository, cluster, now).await?;
     let keep = Span(settings.config.stream.keep.span().0.max(inferred.0));
     let no_identities = Identities::none();
     let finder = archive::Finder::new(repository, cluster, &no_identities, now);
-    let periods = Box::pin(finder.restorable_periods(&listed.list.snapshots, keep)).await?;
+    let periods = Box::pin(finder.restorable_periods(&list.snapshots, keep)).await?;
 
-    let (breaks, snapshots) = (lineages.breaks(), listed.list.snapshots);
-    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters: listed.list.live_clusters })
+    let (breaks, snapshots) = (lineages.breaks(), list.snapshots);
+    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters: list.live_clusters })
 }
 
 /// The latest backups of a cluster.

@@ -60,10 +60,9 @@ impl Args {
         let cluster = &global.cluster;
         let drill_keys = global.settings.drill_public_keys()?;
 
-        let (listed, lineages) =
-            list::snapshots_with_lineages(&repository, cluster, &memory, &drill_keys, now).await?;
+        let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
         let notes = listed.notices();
-        let Listed { mut list, missing, .. } = listed;
+        let Listed { mut list, lineages, missing, .. } = listed;
 
         name_cache::record_snapshot_ids(
             global,
