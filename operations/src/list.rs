@@ -10,9 +10,7 @@ use etcdr_repository::{
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
-use etcdr_schemas::{
-    ClusterName, HasNotices as _, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
-};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind, RaftIndex, Revision, SnapshotId};
 
 use crate::archive;
 use crate::audit;
@@ -39,8 +37,6 @@ pub struct Listed {
     /// The lineages of the snapshots.
     pub lineages: Lineages,
     /// Notes about metadata that could not be read: holds, audit reports or drill reports.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// The snapshots that are recorded in this host's local state but have disappeared.
     pub missing: Vec<Missing>,
@@ -120,8 +116,7 @@ pub async fn snapshots(
 
     let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;
     missing.extend(missing_changes.into_iter().map(Missing::from));
-    let listed = Listed { list, lineages, notes: Vec::new(), notices: Vec::new(), missing };
-    Ok(listed.with_notices(notes))
+    Ok(Listed { list, lineages, notices: notes, missing })
 }
 
 /// Lists the objects of a cluster, and summarizes its usable manifests.
@@ -266,5 +261,3 @@ impl ManifestSummary {
         }
     }
 }
-
-etcdr_schemas::has_notices!(Listed { notes: Note });

@@ -61,8 +61,7 @@ impl Args {
         let drill_keys = global.settings.drill_public_keys()?;
 
         let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
-        let notes = listed.notices();
-        let Listed { mut list, lineages, missing, .. } = listed;
+        let Listed { mut list, lineages, notices, missing } = listed;
 
         name_cache::record_snapshot_ids(
             global,
@@ -80,7 +79,7 @@ impl Args {
                     .with(format!("{}: {}", unusable.key, unusable.reason)),
             );
         }
-        notes.iter().for_each(output::print_notice);
+        notices.iter().for_each(output::print_notice);
         output::print_notices(&notes_below_table(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
             let cluster = &list.cluster;
