@@ -112,6 +112,7 @@ pub async fn snapshots(
         live_clusters: clusters.interleaved.iter().copied().collect(),
         snapshots,
         unusable: inventory.unusable.iter().cloned().chain(misnamed).collect(),
+        breaks: lineages.breaks(),
     };
 
     let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;

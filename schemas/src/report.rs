@@ -104,7 +104,7 @@ pub use stream::{
     HashedRevision, KeyChange, KeyHistoryReport, PrunedStream, StreamLag, StreamPart, StreamReport,
     StreamStatus, StreamVerifyReport,
 };
-pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
+pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
 pub use unevaluated::Unevaluated;
 pub use upkeep::{

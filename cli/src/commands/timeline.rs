@@ -5,7 +5,7 @@ use etcdr_operations::archive;
 use etcdr_operations::list::timeline;
 use etcdr_operations::reports::drills;
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
+use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
@@ -56,8 +56,8 @@ impl Args {
         }
 
         let code = if periods.is_empty() { ExitCode::Warnings } else { ExitCode::Done };
-        let report = TimelineReport { cluster: cluster.clone(), at: now, periods };
-        output::print(global.output, WithBreaks::new(report, breaks), render_text)?;
+        let report = TimelineReport { cluster: cluster.clone(), at: now, periods, breaks };
+        output::print(global.output, report, render_text)?;
         Ok(code)
     }
 }
@@ -73,7 +73,7 @@ async fn print_note_if_replica_is_newer(global: &Global) {
     output::print_notices(&[NoticeKind::ReplicaNewest.with(text)], global.quiet);
 }
 
-fn render_text(WithBreaks { report, breaks, .. }: &WithBreaks<TimelineReport>) -> String {
+fn render_text(report: &TimelineReport) -> String {
     if report.periods.is_empty() {
         return format!("cluster {} has no recovery points", report.cluster);
     }
@@ -89,7 +89,7 @@ fn render_text(WithBreaks { report, breaks, .. }: &WithBreaks<TimelineReport>) -
         Some(PeriodKind::Changes) => format!("{table}\n{}", super::stream::archive_end_note()),
         _ => table,
     };
-    table + &output::render_breaks(breaks)
+    table + &output::render_breaks(&report.breaks)
 }
 
 /// Returns the table row for a period. `timeline_end` is the end time of the last period.

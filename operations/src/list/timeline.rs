@@ -7,7 +7,7 @@ use etcdr_repository::{
     ClusterObjects, Identities, Lineages, Listing, Loss, RecentSnapshots, Repository,
     VerificationStatus,
 };
-use etcdr_schemas::report::{BreakReport, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::report::{BreakReport, SnapshotList, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
@@ -58,8 +58,8 @@ pub async fn read_backups(
     let finder = archive::Finder::new(repository, cluster, &no_identities, now);
     let periods = Box::pin(finder.restorable_periods(&list.snapshots, keep)).await?;
 
-    let (breaks, snapshots) = (lineages.breaks(), list.snapshots);
-    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters: list.live_clusters })
+    let SnapshotList { snapshots, breaks, live_clusters, .. } = list;
+    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters })
 }
 
 /// The latest backups of a cluster.

@@ -9,6 +9,7 @@ use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId};
 use crate::manifest::Manifest;
 use crate::report::inspect::{DigestState, StatusFacts};
+use crate::report::timeline::BreakReport;
 use crate::revision::Revision;
 
 /// The report of `etcdr snapshot save`, `import` and `show`, which describes one snapshot.
@@ -62,6 +63,9 @@ pub struct SnapshotList {
     pub snapshots: Vec<SnapshotSummary>,
     /// The manifests that exist but are unusable.
     pub unusable: Vec<Unusable>,
+    /// The breaks, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub breaks: Vec<BreakReport>,
 }
 
 /// A summary of one snapshot.

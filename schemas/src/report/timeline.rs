@@ -4,7 +4,6 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Named;
 use crate::ids::{ClusterName, SnapshotId};
 use crate::lineage::{Break, BreakKind};
 use crate::revision::Revision;
@@ -18,6 +17,9 @@ pub struct TimelineReport {
     pub at: DateTime<Utc>,
     /// The recovery points and gaps, sorted by start time.
     pub periods: Vec<TimelinePeriod>,
+    /// The breaks, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub breaks: Vec<BreakReport>,
 }
 
 /// A period of time and its recovery points.
@@ -60,29 +62,6 @@ pub enum PeriodKind {
     Changes,
     /// A gap in the change archive. Only snapshots, if any, can be restored.
     Gap,
-}
-
-/// A report, together with the breaks between the lineages of the backups that it lists.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct WithBreaks<T> {
-    /// The report itself.
-    #[serde(flatten)]
-    pub report: T,
-    /// The breaks, oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub breaks: Vec<BreakReport>,
-}
-
-impl<T> WithBreaks<T> {
-    /// Adds the breaks to a report.
-    #[must_use]
-    pub const fn new(report: T, breaks: Vec<BreakReport>) -> Self {
-        Self { report, breaks }
-    }
-}
-
-impl<T: Named> Named for WithBreaks<T> {
-    const THING: &'static str = T::THING;
 }
 
 /// A break between two lineages, with the backups on either side.

@@ -97,7 +97,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::UpkeepInstallReport>();
     check_report_schema::<report::KeygenReport>();
     check_report_schema::<report::SnapshotReport>();
-    check_report_schema::<report::WithBreaks<report::SnapshotList>>();
+    check_report_schema::<report::SnapshotList>();
     check_report_schema::<report::ExportReport>();
     check_report_schema::<report::SavedFileReport>();
     check_report_schema::<report::SnapshotStatusReport>();
@@ -105,7 +105,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::StreamVerifyReport>();
     check_report_schema::<report::KeyHistoryReport>();
     check_report_schema::<report::StoredKeysReport>();
-    check_report_schema::<report::WithBreaks<report::TimelineReport>>();
+    check_report_schema::<report::TimelineReport>();
     check_report_schema::<report::RecoverWithCause>();
     check_report_schema::<report::UndeleteReport>();
     check_report_schema::<report::OpenReport>();

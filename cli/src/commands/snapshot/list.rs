@@ -5,9 +5,7 @@ use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::{status, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{
-    FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary, WithBreaks,
-};
+use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel};
 
 use crate::failure::Result;
@@ -61,7 +59,7 @@ impl Args {
         let drill_keys = global.settings.drill_public_keys()?;
 
         let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
-        let Listed { mut list, lineages, notices, missing } = listed;
+        let Listed { mut list, notices, missing, .. } = listed;
 
         name_cache::record_snapshot_ids(
             global,
@@ -89,7 +87,7 @@ impl Args {
 
         let is_intact = list.unusable.is_empty() && missing.is_empty();
         let code = if is_intact { ExitCode::Done } else { ExitCode::Warnings };
-        output::print(global.output, WithBreaks::new(list, lineages.breaks()), render_text)?;
+        output::print(global.output, list, render_text)?;
         Ok(code)
     }
 }
@@ -121,7 +119,7 @@ fn notes_below_table(list: &SnapshotList) -> Vec<Notice> {
     notes
 }
 
-fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList>) -> String {
+fn render_text(list: &SnapshotList) -> String {
     let ids = ShortSnapshotIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
         let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
@@ -145,7 +143,7 @@ fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList
         ("ETCD", 4),
         ("REMARKS", 0),
     ];
-    output::render_table(columns, &rows.collect::<Vec<_>>()) + &output::render_breaks(breaks)
+    output::render_table(columns, &rows.collect::<Vec<_>>()) + &output::render_breaks(&list.breaks)
 }
 
 /// Returns the text of a snapshot's REMARKS column.
