@@ -24,9 +24,7 @@ use etcdr_repository::{
     AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
     VerificationStatus, layout,
 };
-use etcdr_schemas::report::{
-    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding, Level,
-};
+use etcdr_schemas::report::{AuditReport, AuditState, AuditVerdict, Finding, Level};
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use futures_util::Stream;
 use tokio::sync::watch;
@@ -86,6 +84,9 @@ pub struct AuditRequest {
     pub selection: Selection,
     /// Whether to resume the newest audit that matches `selection`, if that audit is unfinished.
     pub resume: bool,
+    /// The period in which an object that has passed is read only once. With a period, the audit
+    /// takes over the results of earlier audits from any host. [`run_on_files`] ignores it.
+    pub reverify: Option<StdDuration>,
     /// The age limits for snapshots and orphaned objects.
     pub limits: Limits,
     /// The recipients that snapshots are expected to be encrypted to.
@@ -142,10 +143,12 @@ pub struct Audited {
     pub key: Option<String>,
 }
 
-/// Like [`run_with_archive`], without the totals for the change archive.
+/// Audits the snapshots and the change archive of one cluster.
 ///
 /// # Errors
-/// Returns the same errors as [`run_with_archive`].
+/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
+/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
+/// errors.
 pub async fn run(
     repository: &Repository,
     request: &AuditRequest,
@@ -154,41 +157,7 @@ pub async fn run(
     stop: &mut Stop,
     progress: &Arc<dyn Progress>,
 ) -> Result<Audited, Error> {
-    Ok(Box::pin(run_with_archive(repository, request, budget, clock, stop, progress)).await?.0)
-}
-
-/// Audits the snapshots and the change archive of one cluster.
-///
-/// # Errors
-/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
-/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
-/// errors.
-pub async fn run_with_archive(
-    repository: &Repository,
-    request: &AuditRequest,
-    budget: &mut Budget,
-    clock: &Clock,
-    stop: &mut Stop,
-    progress: &Arc<dyn Progress>,
-) -> Result<(Audited, Option<ArchiveAudit>), Error> {
-    Box::pin(run_shared(repository, request, None, budget, clock, stop, progress)).await
-}
-
-/// Like [`run_with_archive`]. With a `reverify` period, it takes over the results of earlier audits
-/// from any host, and reads an object that has passed only once per period.
-///
-/// # Errors
-/// Returns the same errors as [`run_with_archive`].
-pub async fn run_shared(
-    repository: &Repository,
-    request: &AuditRequest,
-    reverify: Option<StdDuration>,
-    budget: &mut Budget,
-    clock: &Clock,
-    stop: &mut Stop,
-    progress: &Arc<dyn Progress>,
-) -> Result<(Audited, Option<ArchiveAudit>), Error> {
-    let prepare = Box::pin(prepare_in_turn(repository, request, reverify, budget, clock));
+    let prepare = Box::pin(prepare_in_turn(repository, request, budget, clock));
     let prepared = tokio::select! {
         biased;
         () = stop.wait() => return Err(Error::AuditInterrupted),
@@ -213,7 +182,7 @@ pub async fn run_shared(
     let sequence = baseline.last_report_number;
     let mut checkpoints =
         AuditCheckpointWriter::new(repository, destination, *checkpoint, started_at, sequence);
-    if reverify.is_some() && !queue.pending.is_empty() {
+    if request.reverify.is_some() && !queue.pending.is_empty() {
         // This checkpoint makes the audits of other hosts wait.
         let report = baseline.build_report(&queue, &segments, AuditState::Running, clock());
         checkpoints.save_progress(report, clock()).await;
@@ -247,7 +216,7 @@ pub async fn run_shared(
     let report = baseline.build_report(&queue, &segments, state, clock());
     let (report, key) =
         write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
-    Ok((Audited { report: report.report, resumed: sequence > 0, key }, report.archive))
+    Ok(Audited { report, resumed: sequence > 0, key })
 }
 
 /// Calls `audit` for each of `clusters`, and yields the results in that order.
@@ -269,11 +238,10 @@ pub fn for_each_cluster<F: Future>(
 async fn prepare_in_turn(
     repository: &Repository,
     request: &AuditRequest,
-    reverify: Option<StdDuration>,
     budget: &Budget,
     clock: &Clock,
 ) -> Result<PreparedAudit, Error> {
-    if reverify.is_some() && !request.resume {
+    if request.reverify.is_some() && !request.resume {
         let spare = budget.until.map_or(OTHER_AUDIT_TIMEOUT, |until| (until - clock()) / 2);
         let wait = async {
             while let Ok((other, _)) = last(repository, &request.cluster).await
@@ -288,25 +256,24 @@ async fn prepare_in_turn(
     }
 
     let now = clock();
-    let schedule = reverify.map(|period| Reverification { period, now });
+    let schedule = request.reverify.map(|period| Reverification { period, now });
     baseline::prepare_audit(repository, request, schedule, now).await
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
 async fn write_final_report(
-    mut full_report: AuditWithArchive,
+    mut report: AuditReport,
     request: &AuditRequest,
     is_budget_too_small: bool,
     mut checkpoints: AuditCheckpointWriter<'_>,
-) -> (AuditWithArchive, Option<String>) {
+) -> (AuditReport, Option<String>) {
     if is_budget_too_small {
         let message = "the audit's size or time limit is too small to check even one snapshot";
         let finding = kinds::BUDGET.at(request.cluster.to_string(), message);
-        add_finding(&mut full_report.report, finding);
+        add_finding(&mut report, finding);
     }
 
-    let written = checkpoints.write_report(full_report.clone()).await;
-    let report = &mut full_report.report;
+    let written = checkpoints.write_report(report.clone()).await;
     let mut key = None;
     match written {
         Ok(sequence) => {
@@ -317,21 +284,10 @@ async fn write_final_report(
         }
         Err(error) => {
             let place = layout::reports::<AuditReportName>(&request.cluster).to_string();
-            add_finding(report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
+            add_finding(&mut report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
         }
     }
-    (full_report, key)
-}
-
-/// Like [`last_with_archive`], without the totals for the change archive.
-///
-/// # Errors
-/// Returns the same errors as [`last_with_archive`].
-pub async fn last(
-    repository: &Repository,
-    cluster: &ClusterName,
-) -> Result<(AuditReport, String), Error> {
-    last_with_archive(repository, cluster).await.map(|(last, key)| (last.report, key))
+    (report, key)
 }
 
 /// Returns a cluster's newest audit report and its object key.
@@ -339,10 +295,10 @@ pub async fn last(
 /// # Errors
 /// Returns [`Error::NoReport`] if there is no report, and [`Error::BadReport`] if the newest report
 /// is corrupt or lacks a valid signature.
-pub async fn last_with_archive(
+pub async fn last(
     repository: &Repository,
     cluster: &ClusterName,
-) -> Result<(AuditWithArchive, String), Error> {
+) -> Result<(AuditReport, String), Error> {
     for (name, _) in repository.reports(cluster).await? {
         let key = layout::report(cluster, name).to_string();
         match reports::read(repository, cluster, name, &[]).await {

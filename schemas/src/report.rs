@@ -41,8 +41,8 @@ mod version;
 
 pub use audit::{
     ArchiveAudit, AuditInventory, AuditOrder, AuditOutcome, AuditReader, AuditReport, AuditResult,
-    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, AuditWithArchive,
-    DamagedChanges, SegmentRange,
+    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, DamagedChanges,
+    SegmentRange,
 };
 pub use clusters::{
     ClusterFailure, ClusterProblem, ClusterStatus, ClustersReport, CopySet, DrillSet, ProblemKind,
@@ -166,9 +166,7 @@ impl_named! {
     RestoreReceipt => "restore-receipt",
     DemoReport => "demo",
     AuditReport => "audit",
-    AuditWithArchive => "audit",
     AuditSet => "audit-set",
-    AuditSet<AuditWithArchive> => "audit-set",
     DrillReport => "drill",
     DrillSet => "drill-set",
     CopySet => "copy-set",

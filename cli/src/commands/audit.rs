@@ -15,8 +15,7 @@ use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
-    ArchiveAudit, AuditOrder, AuditOutcome, AuditSample, AuditSet, AuditState, AuditWithArchive,
-    Finding, Level,
+    AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Finding, Level,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
@@ -195,10 +194,9 @@ impl Args {
 
         if self.last {
             let (report, key) =
-                audit::last_with_archive(&repository, &files::cluster_for_reports(global).await?)
-                    .await?;
+                audit::last(&repository, &files::cluster_for_reports(global).await?).await?;
             output::print_stderr(format!("{key}:"));
-            let code = exit_code::of_audit(&report.report, false);
+            let code = exit_code::of_audit(&report, false);
             output::print(global.output, report, |report| render::render_report(report, true))?;
             return Ok(code);
         }
@@ -213,7 +211,6 @@ impl Args {
             stop_flag: stop,
             progress: progress::for_stderr(global.quiet),
             quiet: global.quiet,
-            reverify: self.reverify,
         };
         let mut budget = self.size_and_time_budget();
         if self.clusters.all_clusters {
@@ -229,10 +226,9 @@ impl Args {
         let request = self.build_request(global, cluster, trusted).await?;
         let report = auditor.print_result(auditor.audit(&repository, &request, &mut budget).await?);
 
-        let code = exit_code::of_audit(&report.report, auditor.stop_flag.is_raised());
+        let code = exit_code::of_audit(&report, auditor.stop_flag.is_raised());
 
         let damaged: Vec<_> = report
-            .report
             .results
             .iter()
             .filter(|result| {
@@ -285,10 +281,10 @@ impl Args {
                     if !global.quiet {
                         output::print_stderr(format!(
                             "{}: skipped, reusing the recent audit {}",
-                            last.report.cluster, last.report.audit
+                            last.cluster, last.audit
                         ));
                     }
-                    render::print_findings(&last.report);
+                    render::print_findings(&last);
                     audits.push(last);
                     continue;
                 }
@@ -302,7 +298,7 @@ impl Args {
 
         let is_interrupted = auditor.stop_flag.is_raised();
         let codes: Vec<_> =
-            audits.iter().map(|audit| exit_code::of_audit(&audit.report, is_interrupted)).collect();
+            audits.iter().map(|audit| exit_code::of_audit(audit, is_interrupted)).collect();
         for finding in &findings {
             output::print_stderr(format!(
                 "{}: {}: {}",
@@ -328,11 +324,11 @@ impl Args {
     ) -> Result<ClusterAudit> {
         let mut request = self.build_request(global, cluster, trusted.clone()).await?;
         if let Some(last) = self.find_recent_report(global, repository, &request).await {
-            if last.report.state == AuditState::Complete {
+            if last.state == AuditState::Complete {
                 return Ok(ClusterAudit::Reused(last));
             }
             request.resume = true;
-            request.selection.level = Some(last.report.settings.level);
+            request.selection.level = Some(last.settings.level);
         }
 
         let mut remaining = budget.get();
@@ -354,12 +350,12 @@ impl Args {
         global: &Global,
         repository: &Repository,
         request: &AuditRequest,
-    ) -> Option<AuditWithArchive> {
+    ) -> Option<AuditReport> {
         self.clusters.shard?;
-        let (last, _) = audit::last_with_archive(repository, &request.cluster).await.ok()?;
+        let (last, _) = audit::last(repository, &request.cluster).await.ok()?;
         let has_files = global.settings.config.repository.has_files();
-        let is_covered = request.selection.is_covered_by(&last.report, has_files);
-        (self.repeat.is_report_recent(last.report.written_at) && is_covered).then_some(last)
+        let is_covered = request.selection.is_covered_by(&last, has_files);
+        (self.repeat.is_report_recent(last.written_at) && is_covered).then_some(last)
     }
 
     /// Returns the size and time limits from `--max-bytes` and `--max-time`.
@@ -405,6 +401,7 @@ impl Args {
             secondaries,
             selection: Selection { level, order, sample: self.sample, seed: self.seed },
             resume: self.resume,
+            reverify: self.reverify,
             limits: Limits {
                 max_age: self.max_age.map(to_time_delta),
                 max_verified_age: self.max_verified_age.map(to_time_delta),
@@ -425,12 +422,10 @@ impl Args {
 
 /// The result for one of several clusters, which has not been printed yet.
 enum ClusterAudit {
-    Reused(AuditWithArchive),
-    Finished(FinishedAudit),
+    Reused(AuditReport),
+    Finished(Audited),
     Failed(Finding),
 }
-
-type FinishedAudit = (Audited, Option<ArchiveAudit>);
 
 /// The state that is shared by the audits of all clusters in one run.
 struct Auditor<'a> {
@@ -440,7 +435,6 @@ struct Auditor<'a> {
     stop_flag: StopFlag,
     progress: Arc<dyn Progress>,
     quiet: bool,
-    reverify: Option<Duration>,
 }
 
 impl Auditor<'_> {
@@ -450,25 +444,21 @@ impl Auditor<'_> {
         repository: &Repository,
         request: &AuditRequest,
         budget: &mut Budget,
-    ) -> Result<FinishedAudit, Error> {
+    ) -> Result<Audited, Error> {
         let stop = &mut self.stop.clone();
         let progress = &self.progress;
         let clock = &context::now;
 
         match self.external_snapshots.as_ref().map(ExternalSnapshots::fetcher) {
-            Some(files) => Ok((
-                audit::run_on_files(files, repository, request, budget, clock, stop).await?,
-                None,
-            )),
-            None => {
-                let period = self.reverify;
-                audit::run_shared(repository, request, period, budget, clock, stop, progress).await
+            Some(files) => {
+                audit::run_on_files(files, repository, request, budget, clock, stop).await
             }
+            None => audit::run(repository, request, budget, clock, stop, progress).await,
         }
     }
 
     /// Prints the findings of an audit to stderr, and returns its report.
-    fn print_result(&self, (audited, archive): FinishedAudit) -> AuditWithArchive {
+    fn print_result(&self, audited: Audited) -> AuditReport {
         let Audited { report, resumed, key } = audited;
 
         if resumed && !self.quiet {
@@ -481,6 +471,6 @@ impl Auditor<'_> {
         if let Some(key) = key.filter(|_| !self.quiet) {
             output::print_stderr(format!("report: {key}"));
         }
-        AuditWithArchive::new(report, archive)
+        report
     }
 }

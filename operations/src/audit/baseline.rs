@@ -12,7 +12,7 @@ use etcdr_repository::{
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditSettings, AuditState, AuditTotals,
-    AuditVerdict, AuditWithArchive, Finding, Level, Severity,
+    AuditVerdict, Finding, Level, Severity,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
@@ -217,6 +217,7 @@ pub(super) fn new_report(
         counts: BTreeMap::new(),
         results: Vec::new(),
         pending: Vec::new(),
+        archive: None,
     }
 }
 
@@ -423,7 +424,7 @@ impl MetadataAudit {
         segments: &SegmentQueue,
         state: AuditState,
         now: DateTime<Utc>,
-    ) -> AuditWithArchive {
+    ) -> AuditReport {
         let mut verified = self.last_verified_at.clone();
         for result in &queue.results {
             let is_deep = result.passed.is_some_and(|level| level >= Level::Object);
@@ -470,7 +471,7 @@ impl MetadataAudit {
         let report =
             AuditReport { state, written_at: now, inventory, ..self.report_template.clone() };
         let archive = segments.summarize(self.listed_at);
-        AuditWithArchive::new(finish_report(report, queue, &findings), archive)
+        AuditReport { archive, ..finish_report(report, queue, &findings) }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{AuditReportName, Error as RepositoryError, Repository, SigningKey};
-use etcdr_schemas::report::AuditWithArchive;
+use etcdr_schemas::report::AuditReport;
 
 use crate::reports;
 
@@ -65,7 +65,7 @@ impl<'a> AuditCheckpointWriter<'a> {
     }
 
     /// Writes a checkpoint. A failure is logged and disables further checkpoints.
-    pub(super) async fn save_progress(&mut self, report: AuditWithArchive, now: DateTime<Utc>) {
+    pub(super) async fn save_progress(&mut self, report: AuditReport, now: DateTime<Utc>) {
         self.last_written_at = now;
         if let Err(error) = self.write_report(report).await {
             tracing::warn!(%error, "cannot save the audit's progress");
@@ -79,12 +79,12 @@ impl<'a> AuditCheckpointWriter<'a> {
     /// Fails if the report cannot be stored.
     pub(super) async fn write_report(
         &mut self,
-        mut report: AuditWithArchive,
+        mut report: AuditReport,
     ) -> Result<u32, RepositoryError> {
         let sequence = self.last_report_number.saturating_add(1);
         let Destination::Repository(key) = self.destination else { return Ok(sequence) };
 
-        report.report.sequence = sequence;
+        report.sequence = sequence;
         reports::write(self.repository, report, key.as_ref()).await?;
         self.last_report_number = sequence;
         Ok(sequence)

@@ -9,8 +9,8 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Candidate, Repository, SnapshotTime, VerificationStatus};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, AuditWithArchive,
-    FileState, Finding, FindingKind, Level, Severity,
+    AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, FileState, Finding,
+    FindingKind, Level, Severity,
 };
 use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
 
@@ -139,7 +139,7 @@ pub async fn run_on_files(
         let now = clock();
         if checkpoints.is_due(now) {
             let report = audit.build_report(&queue, AuditState::Running, now);
-            checkpoints.save_progress(AuditWithArchive::new(report, None), now).await;
+            checkpoints.save_progress(report, now).await;
         }
     };
     fetcher.progress.end();
@@ -151,10 +151,10 @@ pub async fn run_on_files(
     let target_age = configured_target_age(fetcher.settings);
     audit.check_freshness(&mut freshness, &read_budget, target_age, clock()).await;
 
-    let report = AuditWithArchive::new(audit.build_report(&queue, state, clock()), None);
+    let report = audit.build_report(&queue, state, clock());
     let is_starved = state == AuditState::OutOfBudget && !budget.has_read_bytes();
-    let (written, _) = super::write_final_report(report, request, is_starved, checkpoints).await;
-    Ok(Audited { report: written.report, resumed: sequence > 0, key: None })
+    let (report, _) = super::write_final_report(report, request, is_starved, checkpoints).await;
+    Ok(Audited { report, resumed: sequence > 0, key: None })
 }
 
 /// The state of an audit of external snapshots before any file is downloaded.

@@ -8,8 +8,7 @@ use etcdr_repository::{
     AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
 };
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReport, AuditResult, AuditState, AuditWithArchive, Finding, FindingKind,
-    Level,
+    AuditOutcome, AuditReport, AuditResult, AuditState, Finding, FindingKind, Level,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
@@ -77,8 +76,8 @@ pub(super) async fn read(
         }
 
         remaining = remaining.saturating_sub(1);
-        let (report, archive) = match reports::read(repository, cluster, name, &[]).await {
-            Ok(Some(AuditWithArchive { report, archive, .. })) => (report, archive),
+        let mut report: AuditReport = match reports::read(repository, cluster, name, &[]).await {
+            Ok(Some(report)) => report,
             Ok(None) => continue,
             Err(error) => {
                 let (kind, message) = classify_report_error(error)?;
@@ -89,7 +88,7 @@ pub(super) async fn read(
         };
 
         last_audit = Some(name.audit);
-        if let Some(archive) = archive {
+        if let Some(archive) = report.archive.take() {
             let started_at = report.started_at;
             let pass = || EarlierPass { archive, findings: report.findings.clone(), started_at };
             history.archive_passes.entry(report.settings.level).or_insert_with(pass);
@@ -208,14 +207,6 @@ impl PersistedReport for AuditReport {
             cluster: &self.cluster,
             repository_id: &self.repository_id,
         }
-    }
-}
-
-impl PersistedReport for AuditWithArchive {
-    type Name = AuditReportName;
-
-    fn origin(&self) -> ReportLocation<'_, AuditReportName> {
-        self.report.origin()
     }
 }
 

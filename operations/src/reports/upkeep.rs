@@ -14,7 +14,7 @@ use etcdr_repository::{
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    AuditState, AuditVerdict, AuditWithArchive, DrillReport, DrillVerdict, Upkeep, UpkeepOutcome,
+    AuditReport, AuditState, AuditVerdict, DrillReport, DrillVerdict, Upkeep, UpkeepOutcome,
     UpkeepRun, UpkeepTask,
 };
 use etcdr_schemas::units::Span;
@@ -94,9 +94,7 @@ pub(crate) async fn read_last_prune(
 }
 
 /// Summarizes an audit. An audit that used up its budget did all that it was asked to do.
-pub(crate) fn summarize_audit(
-    AuditWithArchive { report, archive, .. }: &AuditWithArchive,
-) -> UpkeepRun {
+pub(crate) fn summarize_audit(report: &AuditReport) -> UpkeepRun {
     let outcome = match (report.verdict, report.state) {
         (AuditVerdict::Damaged, _) => UpkeepOutcome::Damaged,
         (_, AuditState::Running | AuditState::Interrupted) => UpkeepOutcome::Incomplete,
@@ -104,7 +102,7 @@ pub(crate) fn summarize_audit(
         (AuditVerdict::Good, _) => UpkeepOutcome::Ok,
     };
     let mut run = UpkeepRun::new(report.written_at, outcome);
-    run.damaged_changes = archive.as_ref().and_then(|archive| archive.damaged_changes);
+    run.damaged_changes = report.archive.as_ref().and_then(|archive| archive.damaged_changes);
     run
 }
 

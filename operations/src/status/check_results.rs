@@ -4,8 +4,8 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error, Overview, PublicKey, Repository};
 use etcdr_schemas::report::{
-    AuditOutcome, AuditVerdict, AuditWithArchive, ClusterStatus, DrillReport, DrillVerdict,
-    FileState, ProblemKind, Upkeep, UpkeepRun,
+    AuditOutcome, AuditReport, AuditVerdict, ClusterStatus, DrillReport, DrillVerdict, FileState,
+    ProblemKind, Upkeep, UpkeepRun,
 };
 use etcdr_schemas::{ClusterName, SnapshotId};
 
@@ -115,10 +115,9 @@ impl DrillAndAuditResults {
         self.newest_drill.get_or_insert(report);
     }
 
-    fn add_audit(&mut self, audit: &AuditWithArchive) {
-        let report = &audit.report;
+    fn add_audit(&mut self, report: &AuditReport) {
         self.last_audit = Some((report.written_at, report.verdict));
-        self.audit_run = Some(upkeep::summarize_audit(audit));
+        self.audit_run = Some(upkeep::summarize_audit(report));
         let failed = report.results.iter().filter(|result| result.outcome == AuditOutcome::Damaged);
         self.corrupt_snapshots
             .extend(failed.map(|result| (result.id, result.at, "it failed an audit")));

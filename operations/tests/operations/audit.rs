@@ -42,6 +42,7 @@ pub(crate) fn request(selection: Selection) -> AuditRequest {
         cluster: ClusterName::default(),
         selection,
         resume: false,
+        reverify: None,
         limits: Limits::default(),
         secondaries: Vec::new(),
         identities: Identities::none(),

@@ -1,4 +1,9 @@
-//! The report of `etcdr audit`. A signed copy of the same JSON is stored in the repository.
+//! The report of `etcdr audit`. A signed copy of the same JSON is stored in the repository, as
+//! `<cluster>/reports/audits/<audit>-<sequence>.json`.
+//!
+//! Each report is self-contained: it has all results of the audit so far, including those from
+//! earlier runs, and lists the remaining work. An audit can be resumed from its latest report
+//! alone.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +16,7 @@ use crate::ids::{AuditId, ClusterName, SnapshotId};
 use crate::revision::Revision;
 use crate::stream::{HistoryId, SegmentKind};
 
-/// The report of `etcdr audit`, also stored as `<cluster>/reports/audits/<audit>-<sequence>.json`.
-///
-/// Each report is self-contained: it has all results of the audit so far, including those from
-/// earlier runs, and lists the remaining work. An audit can be resumed from its latest report
-/// alone.
+/// The report of `etcdr audit`, with its results for the change archive.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditReport {
     /// The audit ID. A resumed audit keeps its ID.
@@ -51,26 +52,9 @@ pub struct AuditReport {
     pub results: Vec<AuditResult>,
     /// The selected snapshots that have not been checked yet, in order.
     pub pending: Vec<SnapshotId>,
-}
-
-/// The report of `etcdr audit`, with its results for the change archive.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "AuditReport")]
-pub struct AuditWithArchive {
-    /// The results for the snapshots, and all findings.
-    #[serde(flatten)]
-    pub report: AuditReport,
     /// The results for the segments. Absent if there are none, and in reports of older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveAudit>,
-}
-
-impl AuditWithArchive {
-    /// Adds the results for the change archive to a report.
-    #[must_use]
-    pub const fn new(report: AuditReport, archive: Option<ArchiveAudit>) -> Self {
-        Self { report, archive }
-    }
 }
 
 /// The results of an audit for the segments of the change archive.
@@ -293,9 +277,9 @@ pub enum AuditOutcome {
 
 /// The report of `etcdr audit --all-clusters`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct AuditSet<R = AuditReport> {
+pub struct AuditSet {
     /// One report per cluster.
-    pub audits: Vec<R>,
+    pub audits: Vec<AuditReport>,
     /// Findings that belong to no cluster, and clusters that could not be audited.
     pub findings: Vec<Finding>,
 }

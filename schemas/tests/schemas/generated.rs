@@ -118,8 +118,8 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::WithAssumptions<report::RestorePlan>>();
     check_report_schema::<report::WithAssumptions<report::RestoreReceipt>>();
     check_report_schema::<report::DemoReport>();
-    check_report_schema::<report::AuditWithArchive>();
-    check_report_schema::<report::AuditSet<report::AuditWithArchive>>();
+    check_report_schema::<report::AuditReport>();
+    check_report_schema::<report::AuditSet>();
     check_report_schema::<report::DrillReport>();
     check_report_schema::<report::DrillSet>();
     check_report_schema::<report::CopySet>();

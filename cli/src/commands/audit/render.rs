@@ -6,7 +6,7 @@ use etcdr_operations::audit::kinds;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     ArchiveAudit, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState,
-    AuditVerdict, AuditWithArchive, Finding, Severity,
+    AuditVerdict, Finding, Severity,
 };
 
 use crate::short_ids::ShortSnapshotIds;
@@ -55,8 +55,7 @@ pub(super) fn print_findings(report: &AuditReport) {
 
 /// Renders the report of one audit as a table of snapshots followed by a summary. An audit
 /// that is incomplete can be resumed only if its report `is_stored`.
-pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String {
-    let report = &audit.report;
+pub(super) fn render_report(report: &AuditReport, is_stored: bool) -> String {
     let mut lines = Vec::new();
 
     let has_findings =
@@ -88,7 +87,7 @@ pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String
     }
 
     lines.extend(
-        summary_lines(audit, is_stored)
+        summary_lines(report, is_stored)
             .iter()
             .map(|line| text_wrap::wrap_indented_for_stdout(line, 2)),
     );
@@ -96,7 +95,7 @@ pub(super) fn render_report(audit: &AuditWithArchive, is_stored: bool) -> String
 }
 
 /// Renders the audit reports of all clusters.
-pub(super) fn render_reports(set: &AuditSet<AuditWithArchive>, is_stored: bool) -> String {
+pub(super) fn render_reports(set: &AuditSet, is_stored: bool) -> String {
     let audits: Vec<_> = set.audits.iter().map(|report| render_report(report, is_stored)).collect();
     if audits.is_empty() {
         "no clusters found in this repository or shard".to_owned()
@@ -139,8 +138,7 @@ fn snapshot_table_row(
 
 /// Returns the summary lines: the verdict, the totals, and notes on former recipients and deleted
 /// data.
-fn summary_lines(audit: &AuditWithArchive, is_stored: bool) -> Vec<String> {
-    let report = &audit.report;
+fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
     let totals = &report.totals;
     let inventory = &report.inventory;
     let verdict = match report.verdict {
@@ -148,7 +146,7 @@ fn summary_lines(audit: &AuditWithArchive, is_stored: bool) -> Vec<String> {
         AuditVerdict::Warnings => "needs attention",
         AuditVerdict::Damaged => "DAMAGED",
     };
-    let state = describe_audit_progress(audit, is_stored);
+    let state = describe_audit_progress(report, is_stored);
     let id_or_none = |id: Option<etcdr_schemas::SnapshotId>| {
         id.map_or_else(|| "none".to_owned(), |id| id.to_string())
     };
@@ -187,7 +185,7 @@ fn summary_lines(audit: &AuditWithArchive, is_stored: bool) -> Vec<String> {
         ),
     ];
 
-    lines.extend(audit.archive.as_ref().map(describe_archive));
+    lines.extend(report.archive.as_ref().map(describe_archive));
 
     let former_recipients = inventory.readers.iter().filter(|reader| !reader.current);
     lines.extend(former_recipients.map(|reader| {
@@ -228,8 +226,7 @@ fn describe_archive(archive: &ArchiveAudit) -> String {
 }
 
 /// Describes whether the audit is complete, and otherwise how much remains.
-fn describe_audit_progress(audit: &AuditWithArchive, is_stored: bool) -> String {
-    let report = &audit.report;
+fn describe_audit_progress(report: &AuditReport, is_stored: bool) -> String {
     let state = match report.state {
         AuditState::Complete => return "audit complete".to_owned(),
         AuditState::OutOfBudget => "size or time limit reached",
@@ -239,7 +236,7 @@ fn describe_audit_progress(audit: &AuditWithArchive, is_stored: bool) -> String 
     let has_failed = report.findings.iter().any(|it| it.code == kinds::REPORT_UNWRITTEN.code);
     let advice = if is_stored && !has_failed { ": continue with --resume" } else { "" };
     let snapshots = report.pending.len();
-    let remaining = match audit.archive.as_ref().map_or(0, |archive| archive.pending) {
+    let remaining = match report.archive.as_ref().map_or(0, |archive| archive.pending) {
         0 => snapshots.to_string(),
         count => format!("{} and {}", counted(snapshots, "snapshot"), counted(count, "segment")),
     };

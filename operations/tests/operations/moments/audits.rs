@@ -44,10 +44,10 @@ async fn run_audit(
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
     let (budget, stop) =
         (&mut Budget { bytes: max_bytes, ..Budget::default() }, &mut Stop::new(receiver));
-    let audited =
-        audit::run_with_archive(&fixture.repository, request, budget, &now, stop, &progress);
-    let (audited, archive) = audited.await.unwrap();
-    (audited.report, archive.unwrap())
+    let audited = audit::run(&fixture.repository, request, budget, &now, stop, &progress);
+    let report = audited.await.unwrap().report;
+    let archive = report.archive.clone().unwrap();
+    (report, archive)
 }
 
 /// Returns the codes of the warnings and the damage in the change archive.
@@ -243,9 +243,8 @@ async fn segment_that_is_merged_during_an_audit_is_no_finding() {
     let (_sender, receiver) = watch::channel(false);
     let (budget, stop) = (&mut Budget::default(), &mut Stop::new(receiver));
     let request = at_level(Level::Object);
-    let audited =
-        audit::run_with_archive(&fixture.repository, &request, budget, &now, stop, &progress);
-    let (audited, archive) = audited.await.unwrap();
-    assert_eq!(problems(&audited.report.findings), [""; 0]);
+    let audited = audit::run(&fixture.repository, &request, budget, &now, stop, &progress);
+    let AuditReport { findings, archive, .. } = audited.await.unwrap().report;
+    assert_eq!(problems(&findings), [""; 0]);
     assert_eq!(archive.map(|it| (it.segments, it.valid, it.damaged_changes)), Some((8, 8, None)));
 }

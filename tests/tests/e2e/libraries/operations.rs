@@ -308,6 +308,7 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         cluster: cluster.clone(),
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },
         resume: false,
+        reverify: None,
         limits: Limits::default(),
         secondaries: Vec::new(),
         identities: identities.clone(),
