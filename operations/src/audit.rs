@@ -14,17 +14,15 @@
 //! are also written as checkpoints, so a killed audit can resume from the last one. Progress is
 //! therefore stored in the repository, and needs no local disk.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration as StdDuration;
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_repository::{
-    AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
-    VerificationStatus, layout,
+use etcdr_repository::{AuditReportName, Error as RepositoryError, Identities, Repository, layout};
+use etcdr_schemas::report::{
+    AuditReport, AuditSettings, AuditState, AuditVerdict, Finding, FindingKind, Level,
 };
-use etcdr_schemas::report::{AuditReport, AuditState, AuditVerdict, Finding, Level};
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use futures_util::Stream;
 use tokio::sync::watch;
@@ -33,7 +31,8 @@ use crate::Clock;
 pub use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::replicas::SecondarySnapshots;
-use crate::reports;
+use crate::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};
+use crate::reports::{self, ReportReadError};
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::support::fan_out::fan_out;
@@ -55,7 +54,6 @@ mod choose;
 mod compare;
 mod files;
 mod findings;
-mod history;
 pub mod kinds;
 mod manifest_facts;
 mod recipients;
@@ -260,6 +258,22 @@ async fn prepare_in_turn(
     baseline::prepare_audit(repository, request, schedule, now).await
 }
 
+/// Reads the reports in `names`, newest first, for the snapshots `ids` and for an audit to resume.
+async fn read_earlier_audits(
+    repository: &Repository,
+    request: &AuditRequest,
+    names: impl Iterator<Item = AuditReportName>,
+    ids: &[SnapshotId],
+    now: DateTime<Utc>,
+) -> Result<EarlierAudits, RepositoryError> {
+    let matches = |settings: &AuditSettings| request.selection.matches(settings);
+    let mut query = EarlierAuditsQuery { snapshot_ids: ids, may_resume: None, now };
+    if request.resume {
+        query.may_resume = Some(&matches);
+    }
+    audits::read(repository, &request.cluster, names, query).await
+}
+
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
 async fn write_final_report(
     mut report: AuditReport,
@@ -305,7 +319,7 @@ pub async fn last(
             Ok(Some(report)) => return Ok((report, key)),
             Ok(None) => {}
             Err(error) => {
-                let (kind, message) = history::classify_report_error(error)?;
+                let (kind, message) = classify_report_error(error)?;
                 return Err(Error::BadReport { key, kind, message });
             }
         }
@@ -313,27 +327,18 @@ pub async fn last(
     Err(Error::NoReport { cluster: cluster.clone() })
 }
 
-/// Returns the result of the last audit of each snapshot: either verified at level `object` or
-/// deeper, or corrupt.
-///
-/// The result may include snapshots that no longer exist.
+/// Converts the error for an invalid report into a finding kind and a message.
 ///
 /// # Errors
-/// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
-pub async fn read_snapshot_results(
-    repository: &Repository,
-    cluster: &ClusterName,
-    objects: &ClusterObjects,
-    now: DateTime<Utc>,
-) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
-    let query =
-        history::EarlierAuditsQuery { snapshot_ids: &objects.ids, selection_to_resume: None, now };
-    let names = objects.reports.iter().rev().copied();
-    match history::read(repository, cluster, names, query).await {
-        Ok(history) => Ok(history.verification_statuses()),
-        Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
-        Err(error) => Err(error),
-    }
+/// Returns the storage backend's error if the report could not be read at all.
+fn classify_report_error(error: ReportReadError) -> Result<(FindingKind, String), RepositoryError> {
+    let text = error.to_string();
+    Ok(match error {
+        ReportReadError::Store(error) => return Err(error),
+        ReportReadError::BadSignature(_) => (kinds::REPORT_SIGNATURE, text),
+        ReportReadError::Unsigned => (kinds::REPORT_UNSIGNED, text),
+        ReportReadError::Damaged(_) => (kinds::REPORT_DAMAGED, text),
+    })
 }
 
 /// Adds a warning to a finished report, and updates the counts and the verdict.

@@ -13,8 +13,7 @@ use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, RaftIndex, Revision, SnapshotId};
 
 use crate::archive;
-use crate::audit;
-use crate::reports::drills;
+use crate::reports::{audits, drills};
 use crate::setup::trust::memory::{Memory, Missing};
 
 pub mod timeline;
@@ -60,7 +59,7 @@ pub async fn snapshots(
     let (inventory, mut manifests) = read_inventory(repository, cluster).await?;
 
     let mut notes = Vec::new();
-    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
+    let proofs = audits::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
     let proofs = default_on_error(proofs, "audit reports", &mut notes);
     let drills = read_drill_times(repository, cluster, &inventory, drill_keys, now).await;
     let drills = default_on_error(drills, "drill reports", &mut notes);

@@ -44,7 +44,7 @@ use futures_util::{StreamExt, stream};
 pub use crate::Error;
 use crate::archive::required_snapshots;
 use crate::archive::{KnownSnapshots, prune as prune_changes};
-use crate::audit;
+use crate::reports::audits;
 use crate::setup::trust::memory::Memory;
 use hosts::HostHistory;
 
@@ -393,7 +393,8 @@ async fn read_prune_input(
         }
     }
 
-    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
+    let proofs =
+        audits::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
     Ok(PruneInput { inventory, holds, candidates, hosts, warnings })
 }

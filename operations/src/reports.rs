@@ -9,6 +9,7 @@ use etcdr_schemas::secrets::hide_in_json;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub mod audits;
 pub mod drills;
 pub(crate) mod notify;
 pub mod upkeep;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::audit;
-use etcdr_operations::reports::drills;
+use etcdr_operations::reports::{audits, drills};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::known_recipients;
 use etcdr_operations::setup::write_condition::{self, ProbeWriter};
@@ -245,7 +244,7 @@ impl RepositoryListingCache {
         let reports = listed.into_iter().map(|(name, _)| name).collect();
         let recent = ClusterObjects { ids: objects.ids.clone(), reports, ..Default::default() };
         self.verification_statuses =
-            audit::read_snapshot_results(repository, cluster, &recent, now).await?;
+            audits::read_snapshot_results(repository, cluster, &recent, now).await?;
         self.audit_cursor = cursor;
         Ok(())
     }

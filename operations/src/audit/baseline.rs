@@ -18,7 +18,6 @@ use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
 
 use super::findings::Findings;
-use super::history::{self, EarlierAudits};
 use super::manifest_facts::{self, AuditedSnapshots};
 use super::segment_queue::SegmentQueue;
 use super::sharing::Reverification;
@@ -28,6 +27,7 @@ use super::{
     sequence,
 };
 use crate::archive::read_timelines;
+use crate::reports::audits::EarlierAudits;
 use crate::setup::trust::memory::Fault;
 use crate::verify;
 
@@ -78,15 +78,15 @@ pub(super) async fn prepare_audit(
     let needs = segments::find_needs(repository, cluster, &facts, now).await;
 
     let ids = facts.ids();
-    let resume = request.resume.then_some(&request.selection);
-    let query =
-        history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
     let names = objects.reports.iter().rev().copied();
-    let mut history = history::read(repository, cluster, names, query).await?;
+    let mut history = super::read_earlier_audits(repository, request, names, &ids, now).await?;
     let statuses = history.verification_statuses().into_iter();
     let damaged = statuses.filter(|(_, status)| *status == VerificationStatus::Damaged);
     let corrupt_snapshots = damaged.map(|(id, _)| id).collect();
-    findings.extend(std::mem::take(&mut history.findings));
+    for (name, error) in std::mem::take(&mut history.invalid_reports) {
+        let (kind, message) = super::classify_report_error(error)?;
+        findings.add(kind.at(layout::report(cluster, name).to_string(), message));
+    }
     findings.extend(unconditional_store_finding(repository));
 
     let last_report_number = history.resumable_report.as_ref().map_or(0, |report| report.sequence);
@@ -177,10 +177,14 @@ fn new_queue(
     for id in choose::select_snapshots(&facts.ids(), settings, &history.last_verified_at) {
         let is_intact = facts.get(&id).is_some_and(|fact| fact.details().is_some())
             && !facts.with_damaged_data.contains(&id);
-        let schedule = schedule.filter(|_| is_intact);
-        match schedule.and_then(|schedule| history.current_result(id, settings.level, schedule)) {
-            Some(result) => queue.results.push(result),
-            None => queue.pending.push_back(id),
+        if is_intact
+            && let Some(schedule) = schedule
+            && let Some(result) = history.passed_result(id, settings.level)
+            && !schedule.is_due(&id.to_string(), result.at)
+        {
+            queue.results.push(AuditResult { bytes: 0, ..result.clone() });
+        } else {
+            queue.pending.push_back(id);
         }
     }
     queue

@@ -16,7 +16,6 @@ use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
 
 use super::checkpoints::AuditCheckpointWriter;
 use super::findings::Findings;
-use super::history::{self, EarlierAudits};
 use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
 use crate::Clock;
@@ -24,6 +23,7 @@ use crate::lookup::files::{
     ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
     MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
+use crate::reports::audits::EarlierAudits;
 use crate::verify;
 
 /// A file that is still being written.
@@ -180,11 +180,8 @@ impl<'a> ExternalSnapshotAudit<'a> {
         let listing = repository.examine_files(&request.cluster, MAX_FILES).await?;
         let ids: Vec<_> = listing.complete().map(|file| file.facts.id).collect();
 
-        let resume = request.resume.then_some(&request.selection);
         let names = reports.reports(&request.cluster).await?.into_iter().map(|(name, _)| name);
-        let query =
-            history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
-        let mut history = history::read(reports, &request.cluster, names, query).await?;
+        let mut history = super::read_earlier_audits(reports, request, names, &ids, now).await?;
 
         let mut template = history.resumable_report.take().unwrap_or_else(|| {
             let mut settings = request.selection.audit_settings(request.seed);

@@ -19,6 +19,7 @@ use super::choose::sample_size;
 use super::sharing::Reverification;
 use crate::archive::graph::coverage;
 use crate::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
+use crate::reports::audits::EarlierPass;
 
 /// The maximum number of ranges in a report. The segments of further ranges are verified again.
 const MAX_VERIFIED_RANGES: usize = 10_000;
@@ -37,14 +38,6 @@ pub(super) struct Needs {
     /// The changes that `now` needs, and the time of its snapshot.
     pub(super) now: Option<(NeededChanges, DateTime<Utc>)>,
     pub(super) lost_ends: Vec<NeededChanges>,
-}
-
-/// The archive section of the last report at one level, with that report's findings.
-#[derive(Debug)]
-pub(super) struct EarlierPass {
-    pub(super) archive: ArchiveAudit,
-    pub(super) findings: Vec<Finding>,
-    pub(super) started_at: DateTime<Utc>,
 }
 
 /// The reason to verify a segment, most urgent first.

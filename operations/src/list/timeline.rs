@@ -11,9 +11,9 @@ use etcdr_schemas::report::{BreakReport, SnapshotList, SnapshotSummary, Timeline
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
-use crate::audit;
 use crate::list::{self, Listed};
 use crate::lookup::replicas;
+use crate::reports::audits;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
 use crate::{Error, archive};
@@ -120,5 +120,5 @@ async fn read_recent_audit_results(
     let reports = repository.newest_reports(cluster, RECENT_AUDIT_REPORTS, now).await;
     let reports = reports.unwrap_or_default().into_iter().map(|(name, _)| name).collect();
     let objects = ClusterObjects { ids: listing.ids.clone(), reports, ..Default::default() };
-    audit::read_snapshot_results(repository, cluster, &objects, now).await.unwrap_or_default()
+    audits::read_snapshot_results(repository, cluster, &objects, now).await.unwrap_or_default()
 }

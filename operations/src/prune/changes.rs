@@ -6,7 +6,7 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
 
 use crate::archive::{self, KnownSnapshots};
-use crate::audit;
+use crate::reports::audits;
 use crate::setup::settings::{Error, Settings};
 
 /// The age that a page of the deletion log must have before it is merged with others.
@@ -37,7 +37,7 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
     let mut inventory = repository.inventory(cluster).await?;
     inventory.add_unlisted(&repository, cluster, |_, _| ()).await?;
     let proofs =
-        audit::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
+        audits::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
 
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
+use etcdr_operations::reports::audits;
 use etcdr_operations::reports::upkeep::UpkeepReader;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::{Error, audit, exit_code};
+use etcdr_operations::{Error, exit_code};
 use etcdr_repository::layout::{self, KeyKind};
-use etcdr_repository::{AuditReportName, Repository};
+use etcdr_repository::{AuditReportName, ListingScope, Repository};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{
     AuditReport, AuditVerdict, Level, Named as _, PruneReport, Upkeep, UpkeepOutcome, UpkeepRun,
@@ -242,13 +243,10 @@ async fn old_audit_reports_are_not_searched_for_new_snapshots() {
             fixture.put_reports(saved_at - TimeDelta::days(day), Some(AuditVerdict::Good)).await;
         }
         let Fixture { repository, cluster, store, .. } = &fixture;
-        let objects = repository
-            .list_objects(cluster, etcdr_repository::ListingScope::Everything)
-            .await
-            .unwrap();
+        let objects = repository.list_objects(cluster, ListingScope::Everything).await.unwrap();
         store.take_counts();
         let now = crate::support::time_at_hour(2);
-        audit::read_snapshot_results(repository, cluster, &objects, now).await.unwrap();
+        audits::read_snapshot_results(repository, cluster, &objects, now).await.unwrap();
         reads.push(store.take_counts()[0]);
     }
     assert_eq!(reads[0], reads[1]);

@@ -5,17 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::STORE_SKEW;
 use etcdr_repository::{
-    AuditReportName, Error as RepositoryError, Repository, VerificationStatus, layout,
+    AuditReportName, ClusterObjects, Error as RepositoryError, Repository, StoreFault,
+    VerificationStatus,
 };
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReport, AuditResult, AuditState, Finding, FindingKind, Level,
+    ArchiveAudit, AuditOutcome, AuditReport, AuditResult, AuditSettings, AuditState, Finding, Level,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
 
-use super::choose::Selection;
-use super::kinds;
-use super::segment_queue::EarlierPass;
-use super::sharing::Reverification;
 use crate::archive::reading::check;
 use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError};
 
@@ -29,21 +26,51 @@ const MIN_REPORTS_TO_READ: usize = 8;
 
 /// The results of earlier audits.
 #[derive(Debug, Default)]
-pub(super) struct EarlierAudits {
+pub(crate) struct EarlierAudits {
     /// The time at which each snapshot last passed an audit at level `object` or deeper.
-    pub(super) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
+    pub(crate) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The newest result with which each snapshot passed, for each of those levels.
     passed_results: BTreeMap<(SnapshotId, Level), AuditResult>,
     /// The time at which each snapshot was last found corrupt.
     last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
-    /// The report of the newest audit that matches the selection to resume, if it is unfinished.
-    pub(super) resumable_report: Option<AuditReport>,
+    /// The report of the newest audit that the query may resume, if it is unfinished.
+    pub(crate) resumable_report: Option<AuditReport>,
     /// The newest results for the change archive at each level.
-    pub(super) archive_passes: BTreeMap<Level, EarlierPass>,
+    pub(crate) archive_passes: BTreeMap<Level, EarlierPass>,
     /// The keys of the segments that a recent audit found damaged, at any level.
-    pub(super) damaged_segments: BTreeSet<String>,
-    /// The findings about reports that are corrupt or lack a valid signature.
-    pub(super) findings: Vec<Finding>,
+    pub(crate) damaged_segments: BTreeSet<String>,
+    /// The reports that are corrupt or lack a valid signature.
+    pub(crate) invalid_reports: Vec<(AuditReportName, ReportReadError)>,
+}
+
+/// The archive section of the last report at one level, with that report's findings.
+#[derive(Debug)]
+pub(crate) struct EarlierPass {
+    pub(crate) archive: ArchiveAudit,
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) started_at: DateTime<Utc>,
+}
+
+/// Returns the result of the last audit of each snapshot: either verified at level `object` or
+/// deeper, or corrupt.
+///
+/// The result may include snapshots that no longer exist.
+///
+/// # Errors
+/// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
+pub async fn read_snapshot_results(
+    repository: &Repository,
+    cluster: &ClusterName,
+    objects: &ClusterObjects,
+    now: DateTime<Utc>,
+) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
+    let query = EarlierAuditsQuery { snapshot_ids: &objects.ids, may_resume: None, now };
+    let names = objects.reports.iter().rev().copied();
+    match read(repository, cluster, names, query).await {
+        Ok(history) => Ok(history.verification_statuses()),
+        Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the newest report of each audit, which includes the results of that audit's earlier
@@ -51,14 +78,14 @@ pub(super) struct EarlierAudits {
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub(super) async fn read(
+pub(crate) async fn read(
     repository: &Repository,
     cluster: &ClusterName,
     names: impl Iterator<Item = AuditReportName>,
     query: EarlierAuditsQuery<'_>,
 ) -> Result<EarlierAudits, RepositoryError> {
     let mut history = EarlierAudits::default();
-    let mut is_resume_decided = query.selection_to_resume.is_none();
+    let mut is_resume_decided = query.may_resume.is_none();
     let mut last_audit: Option<AuditId> = None;
     let mut remaining = MAX_REPORTS_TO_READ;
 
@@ -79,10 +106,9 @@ pub(super) async fn read(
         let mut report: AuditReport = match reports::read(repository, cluster, name, &[]).await {
             Ok(Some(report)) => report,
             Ok(None) => continue,
+            Err(ReportReadError::Store(error)) => return Err(error),
             Err(error) => {
-                let (kind, message) = classify_report_error(error)?;
-                let key = layout::report(cluster, name).to_string();
-                history.findings.push(kind.at(key, message));
+                history.invalid_reports.push((name, error));
                 continue;
             }
         };
@@ -109,9 +135,7 @@ pub(super) async fn read(
             is_damaged,
         );
         if !is_resume_decided
-            && query
-                .selection_to_resume
-                .is_some_and(|selection| selection.matches(&report.settings))
+            && query.may_resume.is_some_and(|may_resume| may_resume(&report.settings))
         {
             is_resume_decided = true;
             history.resumable_report = (report.state != AuditState::Complete).then_some(report);
@@ -128,28 +152,25 @@ fn is_saved_after(id: &SnapshotId, audit: AuditId, now: DateTime<Utc>) -> bool {
 }
 
 /// The information to look for in earlier audit reports.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct EarlierAuditsQuery<'a> {
+#[derive(Clone, Copy)]
+pub(crate) struct EarlierAuditsQuery<'a> {
     /// The snapshots whose last verification is needed.
-    pub(super) snapshot_ids: &'a [SnapshotId],
-    /// The selection that an audit must match to be resumed, or `None` to resume no audit.
-    pub(super) selection_to_resume: Option<&'a Selection>,
+    pub(crate) snapshot_ids: &'a [SnapshotId],
+    /// The test that an audit's settings must pass to be resumed, or `None` to resume no audit.
+    pub(crate) may_resume: Option<&'a (dyn Fn(&AuditSettings) -> bool + Sync)>,
     /// The current time. Later timestamps in reports are clamped to it.
-    pub(super) now: DateTime<Utc>,
+    pub(crate) now: DateTime<Utc>,
 }
 
 impl EarlierAudits {
-    /// Returns the result that makes it unnecessary to verify a snapshot at `level`, if any.
-    pub(super) fn current_result(
-        &self,
-        id: SnapshotId,
-        level: Level,
-        schedule: Reverification,
-    ) -> Option<AuditResult> {
+    /// Returns the newest result with which a snapshot passed at `level`, unless the snapshot has
+    /// been found corrupt since.
+    pub(crate) fn passed_result(&self, id: SnapshotId, level: Level) -> Option<&AuditResult> {
         let result = self.passed_results.get(&(id, level))?;
-        let is_refuted = self.last_found_corrupt_at.get(&id).is_some_and(|at| *at >= result.at);
-        let is_current = !is_refuted && !schedule.is_due(&id.to_string(), result.at);
-        is_current.then(|| AuditResult { bytes: 0, ..result.clone() })
+        if self.last_found_corrupt_at.get(&id).is_some_and(|at| *at >= result.at) {
+            return None;
+        }
+        Some(result)
     }
 
     /// Ignores results from the future, which would take precedence over damage found since.
@@ -164,7 +185,7 @@ impl EarlierAudits {
     }
 
     /// Returns the result of the last audit that checked each snapshot.
-    pub(super) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
+    pub(crate) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
         let good = self.last_verified_at.keys().map(|id| (*id, VerificationStatus::Audited));
         let damaged = self.last_found_corrupt_at.iter().filter(|(id, damaged_at)| {
             // If both results have the same time, treat the snapshot as corrupt.
@@ -208,20 +229,4 @@ impl PersistedReport for AuditReport {
             repository_id: &self.repository_id,
         }
     }
-}
-
-/// Converts the error for an invalid report into a finding kind and a message.
-///
-/// # Errors
-/// Returns the storage backend's error if the report could not be read at all.
-pub(super) fn classify_report_error(
-    error: ReportReadError,
-) -> Result<(FindingKind, String), RepositoryError> {
-    let text = error.to_string();
-    Ok(match error {
-        ReportReadError::Store(error) => return Err(error),
-        ReportReadError::BadSignature(_) => (kinds::REPORT_SIGNATURE, text),
-        ReportReadError::Unsigned => (kinds::REPORT_UNSIGNED, text),
-        ReportReadError::Damaged(_) => (kinds::REPORT_DAMAGED, text),
-    })
 }
