@@ -23,7 +23,7 @@ mod gauges;
 mod upkeep;
 
 pub(crate) use clusters::encode_clusters_with_upkeep;
-pub use clusters::{CLUSTERS_TABLE, cluster_definitions, encode_clusters};
+pub use clusters::{CLUSTERS_TABLE, encode_clusters};
 
 /// The HTTP content type of the text that [`Metrics::encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -279,10 +279,9 @@ const fn with_labels(labels: &'static [&'static str], row: MetricDefinition) -> 
     MetricDefinition { labels, ..row }
 }
 
-/// The definitions of the first 75 agent metrics, starting with the most important. [`definitions`]
-/// returns all of them.
+/// The definitions of all agent metrics, starting with the most important.
 #[rustfmt::skip]
-pub const TABLE: [MetricDefinition; 75] = [
+pub const TABLE: &[MetricDefinition] = &[
     gauge("etcdr_newest_restorable_snapshot_timestamp_seconds",
         "Unix time at which the newest restorable snapshot was started; 0 if there is none"),
     gauge("etcdr_newest_restorable_snapshot_age_seconds",
@@ -440,11 +439,6 @@ pub const TABLE: [MetricDefinition; 75] = [
          with other series")),
     with_labels(&["version", "agent"], gauge("etcdr_build_info",
         "Always 1; the labels are the etcdr version and the agent name")),
-];
-
-/// The remaining metrics. [`TABLE`] cannot grow, because its length is part of its public type.
-#[rustfmt::skip]
-const FURTHER_METRICS: &[MetricDefinition] = &[
     with_labels(&["code"], gauge("etcdr_warning_active",
         "1 for each code of an active warning, such as store.failed or file.failed")),
     with_labels(&["task"], gauge("etcdr_upkeep_timestamp_seconds",
@@ -455,12 +449,7 @@ const FURTHER_METRICS: &[MetricDefinition] = &[
          damaged, not_recorded, unknown (the repository has not been read)")),
 ];
 
-/// Returns the definitions of all agent metrics.
-pub fn definitions() -> impl Iterator<Item = &'static MetricDefinition> {
-    TABLE.iter().chain(FURTHER_METRICS)
-}
-
 /// Returns the definition of the metric called `name`.
 fn find_metric_definition(name: &str) -> Option<&'static MetricDefinition> {
-    definitions().find(|row| row.name == name)
+    TABLE.iter().find(|row| row.name == name)
 }

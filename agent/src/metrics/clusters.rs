@@ -1,23 +1,19 @@
 //! Exports the metrics of monitor-only mode. They are rebuilt for each scrape, so the series of a
 //! cluster that is no longer monitored disappear.
 
-use std::sync::atomic::AtomicU64;
-
 use chrono::{DateTime, Utc};
+use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{ClusterStatus, ClusterUpkeep, ClustersReport, ProblemKind};
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::upkeep::UpkeepGauges;
+use super::upkeep::{LabeledGauge, UpkeepGauges};
 use super::{MetricDefinition, encode_open_metrics, gauge, with_labels};
 
 const CLUSTER_LABELS: &[&str] = &["repository", "etcd_cluster"];
 
-/// The definitions of the first 12 metrics in monitor-only mode. [`cluster_definitions`] returns
-/// all of them.
+/// The definitions of all metrics in monitor-only mode.
 #[rustfmt::skip]
-pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
+pub const CLUSTERS_TABLE: [MetricDefinition; 14] = [
     with_labels(&["repository"], gauge("etcdr_watch_repository_up",
         "1 if the last listing of the repository succeeded")),
     with_labels(&["repository", "etcd_cluster", "problem"], gauge("etcdr_watch_problem",
@@ -43,11 +39,6 @@ pub const CLUSTERS_TABLE: [MetricDefinition; 12] = [
         "Stored size of the newest snapshot")),
     with_labels(CLUSTER_LABELS, gauge("etcdr_watch_stored_bytes",
         "Stored size of all backups of the cluster, measured hourly")),
-];
-
-/// The remaining metrics. [`CLUSTERS_TABLE`] cannot grow, because its length is part of its type.
-#[rustfmt::skip]
-const UPKEEP_METRICS: [MetricDefinition; 2] = [
     with_labels(&["repository", "etcd_cluster", "task"],
         gauge("etcdr_watch_upkeep_timestamp_seconds",
         "Unix time of the last prune, audit or drill, with any outcome; 0 if none is recorded")),
@@ -57,14 +48,9 @@ const UPKEEP_METRICS: [MetricDefinition; 2] = [
          not_recorded")),
 ];
 
-/// Returns the definitions of all metrics in monitor-only mode.
-pub fn cluster_definitions() -> impl Iterator<Item = &'static MetricDefinition> {
-    CLUSTERS_TABLE.iter().chain(&UPKEEP_METRICS)
-}
-
 /// Returns a cluster's metric values, in the order of [`CLUSTERS_TABLE`] without its first two
-/// rows.
-fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 2] {
+/// and last two rows.
+fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() - 4] {
     let age = |seconds: Option<u64>| seconds.map_or(f64::INFINITY, |seconds| seconds as f64);
     let timestamp = |time: Option<DateTime<Utc>>| time.map_or(0.0, |time| time.timestamp() as f64);
     [
@@ -93,38 +79,37 @@ pub(crate) fn encode_clusters_with_upkeep(
     upkeep: &[ClusterUpkeep],
 ) -> String {
     let mut registry = Registry::default();
-    let [set_up, set_problem, other_setters @ ..] = CLUSTERS_TABLE.map(|row| {
-        let family = Family::<Vec<(&str, String)>, Gauge<f64, AtomicU64>>::default();
+    let [up, problem, per_cluster @ .., timestamp, outcome] = CLUSTERS_TABLE.map(|row| {
+        let family = LabeledGauge::default();
         registry.register(row.name, row.help, family.clone());
-        move |labels: &[&str], value: f64| {
-            let labels =
-                row.labels.iter().zip(labels).map(|(name, label)| (*name, (*label).to_owned()));
-            family.get_or_create(&labels.collect()).set(value);
-        }
+        family
     });
 
     for repository in &report.repositories {
-        set_up(&[&repository.name], repository.error.is_none().into());
+        let labels = vec![("repository", repository.name.clone())];
+        up.get_or_create(&labels).set(repository.error.is_none().into());
     }
+
     for cluster in &report.clusters {
-        let repository = cluster.repository.as_str();
-        let name = cluster.cluster.as_str();
+        let labels = cluster_labels(&cluster.repository, &cluster.cluster);
         for kind in ProblemKind::ALL {
-            set_problem(&[repository, name, kind.name()], cluster.has(kind).into());
+            let mut labels = labels.clone();
+            labels.push(("problem", kind.name().to_owned()));
+            problem.get_or_create(&labels).set(cluster.has(kind).into());
         }
-        for (set, value) in other_setters.iter().zip(cluster_metric_values(cluster)) {
-            set(&[repository, name], value);
+        for (family, value) in per_cluster.iter().zip(cluster_metric_values(cluster)) {
+            family.get_or_create(&labels).set(value);
         }
     }
 
-    let gauges = UpkeepGauges::default();
-    for (row, family) in UPKEEP_METRICS.iter().zip([&gauges.timestamp, &gauges.outcome]) {
-        registry.register(row.name, row.help, family.clone());
-    }
+    let gauges = UpkeepGauges { timestamp, outcome };
     for ClusterUpkeep { repository, cluster, upkeep, .. } in upkeep {
-        let labels = [("repository", repository.clone()), ("etcd_cluster", cluster.to_string())];
-        gauges.set(&labels, Some(upkeep));
+        gauges.set(&cluster_labels(repository, cluster), Some(upkeep));
     }
 
     encode_open_metrics(&registry)
+}
+
+fn cluster_labels(repository: &str, cluster: &ClusterName) -> Vec<(&'static str, String)> {
+    vec![("repository", repository.to_owned()), ("etcd_cluster", cluster.to_string())]
 }

@@ -6,10 +6,9 @@ use etcdr_schemas::report::{Upkeep, UpkeepTask};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-type LabeledGauge = Family<Vec<(&'static str, String)>, Gauge<f64, AtomicU64>>;
+pub(super) type LabeledGauge = Family<Vec<(&'static str, String)>, Gauge<f64, AtomicU64>>;
 
 /// The gauges for the last run of each upkeep task.
-#[derive(Default)]
 pub(super) struct UpkeepGauges {
     pub(super) timestamp: LabeledGauge,
     pub(super) outcome: LabeledGauge,

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use etcdr_agent::metrics::{MetricDefinition, cluster_definitions, definitions};
+use etcdr_agent::metrics::{CLUSTERS_TABLE, MetricDefinition, TABLE};
 use etcdr_schemas::report::ProblemKind;
 use serde_json::Value;
 
@@ -31,12 +31,11 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 }
 
 fn is_histogram(name: &str) -> bool {
-    definitions().any(|row| row.name == name && row.kind == "histogram")
+    TABLE.iter().any(|row| row.name == name && row.kind == "histogram")
 }
 
 fn unknown_metrics(text: &str) -> Vec<String> {
-    let defined: BTreeSet<&str> =
-        definitions().chain(cluster_definitions()).map(|row| row.name).collect();
+    let defined: BTreeSet<&str> = TABLE.iter().chain(&CLUSTERS_TABLE).map(|row| row.name).collect();
     metric_names(text).into_iter().filter(|name| !defined.contains(name.as_str())).collect()
 }
 
@@ -51,9 +50,8 @@ fn unknown_labels(query: &str) -> Vec<String> {
         let Some(selector) = rest.strip_prefix('{').and_then(|rest| rest.split('}').next()) else {
             continue;
         };
-        let Some(row) = definitions()
-            .chain(cluster_definitions())
-            .find(|row| metric_names(name).contains(row.name))
+        let Some(row) =
+            TABLE.iter().chain(&CLUSTERS_TABLE).find(|row| metric_names(name).contains(row.name))
         else {
             continue;
         };
@@ -178,13 +176,13 @@ fn every_metric_is_documented() {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         format!("| `{}` | {} | {} | {} |\n", row.name, row.kind, labels.join(", "), row.help)
     };
-    expected.extend(definitions().cloned().map(format_row));
+    expected.extend(TABLE.iter().cloned().map(format_row));
     expected += "\n## Monitor-only mode\n\n\
         An agent in [monitor-only mode](agent.md#monitor-only-mode) serves these metrics\n\
         instead, and has [its own alert rules](../examples/prometheus/watch-alerts.yaml).\n\n\
         | Name | Type | Labels | Description |\n\
         |---|---|---|---|\n";
-    expected.extend(cluster_definitions().copied().map(format_row));
+    expected.extend(CLUSTERS_TABLE.map(format_row));
 
     let path = workspace_root().join("docs/metrics.md");
     if std::env::var_os("ETCDR_BLESS").is_some() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use etcdr_agent::event::{ArchiveReplication, ArchiveUpdate, Event};
-use etcdr_agent::metrics::{Metrics, definitions};
+use etcdr_agent::metrics::{Metrics, TABLE};
 use etcdr_operations::archive::ArchiveProgress;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{CertificateStatus, DrillVerdict, StatusReport};
@@ -70,13 +70,14 @@ fn table_lists_exactly_the_exported_metrics() {
     let text = scrape(&metrics, &status.report(noon()));
     let types: BTreeMap<&str, &str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
-    let table: BTreeMap<&str, &str> = definitions()
+    let table: BTreeMap<&str, &str> = TABLE
+        .iter()
         .map(|row| (row.name.strip_suffix("_total").unwrap_or(row.name), row.kind))
         .collect();
     assert_eq!(types, table);
-    assert_eq!(table.len(), definitions().count(), "a name is there twice");
+    assert_eq!(table.len(), TABLE.len(), "a name is there twice");
 
-    for row in definitions() {
+    for row in TABLE {
         assert!(row.name.starts_with("etcdr_"), "{}", row.name);
         assert_eq!(row.kind == "counter", row.name.ends_with("_total"), "{}", row.name);
         assert!(!row.help.is_empty() && !row.help.ends_with('.'), "{}", row.name);
