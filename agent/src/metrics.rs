@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::sync::{Mutex, PoisonError};
 
-use etcdr_schemas::report::{AuditOutcome, Level, StatusReport, Upkeep};
+use etcdr_schemas::report::{AuditOutcome, Level, StatusReport};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::registry::{Metric, Registry};
 
@@ -22,7 +22,6 @@ mod counters;
 mod gauges;
 mod upkeep;
 
-pub(crate) use clusters::encode_clusters_with_upkeep;
 pub use clusters::{CLUSTERS_TABLE, encode_clusters};
 
 /// The HTTP content type of the text that [`Metrics::encode`] returns.
@@ -61,20 +60,10 @@ impl Metrics {
     /// process in bytes, if known.
     #[must_use]
     pub fn encode(&self, report: &StatusReport, memory: Option<u64>) -> String {
-        self.encode_with_upkeep(report, None, memory)
-    }
-
-    /// Like [`Self::encode`], with the cluster's last prune, audit and drill if they are known.
-    pub(crate) fn encode_with_upkeep(
-        &self,
-        report: &StatusReport,
-        upkeep: Option<&Upkeep>,
-        memory: Option<u64>,
-    ) -> String {
         let gauges = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
         gauges.set_from_report(report, memory);
         self.upkeep.clear();
-        self.upkeep.set(&[], upkeep);
+        self.upkeep.set(&[], report.upkeep.as_ref());
         encode_open_metrics(&self.registry)
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::Error;
-use crate::pages::{self, ClustersSource};
+use crate::pages::{self, ClusterPages};
 use crate::run::drilling::{SANDBOX_TEARDOWN_TIMEOUT, check_drill_exit};
 use crate::schedule::Schedule;
 use crate::serve::{AgentEnvironment, Notice, bind_tcp_listener};
@@ -78,7 +78,7 @@ pub async fn serve(
     };
     let serving = async {
         if let Some(listener) = listener {
-            pages::serve_clusters_with_upkeep(
+            pages::serve_clusters(
                 listener,
                 monitor.status_pages(),
                 &agent_config.http_hosts,
@@ -103,14 +103,15 @@ impl BackupMonitor {
         (self.environment.clock)()
     }
 
-    fn status_pages(&self) -> ClustersSource {
+    fn status_pages(&self) -> ClusterPages {
         let receiver = self.latest_scan.subscribe();
         let clock = Arc::clone(&self.environment.clock);
         Arc::new(move || {
             let latest = receiver.borrow().clone()?;
             let LatestRepositoryScan { settings, surveys } = &*latest;
-            let report = status::report(surveys, &settings.config, clock());
-            Some(status::add_upkeep(report, surveys, &settings.config))
+            let mut report = status::report(surveys, &settings.config, clock());
+            status::add_upkeep(&mut report, surveys, &settings.config);
+            Some(report)
         })
     }
 

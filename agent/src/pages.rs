@@ -23,7 +23,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::Clock;
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::escape;
-use etcdr_schemas::report::{ClustersWithUpkeep, Named as _};
+use etcdr_schemas::report::Named as _;
 use etcdr_schemas::secrets::hide_in_json;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -43,8 +43,7 @@ mod html;
 mod page;
 
 pub use crate::format;
-pub use clusters::ClusterPages;
-pub(crate) use clusters::ClustersSource;
+pub(crate) use clusters::ClusterPages;
 pub use drill::render_drill;
 pub use page::render;
 
@@ -73,24 +72,13 @@ pub async fn serve(listener: TcpListener, pages: Pages, shutdown: impl Future<Ou
 }
 
 /// Serves the endpoints of monitor-only mode, with the same limits as [`serve`].
-pub async fn serve_clusters(
+pub(crate) async fn serve_clusters(
     listener: TcpListener,
     pages: ClusterPages,
     hosts: &[String],
     shutdown: impl Future<Output = ()> + Send,
 ) {
-    let source = move || Some(ClustersWithUpkeep::new(pages()?, Vec::new(), Vec::new()));
-    serve_clusters_with_upkeep(listener, Arc::new(source), hosts, shutdown).await;
-}
-
-/// Like [`serve_clusters`], with the last prune, audit and drill of each cluster.
-pub(crate) async fn serve_clusters_with_upkeep(
-    listener: TcpListener,
-    source: ClustersSource,
-    hosts: &[String],
-    shutdown: impl Future<Output = ()> + Send,
-) {
-    serve_with_request_checks(listener, clusters::router(source), hosts, shutdown).await;
+    serve_with_request_checks(listener, clusters::router(pages), hosts, shutdown).await;
 }
 
 /// Serves `router` with the read-only and `Host` header checks applied.
@@ -140,8 +128,8 @@ impl Pages {
 }
 
 async fn status_page(State(pages): State<Pages>) -> Html<String> {
-    let status = pages.status.report_with_upkeep(pages.now());
-    Html(page::render_with_history(&status, &pages.status.breaks()))
+    let report = pages.status.report(pages.now());
+    Html(page::render(&report, &pages.status.breaks()))
 }
 
 /// Serves the report of the last drill, as `etcdr drill --last --html FILE` writes it.
@@ -154,7 +142,7 @@ async fn drill_page(State(pages): State<Pages>) -> Response {
 }
 
 async fn status_json(State(pages): State<Pages>) -> Response {
-    let report = pages.status.report_with_upkeep(pages.now()).report();
+    let report = pages.status.report(pages.now()).report();
     match serde_json::to_string_pretty(&report) {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
@@ -162,9 +150,9 @@ async fn status_json(State(pages): State<Pages>) -> Response {
 }
 
 async fn metrics_page(State(pages): State<Pages>) -> impl IntoResponse {
-    let status = pages.status.report_with_upkeep(pages.now());
+    let report = pages.status.report(pages.now());
     let memory = metrics::resident_memory();
-    let text = pages.metrics.encode_with_upkeep(&status.report, status.upkeep.as_ref(), memory);
+    let text = pages.metrics.encode(&report, memory);
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text)
 }
 

@@ -12,9 +12,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::report::{
-    BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning, WithUpkeep,
-};
+use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};
 use etcdr_schemas::units::Span;
 
 use crate::event::Event;
@@ -193,11 +191,6 @@ impl AgentStatus {
     #[must_use]
     pub fn report(&self, now: DateTime<Utc>) -> StatusReport {
         report::build_report(&self.info, &self.state(), &self.upkeep, self.is_alive(), now)
-    }
-
-    /// Like [`Self::report`], with the cluster's last prune, audit and drill.
-    pub(crate) fn report_with_upkeep(&self, now: DateTime<Utc>) -> WithUpkeep<StatusReport> {
-        self.upkeep.add_to(self.report(now), now)
     }
 
     /// Returns the report of the last drill and the history of earlier drills.

@@ -12,8 +12,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::SnapshotTime;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{
-    ClusterStatus, ClusterUpkeep, ClustersReport, ClustersWithUpkeep, ProblemKind,
-    RepositoryStatus, Upkeep, UpkeepTask,
+    ClusterStatus, ClusterUpkeep, ClustersReport, ProblemKind, RepositoryStatus, Upkeep, UpkeepTask,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, HasNotices as _};
@@ -256,12 +255,7 @@ pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> Cluste
 }
 
 /// Adds the upkeep of each cluster in `report`, and notes on the tasks that are missing.
-#[must_use]
-pub fn add_upkeep(
-    report: ClustersReport,
-    surveys: &[Survey],
-    config: &Config,
-) -> ClustersWithUpkeep {
+pub fn add_upkeep(report: &mut ClustersReport, surveys: &[Survey], config: &Config) {
     let find_survey = |name: &str| surveys.iter().find(|survey| survey.repository.name == name);
     let entry = |status: &ClusterStatus| {
         let upkeep = find_survey(&status.repository).and_then(|it| it.upkeep.get(&status.cluster));
@@ -278,8 +272,8 @@ pub fn add_upkeep(
         let last_runs = entries.iter().filter(is_own).map(|entry| entry.upkeep.last(task));
         upkeep::notes_for_clusters(task, last_runs, config, report.at)
     });
-    let notes = notes.collect();
-    ClustersWithUpkeep::new(report, entries, notes)
+    report.notices = notes.collect();
+    report.upkeep = entries;
 }
 
 /// Computes a cluster's snapshot age and potential data loss, and adds the problems that depend on

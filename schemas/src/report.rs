@@ -45,8 +45,8 @@ pub use audit::{
     SegmentRange,
 };
 pub use clusters::{
-    ClusterFailure, ClusterProblem, ClusterStatus, ClustersReport, CopySet, DrillSet, ProblemKind,
-    RepositoryStatus,
+    ClusterFailure, ClusterProblem, ClusterStatus, ClusterUpkeep, ClustersReport, CopySet,
+    DrillSet, ProblemKind, RepositoryStatus,
 };
 pub use config_check::{Checked, ConfigCheck, ConfigCheckReport};
 pub use contents::{
@@ -107,9 +107,7 @@ pub use stream::{
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
 pub use unevaluated::Unevaluated;
-pub use upkeep::{
-    ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
-};
+pub use upkeep::{Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask};
 pub use verify::{Verdict, VerifyReport};
 pub use version::{FormatVersions, VersionReport};
 

@@ -41,7 +41,7 @@ impl Api for Admin {
             OptionFuture::from(has_header(PROBE_HEADER).then(|| upkeep.member_probes.request())),
         );
 
-        let report = self.status.report_with_upkeep((self.clock)()).report();
+        let report = self.status.report((self.clock)()).report();
         Ok(Response::new(pb::GetStatusResponse { report_json: to_json(&report)? }))
     }
 

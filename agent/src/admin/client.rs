@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::report::{Level, Report, StatusReport, WithUpkeep};
+use etcdr_schemas::report::{Level, Report, StatusReport};
 use etcdr_schemas::{Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -88,7 +88,7 @@ impl Client {
     /// # Errors
     /// Fails if the call fails. See [`Client`].
     pub async fn status(&self) -> Result<StatusReport, Error> {
-        Ok(self.get_status(&[]).await?.report)
+        self.get_status(&[]).await
     }
 
     /// Like [`Self::status`], with the cluster's last prune, audit and drill. The agent first
@@ -97,18 +97,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the call fails. See [`Client`].
-    pub async fn status_with_upkeep(
-        &self,
-        refresh: bool,
-    ) -> Result<WithUpkeep<StatusReport>, Error> {
+    pub async fn status_with_upkeep(&self, refresh: bool) -> Result<StatusReport, Error> {
         self.get_status(if refresh { &[PROBE_HEADER, REFRESH_HEADER] } else { &[PROBE_HEADER] })
             .await
     }
 
-    async fn get_status(
-        &self,
-        headers: &[&'static str],
-    ) -> Result<WithUpkeep<StatusReport>, Error> {
+    async fn get_status(&self, headers: &[&'static str]) -> Result<StatusReport, Error> {
         let mut request = Request::new(pb::GetStatusRequest {});
         for header in headers {
             request.metadata_mut().insert(*header, MetadataValue::from_static("1"));

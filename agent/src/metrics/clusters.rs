@@ -70,14 +70,6 @@ fn cluster_metric_values(cluster: &ClusterStatus) -> [f64; CLUSTERS_TABLE.len() 
 /// Encodes the metrics of all clusters in the OpenMetrics text format.
 #[must_use]
 pub fn encode_clusters(report: &ClustersReport) -> String {
-    encode_clusters_with_upkeep(report, &[])
-}
-
-/// Like [`encode_clusters`], with the last prune, audit and drill of each cluster.
-pub(crate) fn encode_clusters_with_upkeep(
-    report: &ClustersReport,
-    upkeep: &[ClusterUpkeep],
-) -> String {
     let mut registry = Registry::default();
     let [up, problem, per_cluster @ .., timestamp, outcome] = CLUSTERS_TABLE.map(|row| {
         let family = LabeledGauge::default();
@@ -103,7 +95,7 @@ pub(crate) fn encode_clusters_with_upkeep(
     }
 
     let gauges = UpkeepGauges { timestamp, outcome };
-    for ClusterUpkeep { repository, cluster, upkeep, .. } in upkeep {
+    for ClusterUpkeep { repository, cluster, upkeep, .. } in &report.upkeep {
         gauges.set(&cluster_labels(repository, cluster), Some(upkeep));
     }
 

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{
-    ClusterStatus, ClustersReport, ClustersWithUpkeep, Named as _, ProblemKind, Upkeep, UpkeepTask,
+    ClusterStatus, ClustersReport, Named as _, ProblemKind, Upkeep, UpkeepTask,
 };
 
 use super::format::{bytes, clusters_summary, moment, problem, relative, span, upkeep_run};
@@ -18,22 +18,16 @@ use crate::metrics;
 
 /// A callback that returns the current report on all clusters, or `None` before the repositories
 /// have been listed.
-pub type ClusterPages = Arc<dyn Fn() -> Option<ClustersReport> + Send + Sync>;
+pub(crate) type ClusterPages = Arc<dyn Fn() -> Option<ClustersReport> + Send + Sync>;
 
-/// Like [`ClusterPages`], with the upkeep of each cluster.
-pub(crate) type ClustersSource = Arc<dyn Fn() -> Option<ClustersWithUpkeep> + Send + Sync>;
-
-pub(super) fn router(pages: ClustersSource) -> Router {
-    let render_json = |status: ClustersWithUpkeep| {
-        serde_json::to_string_pretty(&status.report()).unwrap_or_default()
-    };
-    let render_metrics = |status: ClustersWithUpkeep| {
-        metrics::encode_clusters_with_upkeep(&status.report, &status.upkeep)
-    };
+pub(super) fn router(pages: ClusterPages) -> Router {
+    let render_json =
+        |report: ClustersReport| serde_json::to_string_pretty(&report.report()).unwrap_or_default();
+    let render_metrics = |report: ClustersReport| metrics::encode_clusters(&report);
     Router::new()
         .route(
             "/",
-            report_route("text/html; charset=utf-8", |status| render_clusters_page(&status)),
+            report_route("text/html; charset=utf-8", |report| render_clusters_page(&report)),
         )
         .route("/status.json", report_route("application/json", render_json))
         .route("/metrics", report_route(metrics::CONTENT_TYPE, render_metrics))
@@ -45,9 +39,9 @@ pub(super) fn router(pages: ClustersSource) -> Router {
 /// Returns a GET route that renders the current report, or responds with 503 if there is none yet.
 fn report_route(
     content_type: &'static str,
-    render_body: fn(ClustersWithUpkeep) -> String,
-) -> MethodRouter<ClustersSource> {
-    get(async move |State(pages): State<ClustersSource>| -> Response {
+    render_body: fn(ClustersReport) -> String,
+) -> MethodRouter<ClusterPages> {
+    get(async move |State(pages): State<ClusterPages>| -> Response {
         let not_listed_yet =
             (StatusCode::SERVICE_UNAVAILABLE, "the repositories have not been listed yet\n");
         let response =
@@ -56,8 +50,7 @@ fn report_route(
     })
 }
 
-fn render_clusters_page(status: &ClustersWithUpkeep) -> String {
-    let report = &status.report;
+fn render_clusters_page(report: &ClustersReport) -> String {
     let mut html = Html::default();
     let summary = clusters_summary(report);
 
@@ -86,11 +79,11 @@ fn render_clusters_page(status: &ClustersWithUpkeep) -> String {
          audit</th><th scope=\"col\" class=\"wide\">Last drill</th><th scope=\"col\" class=\"num \
          wide\">Snapshots</th><th scope=\"col\" class=\"num wide\">Size</th></tr></thead><tbody>",
     );
-    for (cluster, upkeep) in status.rows() {
+    for (cluster, upkeep) in report.rows() {
         write_cluster_rows(&mut html, cluster, upkeep, report.at);
     }
     html.push_markup("</tbody></table></div>");
-    for note in &status.notices {
+    for note in &report.notices {
         html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
     }
 
@@ -223,7 +216,7 @@ mod tests {
             ClusterStatus { newest: Some(name.to_owned()), ..ClusterStatus::default() };
         cluster.add(ProblemKind::Unreadable, name);
         let report = ClustersReport { clusters: vec![cluster], ..ClustersReport::default() };
-        let page = render_clusters_page(&ClustersWithUpkeep::new(report, Vec::new(), Vec::new()));
+        let page = render_clusters_page(&report);
         assert_eq!(page.matches("&quot;&gt;&lt;script&gt;").count(), 2);
         assert!(!page.contains("<script") && !page.contains('\u{1b}'));
     }

@@ -2,9 +2,7 @@
 //! color alone.
 
 use etcdr_operations::save::parse_alarm;
-use etcdr_schemas::report::{
-    BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask, WithUpkeep,
-};
+use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
 
 use super::format::{bytes, moment, relative, span, upkeep_run};
 use super::headline;
@@ -12,18 +10,10 @@ use super::html::Html;
 use super::{changes, chart};
 use crate::status::health;
 
-/// Renders the status page as a complete HTML document.
+/// Renders the status page as a complete HTML document, with a table of the `breaks` between
+/// lineages.
 #[must_use]
-pub fn render(report: &StatusReport) -> String {
-    render_with_history(&WithUpkeep::new(report.clone(), None, Vec::new()), &[])
-}
-
-/// Renders the status page with the upkeep and a table of the breaks between lineages.
-pub(super) fn render_with_history(
-    status: &WithUpkeep<StatusReport>,
-    breaks: &[BreakReport],
-) -> String {
-    let report = &status.report;
+pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
 
     let mut html = Html::default();
@@ -40,7 +30,7 @@ pub(super) fn render_with_history(
     headline::write_health_card(&mut html, report, &health);
     headline::write_warnings(&mut html, report, &health);
     write_summary_cards(&mut html, report);
-    write_upkeep(&mut html, status);
+    write_upkeep(&mut html, report);
     write_snapshot_history(&mut html, report);
     write_breaks(&mut html, breaks);
     changes::write_change_archive_section(&mut html, report);
@@ -66,16 +56,16 @@ fn write_header(html: &mut Html, report: &StatusReport) {
     html.push_text_between("", relative(report.started_at, report.at), "</span></header>");
 }
 
-fn write_upkeep(html: &mut Html, status: &WithUpkeep<StatusReport>) {
-    let Some(upkeep) = &status.upkeep else { return };
+fn write_upkeep(html: &mut Html, report: &StatusReport) {
+    let Some(upkeep) = &report.upkeep else { return };
 
     html.push_markup("<section><h2>Upkeep, by any host</h2><dl>");
     for task in UpkeepTask::ALL {
         html.push_text_between("<dt>Last ", task.name(), "</dt>");
-        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), status.report.at), "</dd>");
+        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), report.at), "</dd>");
     }
     html.push_markup("</dl>");
-    for note in &status.notices {
+    for note in &report.notices {
         html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
     }
     html.push_markup("</section>");

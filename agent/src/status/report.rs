@@ -58,6 +58,7 @@ pub(super) fn build_report(
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
         state.snapshot_replication.values().map(|replica| replica_status(state, replica, now));
+    let (last_runs, notices) = upkeep.upkeep_and_notes(now);
     let report = StatusReport {
         agent: agent.name.clone(),
         version: agent.version.clone(),
@@ -96,6 +97,8 @@ pub(super) fn build_report(
         copies: replicas.collect(),
         refused_config: state.config_problems.clone(),
         warnings: Vec::new(),
+        upkeep: last_runs,
+        notices,
     };
     add_warnings_and_health(agent, report, warnings)
 }

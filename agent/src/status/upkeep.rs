@@ -9,7 +9,7 @@ use etcdr_operations::reports::upkeep;
 use etcdr_operations::save::ancestor::{FailedChecks, LivingAncestor};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::Notice;
-use etcdr_schemas::report::{Upkeep, UpkeepRun, WithUpkeep};
+use etcdr_schemas::report::{Upkeep, UpkeepRun};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
@@ -45,13 +45,21 @@ pub(crate) struct KnownUpkeep {
 }
 
 impl KnownUpkeep {
-    /// Adds the upkeep, and the notes that apply at `now`, to `report`.
-    pub(crate) fn add_to<T>(&self, report: T, now: DateTime<Utc>) -> WithUpkeep<T> {
-        let latest = self.latest.borrow();
-        let notes = latest.iter().flat_map(|(known, it)| upkeep::notes(known, &it.config, now));
-        let notes = notes.chain(self.accounts_note.borrow().clone());
-        let notes = notes.chain(self.unconditional_note.borrow().clone()).collect();
-        WithUpkeep::new(report, latest.as_ref().map(|(known, _)| *known), notes)
+    /// Returns the upkeep, if it has been read, and the notes that apply at `now`.
+    pub(super) fn upkeep_and_notes(&self, now: DateTime<Utc>) -> (Option<Upkeep>, Vec<Notice>) {
+        let mut upkeep = None;
+        let mut notes = Vec::new();
+        if let Some((known, settings)) = &*self.latest.borrow() {
+            upkeep = Some(*known);
+            notes = upkeep::notes(known, &settings.config, now);
+        }
+
+        for note in [&self.accounts_note, &self.unconditional_note] {
+            if let Some(note) = &*note.borrow() {
+                notes.push(note.clone());
+            }
+        }
+        (upkeep, notes)
     }
 
     pub(super) fn last_audit(&self) -> Option<UpkeepRun> {

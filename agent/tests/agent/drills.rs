@@ -205,7 +205,7 @@ fn status_and_metrics_report_the_last_passed_drill_and_later_failures() {
         summary,
         "last passed 2 h 59 min ago (snapshot from 08:13, 0 differences, recovery time 22 s)"
     );
-    assert!(pages::render(&report).contains(&summary));
+    assert!(pages::render(&report, &[]).contains(&summary));
     assert!(report.warnings.is_empty() && drills.on_target, "{:?}", report.warnings);
 
     let lines = encode(&report);

@@ -230,7 +230,7 @@ fn most_severe_problem_determines_health_in_the_report_and_the_page() {
         let without_health = StatusReport { health: None, ..report.clone() };
         assert_eq!(health(&without_health, Some("unix:///run/etcdr/agent.sock")), actual, "{name}");
 
-        let page = pages::render(&report);
+        let page = pages::render(&report, &[]);
         assert!(page.contains(&format!("<title>{} · prod-eu", actual.title)), "{name}");
         let class = match actual.level {
             Level::Good => "good",
@@ -278,7 +278,7 @@ fn no_forecast_is_shown_while_etcd_refuses_writes() {
         status.apply(&certificate_expiring_in(-1), noon());
 
         let report = status.report(noon());
-        let text = strip_markup(&pages::render(&report));
+        let text = strip_markup(&pages::render(&report, &[]));
         assert!(text.contains("etcd is refusing writes") && text.contains("Writes refused"));
         assert!(!text.contains("min left") && !report.has_warning(&["quota.soon"]), "{text}");
         assert_eq!(report.quota.unwrap().seconds_left, Some(0));
@@ -306,7 +306,7 @@ fn page_shows_each_error_only_once() {
             status.apply(&Event::Stream(ArchiveUpdate::Failed(error.to_owned())), noon());
         }
 
-        let text = strip_markup(&pages::render(&status.report(noon())));
+        let text = strip_markup(&pages::render(&status.report(noon()), &[]));
         let (shown, _) = text.split_once("Snapshot history").expect("the timeline");
         assert_eq!(shown.matches(error).count(), 1, "{scenario}: {shown}");
     }
@@ -332,7 +332,7 @@ fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
         status.apply(&Event::KeyFaults(vec![fault]), noon());
 
         let report = status.report(noon());
-        let page = pages::render(&report);
+        let page = pages::render(&report, &[]);
         let health = report.health.unwrap();
         assert_eq!(health.command.as_deref(), expected);
         assert_eq!(health.suggested_command.map(|command| command.to_string()), health.command);
@@ -407,7 +407,7 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
         events.iter().for_each(|event| status.apply(event, noon()));
 
         let report = status.report(noon());
-        let page = pages::render(&report);
+        let page = pages::render(&report, &[]);
         let (above, rest) = page.split_once("<div class=\"loss\">").expect("the data loss");
         let (shown, _) = rest.split_once("</div>").unwrap();
         assert!(shown.contains(&format!(">{amount}<")) && shown.contains(basis), "{case}: {shown}");

@@ -24,7 +24,7 @@ use crate::samples::{
 
 #[test]
 fn page_describes_the_health_in_words() {
-    let page = pages::render(&healthy_agent().report(noon()));
+    let page = pages::render(&healthy_agent().report(noon()), &[]);
     for text in [
         "12 min ago",
         "Healthy",
@@ -39,14 +39,14 @@ fn page_describes_the_health_in_words() {
     }
     assert!(!page.contains("class=\"warn\""));
 
-    let page = pages::render(&unhealthy_agent().report(noon()));
+    let page = pages::render(&unhealthy_agent().report(noon()), &[]);
     for text in
         ["Storage error", "Not ready", "request failed: 403", "Urgent", "Unreachable", "Paused"]
     {
         assert!(page.contains(text), "no {text:?} in\n{page}");
     }
 
-    assert!(pages::render(&new_agent("a").report(noon())).contains("not known yet"));
+    assert!(pages::render(&new_agent("a").report(noon()), &[]).contains("not known yet"));
 }
 
 #[test]
@@ -71,14 +71,15 @@ fn pruned_snapshots_do_not_appear_as_an_outage_in_the_chart() {
         .map(|hour| DeletedSnapshot { id: snapshot_id(minutes_ago(hour * 60)), cluster_id: None });
     after.deleted = deleted.collect();
     pruned.apply(&Event::Catalog(after), noon());
-    let [complete, pruned] = [complete, pruned].map(|status| pages::render(&status.report(noon())));
+    let [complete, pruned] =
+        [complete, pruned].map(|status| pages::render(&status.report(noon()), &[]));
     assert_eq!(age_line(&complete), age_line(&pruned));
     assert!(pruned.contains("deleted: 9,") && pruned.contains("class=\"gone\""));
 
     // Without deletion log entries, the snapshots count as lost, which does appear as an outage.
     let lost = new_agent("a");
     lost.apply(&catalog(hourly(1..3), 2), noon());
-    assert_ne!(age_line(&pages::render(&lost.report(noon()))), age_line(&complete));
+    assert_ne!(age_line(&pages::render(&lost.report(noon()), &[])), age_line(&complete));
 
     // Snapshots of another cluster under the same name do not count as this cluster's backups.
     let other = new_agent("a");
@@ -88,7 +89,7 @@ fn pruned_snapshots_do_not_appear_as_an_outage_in_the_chart() {
         snapshot.candidate.cluster_id = Some(ClusterId(8));
     }
     other.apply(&catalog(mixed, 11), noon());
-    let page = pages::render(&other.report(noon()));
+    let page = pages::render(&other.report(noon()), &[]);
     assert_ne!(age_line(&page), age_line(&complete));
     assert!(page.contains("Multiple etcd clusters"), "{page}");
 }
@@ -135,14 +136,14 @@ fn archiving_agent() -> AgentStatus {
 
 #[test]
 fn page_shows_archive_lag_and_gaps() {
-    assert!(!pages::render(&healthy_agent().report(noon())).contains("Change archive"));
+    assert!(!pages::render(&healthy_agent().report(noon()), &[]).contains("Change archive"));
     let status = archiving_agent();
     let report = status.report(noon());
     let stream = report.stream.as_ref().unwrap();
     assert_eq!(stream.lag.len(), 141, "one for each five minutes, and the last have begun");
     assert_eq!(stream.lag.iter().map(|lag| lag.seconds).max(), Some(90));
 
-    let page = pages::render(&report);
+    let page = pages::render(&report, &[]);
     for text in ["current lag 3 s", "maximum lag 90 s", "1 gap,", "class=\"hole\" y=\"72\""] {
         assert!(page.contains(text), "no {text:?} in\n{page}");
     }
@@ -150,26 +151,26 @@ fn page_shows_archive_lag_and_gaps() {
     assert!(page.contains("to 2026-11-24 11:59:57"), "{page}");
 
     status.apply(&Event::Stream(ArchiveUpdate::Failed("no <room>".to_owned())), noon());
-    let page = pages::render(&status.report(noon()));
+    let page = pages::render(&status.report(noon()), &[]);
     assert!(page.contains("Not archiving</span></span><span>no &lt;room"), "{page}");
 }
 
 #[test]
 fn page_does_not_report_etcd_as_reachable_while_a_member_is_down() {
     let status = healthy_agent();
-    assert!(pages::render(&status.report(noon())).contains("are reachable"));
+    assert!(pages::render(&status.report(noon()), &[]).contains("are reachable"));
 
     let mut members = members();
     members[2].state = Err("connection refused".into());
     status.apply(&Event::Members(members), noon());
-    let page = pages::render(&status.report(noon()));
+    let page = pages::render(&status.report(noon()), &[]);
     assert!(page.contains("snapshots can be taken") && !page.contains("are reachable"));
     assert!(page.contains("Member etcd-2 is unreachable: connection refused"), "{page}");
 }
 
 #[test]
 fn page_escapes_untrusted_text_and_loads_no_resources() {
-    let page = pages::render(&unhealthy_agent().report(noon()));
+    let page = pages::render(&unhealthy_agent().report(noon()), &[]);
     assert!(page.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
     assert!(!page.contains("<script") && !page.contains("<img"), "{page}");
 
@@ -331,6 +332,6 @@ fn write_sample_pages() {
     let scenarios = scenarios().into_iter().map(|scenario| (scenario.name, scenario.build_agent()));
     for (name, status) in scenarios.chain([bad, new, ("archiving", archiving_agent())]) {
         let file = dir.join(format!("{}.html", name.replace([' ', ','], "-")));
-        std::fs::write(file, pages::render(&status.report(noon()))).unwrap();
+        std::fs::write(file, pages::render(&status.report(noon()), &[])).unwrap();
     }
 }

@@ -221,7 +221,7 @@ fn recent_snapshot_with_a_lower_revision_is_reported_as_a_rollback() {
     assert!(rollback.urgent && rollback.text.contains("revision 90"), "{rollback:?}");
     assert!(!warning_codes(&report).contains(&"age.over_target"), "one cause is one item");
 
-    let page = etcdr_agent::pages::render(&report);
+    let page = etcdr_agent::pages::render(&report, &[]);
     assert!(page.contains("etcd was rolled back") && !page.contains("Snapshot overdue"));
 
     // Without the earlier snapshot, there is nothing to compare against.

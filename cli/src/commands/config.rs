@@ -8,7 +8,7 @@ use etcdr_operations::doctor;
 use etcdr_operations::reports::upkeep::{self, UpkeepReader};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::config::{Config, Problem, SettingOverride};
-use etcdr_schemas::report::{Checked, ConfigCheckReport, WithUpkeep};
+use etcdr_schemas::report::{Checked, ConfigCheckReport};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::config;
@@ -102,11 +102,11 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
         problems: Vec::new(),
         checks: Vec::new(),
         ok: false,
+        upkeep: None,
+        notices: Vec::new(),
     };
     let loaded = load_settings(&path, offline).await;
     let has_warning = loaded.as_ref().is_ok_and(|settings| print_file_notices(settings, &path));
-    let mut recorded = None;
-    let mut notes = Vec::new();
     match loaded {
         Err(problems) => report.problems = problems,
         Ok(settings) if !offline => {
@@ -123,9 +123,10 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
             doctor::record_write_condition(&of_user, &report.checks);
             if doctor::can_list_repository(&report.checks) {
                 let now = context::now();
-                recorded = UpkeepReader::default().read(&settings, now).await.ok();
-                let to_notes = |recorded| upkeep::notes(recorded, &settings.config, now);
-                notes = recorded.as_ref().map(to_notes).unwrap_or_default();
+                if let Ok(recorded) = UpkeepReader::default().read(&settings, now).await {
+                    report.notices = upkeep::notes(&recorded, &settings.config, now);
+                    report.upkeep = Some(recorded);
+                }
             }
             let is_healthy = report.checks.iter().all(|check| {
                 !check.name.starts_with("etcd.")
@@ -157,8 +158,8 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     };
     report.ok = matches!(code, ExitCode::Done | ExitCode::Warnings);
 
-    let report = WithUpkeep::new(report, recorded, notes.clone());
-    output::print(global.output, report, |checked| render_text(&checked.report))?;
+    let notes = report.notices.clone();
+    output::print(global.output, report, render_text)?;
     output::print_notices(&notes, global.quiet);
     Ok(code)
 }

@@ -11,7 +11,7 @@ use etcdr_agent::status::health;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask, WithUpkeep,
+    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask,
 };
 use etcdr_schemas::{ExitCode, Subcommand};
 use serde::Serialize;
@@ -123,16 +123,16 @@ impl Args {
         // With --watch, a refresh for every report would cost storage requests every few seconds.
         let is_first = Cell::new(true);
         let fetch_report = async || {
-            let mut status = client.status_with_upkeep(is_first.replace(false)).await?;
-            let versions = status.report.members.iter().filter_map(|it| it.version.as_deref());
+            let mut report = client.status_with_upkeep(is_first.replace(false)).await?;
+            let versions = report.members.iter().filter_map(|it| it.version.as_deref());
             let newest = versions.filter_map(|text| text.parse().ok()).max();
-            status.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
-            let code = match overall_health(&status.report).level {
+            report.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
+            let code = match overall_health(&report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
                 HealthLevel::Lost => ExitCode::Failed,
             };
-            Ok((status, code))
+            Ok((report, code))
         };
         self.print_reports(global, &stop, fetch_report, render_text).await
     }
@@ -171,16 +171,15 @@ fn overall_health(report: &StatusReport) -> Health {
     report.health.clone().unwrap_or_else(|| health(report, None))
 }
 
-fn render_text(status: &WithUpkeep<StatusReport>) -> String {
+fn render_text(report: &StatusReport) -> String {
     match table::max_width() {
-        Some(columns) => brief::render(status, &overall_health(&status.report), columns),
-        None => render_full_status(status),
+        Some(columns) => brief::render(report, &overall_health(report), columns),
+        None => render_full_status(report),
     }
 }
 
 /// Renders the complete report, for `--wide` or when stdout is not a terminal.
-fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
-    let report = &status.report;
+fn render_full_status(report: &StatusReport) -> String {
     let health = overall_health(report);
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
@@ -227,7 +226,7 @@ fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
     lines.extend(
         report.stream.as_ref().map(|stream| render_change_archive_state(stream, report.at)),
     );
-    lines.extend(render_upkeep(status));
+    lines.extend(render_upkeep(report));
     lines.extend(render_latest_checks(report));
     if let Some(capture) = &report.capture {
         lines.push(format!("saving a snapshot    started {}", relative(capture.since, report.at)));
@@ -243,7 +242,7 @@ fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
     }
 
     lines.push(String::new());
-    lines.extend(render_notes(status));
+    lines.extend(render_notes(report));
     for warning in brief::warnings_not_in_health_summary(report, &health) {
         lines.push(text_wrap::wrap_labeled_line(&brief::warning_line(warning)));
         lines.push(text_wrap::wrap_labeled_line(&format!("  next: {}", warning.next)));
@@ -293,18 +292,18 @@ fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> Str
 }
 
 /// Renders the cluster's last prune, audit and drill, if the agent has read them.
-fn render_upkeep(status: &WithUpkeep<StatusReport>) -> Vec<String> {
-    let Some(upkeep) = &status.upkeep else { return Vec::new() };
+fn render_upkeep(report: &StatusReport) -> Vec<String> {
+    let Some(upkeep) = &report.upkeep else { return Vec::new() };
     let line = |task: UpkeepTask| {
         let label = format!("last {}", task.name());
-        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), status.report.at))
+        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), report.at))
     };
     UpkeepTask::ALL.map(line).into()
 }
 
 /// Renders the notes, such as those on missing upkeep.
-fn render_notes<T, U>(status: &WithUpkeep<T, U>) -> Vec<String> {
-    let notes = status.notices.iter();
+fn render_notes(report: &StatusReport) -> Vec<String> {
+    let notes = report.notices.iter();
     notes.map(|note| text_wrap::wrap_labeled_line(&format!("note: {}", note.text))).collect()
 }
 

@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AuditVerdict, CopyReport, DrillReport, DrillVerdict};
+use super::{AuditVerdict, CopyReport, DrillReport, DrillVerdict, Upkeep};
 use crate::Notice;
 use crate::ids::ClusterName;
 
@@ -18,6 +18,22 @@ pub struct ClustersReport {
     pub repositories: Vec<RepositoryStatus>,
     /// The clusters, with the most severe problems first.
     pub clusters: Vec<ClusterStatus>,
+    // One entry for each of `clusters`, in the same order.
+    /// The last prune, audit and drill. Null if the repository has not been read, and absent in
+    /// reports from older agents.
+    pub upkeep: Vec<ClusterUpkeep>,
+    /// Notes on the tasks that are not recorded or have stopped.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
+}
+
+impl ClustersReport {
+    /// Returns each cluster with its upkeep.
+    pub fn rows(&self) -> impl Iterator<Item = (&ClusterStatus, Upkeep)> {
+        self.clusters.iter().enumerate().map(|(index, cluster)| {
+            (cluster, self.upkeep.get(index).map(|entry| entry.upkeep).unwrap_or_default())
+        })
+    }
 }
 
 /// The status of a queried repository.
@@ -87,6 +103,26 @@ pub struct ClusterStatus {
     /// Warnings and notes about external snapshots. Each warning also appears in `problems`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<Notice>,
+}
+
+/// The last prune, audit and drill of one of several clusters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterUpkeep {
+    /// The name of the cluster's repository.
+    pub repository: String,
+    /// The cluster name in the repository.
+    pub cluster: ClusterName,
+    /// The last run of each task.
+    #[serde(flatten)]
+    pub upkeep: Upkeep,
+}
+
+impl ClusterUpkeep {
+    /// Creates the entry for a cluster.
+    #[must_use]
+    pub fn new(status: &ClusterStatus, upkeep: Upkeep) -> Self {
+        Self { repository: status.repository.clone(), cluster: status.cluster.clone(), upkeep }
+    }
 }
 
 /// A problem that needs attention.

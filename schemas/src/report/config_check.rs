@@ -3,8 +3,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::MessagePart;
+use super::Upkeep;
 use crate::config::Problem;
+use crate::{MessagePart, Notice};
 
 /// The report of `etcdr config check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -17,6 +18,12 @@ pub struct ConfigCheckReport {
     pub checks: Vec<ConfigCheck>,
     /// Whether the file is valid and no check failed.
     pub ok: bool,
+    /// The last prune, audit and drill. Null if the repository has not been read, and absent in
+    /// reports from older agents.
+    pub upkeep: Option<Upkeep>,
+    /// Notes on the tasks that are not recorded or have stopped.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// One configuration check.

@@ -8,13 +8,14 @@ use super::Level;
 use super::drill_history::DrillSummary;
 use super::health::Health;
 use super::stream::StreamStatus;
+use super::upkeep::Upkeep;
 use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Alarm;
 use crate::pause::SharedPause;
 use crate::quorum::Quorum;
 use crate::repository::AgentRecipients;
 use crate::revision::Revision;
-use crate::{Message, MessagePart};
+use crate::{Message, MessagePart, Notice};
 
 /// The report of `etcdr status`, which describes a running agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -122,6 +123,12 @@ pub struct StatusReport {
     pub refused_config: Vec<String>,
     /// The active warnings, most severe first.
     pub warnings: Vec<StatusWarning>,
+    /// The last prune, audit and drill. Null if the repository has not been read, and absent in
+    /// reports from older agents.
+    pub upkeep: Option<Upkeep>,
+    /// Notes on the tasks that are not recorded or have stopped.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
 /// A TLS certificate that this host presents.

@@ -5,67 +5,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::DamagedChanges;
-use super::{ClusterStatus, ClustersReport, Named};
-use crate::Notice;
-use crate::ids::ClusterName;
-
-/// A report, together with the last prune, audit and drill.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct WithUpkeep<T, U = Option<Upkeep>> {
-    /// The report itself.
-    #[serde(flatten)]
-    pub report: T,
-    /// The last prune, audit and drill. Null if the repository has not been read, and absent in
-    /// reports from older agents.
-    pub upkeep: U,
-    /// Notes on the tasks that are not recorded or have stopped.
-    #[serde(default)]
-    pub notices: Vec<Notice>,
-}
-
-impl<T, U> WithUpkeep<T, U> {
-    /// Adds the upkeep and its notes to a report.
-    #[must_use]
-    pub const fn new(report: T, upkeep: U, notices: Vec<Notice>) -> Self {
-        Self { report, upkeep, notices }
-    }
-}
-
-impl<T: Named, U> Named for WithUpkeep<T, U> {
-    const THING: &'static str = T::THING;
-}
-
-/// The status of all clusters, with one upkeep entry for each cluster, in the same order.
-pub type ClustersWithUpkeep = WithUpkeep<ClustersReport, Vec<ClusterUpkeep>>;
-
-impl ClustersWithUpkeep {
-    /// Returns each cluster with its upkeep.
-    pub fn rows(&self) -> impl Iterator<Item = (&ClusterStatus, Upkeep)> {
-        self.report.clusters.iter().enumerate().map(|(index, cluster)| {
-            (cluster, self.upkeep.get(index).map(|entry| entry.upkeep).unwrap_or_default())
-        })
-    }
-}
-
-/// The last prune, audit and drill of one of several clusters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ClusterUpkeep {
-    /// The name of the cluster's repository.
-    pub repository: String,
-    /// The cluster name in the repository.
-    pub cluster: ClusterName,
-    /// The last run of each task.
-    #[serde(flatten)]
-    pub upkeep: Upkeep,
-}
-
-impl ClusterUpkeep {
-    /// Creates the entry for a cluster.
-    #[must_use]
-    pub fn new(status: &ClusterStatus, upkeep: Upkeep) -> Self {
-        Self { repository: status.repository.clone(), cluster: status.cluster.clone(), upkeep }
-    }
-}
 
 /// The last prune, audit and drill of a cluster, on any host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -124,12 +124,12 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::DrillSet>();
     check_report_schema::<report::CopySet>();
     check_report_schema::<report::FileList>();
-    check_report_schema::<report::ClustersWithUpkeep>();
+    check_report_schema::<report::ClustersReport>();
     check_report_schema::<report::DrillDefects>();
     check_report_schema::<report::DrillHistory>();
     check_report_schema::<report::DrillNotice>();
-    check_report_schema::<report::WithUpkeep<report::ConfigCheckReport>>();
-    check_report_schema::<report::WithUpkeep<report::StatusReport>>();
+    check_report_schema::<report::ConfigCheckReport>();
+    check_report_schema::<report::StatusReport>();
     check_report_schema::<report::PruneReport>();
     check_report_schema::<report::DeleteReport>();
     check_report_schema::<report::HoldReport>();

@@ -3,7 +3,7 @@
 
 use etcdr_agent::pages::format::relative;
 use etcdr_schemas::report::{
-    Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning, WithUpkeep,
+    Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning,
 };
 
 use super::{
@@ -16,8 +16,7 @@ use crate::text_wrap;
 const MAX_BRIEF_STATUS_LINES: usize = 22;
 
 /// Renders the essentials of the report for a terminal that is `columns` wide.
-pub(super) fn render(status: &WithUpkeep<StatusReport>, health: &Health, columns: usize) -> String {
-    let report = &status.report;
+pub(super) fn render(report: &StatusReport, health: &Health, columns: usize) -> String {
     let mut lines = summary_lines(report, health);
     let verdict = overall_health_lines(health, report);
     let warnings = warnings_not_in_health_summary(report, health);
@@ -28,8 +27,8 @@ pub(super) fn render(status: &WithUpkeep<StatusReport>, health: &Health, columns
 
     // The upkeep and its notes get only the lines that the warnings leave.
     let spare_lines = free_lines.saturating_sub(warnings.len());
-    let upkeep = render_upkeep(status);
-    let mut notes = render_notes(status);
+    let upkeep = render_upkeep(report);
+    let mut notes = render_notes(report);
     while height(&upkeep) + height(&notes) > spare_lines && notes.pop().is_some() {}
     if height(&upkeep) <= spare_lines {
         lines.extend(upkeep);

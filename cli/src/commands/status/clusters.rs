@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run};
 use etcdr_operations::exit_code;
 use etcdr_operations::status::{self, Sizes};
-use etcdr_schemas::report::{ClusterStatus, ClustersWithUpkeep, ProblemKind, Upkeep};
+use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, Upkeep};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
@@ -83,7 +83,7 @@ impl ClustersFlags {
     pub(super) async fn build_clusters_report(
         &self,
         global: &Global,
-    ) -> Result<(ClustersWithUpkeep, ExitCode)> {
+    ) -> Result<(ClustersReport, ExitCode)> {
         let mut repositories = if global.has_explicit_repository() {
             vec![(*global.settings).clone()]
         } else {
@@ -127,13 +127,13 @@ impl ClustersFlags {
             }
         }
 
+        status::add_upkeep(&mut report, &surveys, &config);
         let code = exit_code::of_clusters(&report);
-        Ok((status::add_upkeep(report, &surveys, &config), code))
+        Ok((report, code))
     }
 }
 
-pub(super) fn render_text(status: &ClustersWithUpkeep) -> String {
-    let report = &status.report;
+pub(super) fn render_text(report: &ClustersReport) -> String {
     let columns = [
         ("REPOSITORY", if report.repositories.len() > 1 { 0 } else { 5 }),
         ("CLUSTER", 0),
@@ -146,7 +146,7 @@ pub(super) fn render_text(status: &ClustersWithUpkeep) -> String {
         ("REMARKS", 0),
     ];
     let rows: Vec<_> =
-        status.rows().map(|(cluster, upkeep)| cluster_row(cluster, upkeep, report.at)).collect();
+        report.rows().map(|(cluster, upkeep)| cluster_row(cluster, upkeep, report.at)).collect();
 
     let mut lines = Vec::new();
     for cluster in &report.clusters {
@@ -174,7 +174,7 @@ pub(super) fn render_text(status: &ClustersWithUpkeep) -> String {
         let remarks = repository.error.iter().chain(&repository.notes);
         lines.extend(remarks.map(|text| format!("{}: {text}", repository.name)));
     }
-    lines.extend(status.notices.iter().map(|note| format!("note: {}", note.text)));
+    lines.extend(report.notices.iter().map(|note| format!("note: {}", note.text)));
     lines.push(clusters_summary(report));
 
     let table = (!rows.is_empty()).then(|| output::render_table(columns, &rows) + "\n");
