@@ -31,7 +31,7 @@ mod client;
 mod error;
 mod listen;
 
-pub use client::{Client, Credentials, RemoteSaved};
+pub use client::{Client, Credentials, Refresh, RemoteSaved};
 pub use error::Error;
 pub use listen::Listener;
 

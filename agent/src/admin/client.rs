@@ -52,6 +52,17 @@ pub struct Client {
     channel: Channel,
 }
 
+/// The information that an agent updates before it responds to a status request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refresh {
+    /// The agent responds at once.
+    Nothing,
+    /// The agent probes the members.
+    Members,
+    /// The agent also reads the repository again, which costs a few storage requests.
+    MembersAndRepository,
+}
+
 /// The result of a snapshot that an agent took on request.
 #[derive(Debug)]
 pub struct RemoteSaved {
@@ -87,22 +98,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the call fails. See [`Client`].
-    pub async fn status(&self) -> Result<StatusReport, Error> {
-        self.get_status(&[]).await
-    }
-
-    /// Like [`Self::status`], with the cluster's last prune, audit and drill. The agent first
-    /// probes the members. With `refresh`, it also reads the repository again, which costs a few
-    /// storage requests.
-    ///
-    /// # Errors
-    /// Fails if the call fails. See [`Client`].
-    pub async fn status_with_upkeep(&self, refresh: bool) -> Result<StatusReport, Error> {
-        self.get_status(if refresh { &[PROBE_HEADER, REFRESH_HEADER] } else { &[PROBE_HEADER] })
-            .await
-    }
-
-    async fn get_status(&self, headers: &[&'static str]) -> Result<StatusReport, Error> {
+    pub async fn status(&self, refresh: Refresh) -> Result<StatusReport, Error> {
+        let headers: &[&'static str] = match refresh {
+            Refresh::Nothing => &[],
+            Refresh::Members => &[PROBE_HEADER],
+            Refresh::MembersAndRepository => &[PROBE_HEADER, REFRESH_HEADER],
+        };
         let mut request = Request::new(pb::GetStatusRequest {});
         for header in headers {
             request.metadata_mut().insert(*header, MetadataValue::from_static("1"));

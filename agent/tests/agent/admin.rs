@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_agent::admin::{
-    self, Admin, AnyFailure, Client, Credentials, Error, Listener, RepositoryAccess,
+    self, Admin, AnyFailure, Client, Credentials, Error, Listener, Refresh, RepositoryAccess,
 };
 use etcdr_agent::command::Command;
 use etcdr_schemas::config::AdminConfig;
@@ -134,7 +134,7 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     assert_eq!(entries.len(), 1, "{entries:?}");
 
     let client = Client::connect(&server.address, &Credentials::default()).await.unwrap();
-    let status = client.status().await.unwrap();
+    let status = client.status(Refresh::Nothing).await.unwrap();
     assert!(status.ready && status.newest.id == Some(snapshot_id(minutes_ago(12))));
 
     let guard = Arc::clone(&server.save_gate).lock_owned().await;
@@ -178,7 +178,7 @@ async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
     let server = start_server(&socket_config(&path));
     assert!(matches!(Listener::bind(&socket_config(&path)), Err(Error::InUse { .. })));
     let client = Client::connect(&server.address, &Credentials::default()).await;
-    client.expect("the first one still answers").status().await.unwrap();
+    client.expect("the first one still answers").status(Refresh::Nothing).await.unwrap();
     server.stop().await;
 
     std::fs::write(&path, "somebody's file").unwrap();
@@ -240,7 +240,7 @@ async fn tcp_requires_a_client_certificate_from_the_configured_ca() {
     let server = start_server(&config);
     let address = format!("https://{}", server.address);
     let client = Client::connect(&address, &good).await.unwrap();
-    assert!(client.status().await.unwrap().ready);
+    assert!(client.status(Refresh::Nothing).await.unwrap().ready);
 
     // This client trusts the agent, but the agent does not trust the client.
     let untrusted_client = Credentials { cacert: good.cacert.clone(), ..other.clone() };
@@ -248,7 +248,7 @@ async fn tcp_requires_a_client_certificate_from_the_configured_ca() {
     let wrong_server_ca = Credentials { cacert: other.cacert.clone(), ..good.clone() };
     for credentials in [untrusted_client, wrong_server_ca] {
         let result = match Client::connect(&address, &credentials).await {
-            Ok(client) => client.status().await.map(drop),
+            Ok(client) => client.status(Refresh::Nothing).await.map(drop),
             Err(error) => Err(error),
         };
         let error = result.expect_err("it must be refused");

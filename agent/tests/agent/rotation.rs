@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_agent::admin::{Client, Credentials};
+use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_schemas::config::AdminConfig;
 
 use crate::admin::{issue_credentials, start_server};
@@ -15,7 +15,7 @@ fn install_credentials(from: &Credentials, dir: &Path) {
 
 async fn request_status(address: &str, credentials: &Credentials) -> Result<(), String> {
     let client = Client::connect(address, credentials).await.map_err(|error| error.to_string())?;
-    client.status().await.map(drop).map_err(|error| error.to_string())
+    client.status(Refresh::Nothing).await.map(drop).map_err(|error| error.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +36,7 @@ async fn renewed_certificates_apply_immediately_and_old_ones_are_rejected() {
     let address = format!("https://{}", server.address);
 
     let old_client = Client::connect(&address, &old).await.unwrap();
-    old_client.status().await.unwrap();
+    old_client.status(Refresh::Nothing).await.unwrap();
     request_status(&address, &new).await.expect_err("nobody knows the new authority yet");
 
     // Simulate a renewal in progress: first a certificate with the wrong key, then an empty key
@@ -52,7 +52,7 @@ async fn renewed_certificates_apply_immediately_and_old_ones_are_rejected() {
     // This client trusts the agent, but presents a certificate signed by the old CA.
     let stale = Credentials { cacert: new.cacert.clone(), ..old.clone() };
     request_status(&address, &stale).await.expect_err("its certificate is of the old authority");
-    old_client.status().await.expect("a connection that stands is not cut");
+    old_client.status(Refresh::Nothing).await.expect("a connection that stands is not cut");
     server.stop().await;
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_agent::admin::{Client, Credentials};
+use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_agent::pages::format::{last_passed_drill, relative, span, upkeep_run};
 use etcdr_agent::status::health;
 use etcdr_operations::support::stop::StopFlag;
@@ -121,9 +121,9 @@ impl Args {
         };
 
         // With --watch, a refresh for every report would cost storage requests every few seconds.
-        let is_first = Cell::new(true);
+        let refresh = Cell::new(Refresh::MembersAndRepository);
         let fetch_report = async || {
-            let mut report = client.status_with_upkeep(is_first.replace(false)).await?;
+            let mut report = client.status(refresh.replace(Refresh::Members)).await?;
             let versions = report.members.iter().filter_map(|it| it.version.as_deref());
             let newest = versions.filter_map(|text| text.parse().ok()).max();
             report.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));

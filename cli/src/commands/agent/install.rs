@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use etcdr_agent::admin::{Client, Credentials};
+use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
 use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::Event;
@@ -214,7 +214,8 @@ impl Agent for LocalAgent {
     }
 
     fn status(&self) -> LocalBoxFuture<'_, Result<StatusReport, String>> {
-        async { connect().await?.status().await.map_err(|it| it.to_string()) }.boxed_local()
+        async { connect().await?.status(Refresh::Nothing).await.map_err(|it| it.to_string()) }
+            .boxed_local()
     }
 }
 

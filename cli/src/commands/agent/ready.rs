@@ -1,5 +1,6 @@
 //! `etcdr agent ready`: a readiness probe that prints the cause of a failure and how to fix it.
 
+use etcdr_agent::admin::Refresh;
 use etcdr_schemas::report::{StatusReport, StatusWarning};
 use etcdr_schemas::{ExitCode, Message, Subcommand};
 
@@ -21,7 +22,7 @@ pub(super) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let client = self.agent.files.connect_to_agent(self.agent.agent.as_deref(), global).await?;
-        let report = client.status().await?;
+        let report = client.status(Refresh::Nothing).await?;
 
         let has_recipients = !global.settings.config.repository.recipients.is_empty();
         let reasons = not_ready_reasons(&report, has_recipients, self.through.as_deref());

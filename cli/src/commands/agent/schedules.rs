@@ -1,6 +1,7 @@
 //! `etcdr agent pause` and `resume`: pauses or resumes schedules on one agent, or on all agents of
 //! the cluster.
 
+use etcdr_agent::admin::Refresh;
 use etcdr_schemas::report::{ScheduleStatus, StatusReport};
 use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
 
@@ -63,7 +64,7 @@ impl Args {
             client.resume(name.clone(), all).await?
         };
 
-        let status = client.status().await?;
+        let status = client.status(Refresh::Nothing).await?;
         if changed.is_empty()
             && let Some(name) = &name
             && !status.schedules.iter().any(|schedule| schedule.name == *name)
