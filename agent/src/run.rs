@@ -75,6 +75,8 @@ pub struct AgentOptions {
     pub drill: DrillProgram,
     /// Receives every event.
     pub observer: Arc<dyn Fn(&Event) + Send + Sync>,
+    /// Receives the parts of the status that are not events, such as the last prune.
+    pub upkeep: Arc<KnownUpkeep>,
     /// Called about once per second to signal that the main loop is responsive.
     pub turned: Arc<dyn Fn() + Send + Sync>,
     /// Called with the new configuration after each reload that takes effect.
@@ -237,16 +239,6 @@ impl SharedState {
 /// events.
 pub async fn run(
     start: AgentOptions,
-    commands: mpsc::Receiver<Command>,
-    stop: channel::Receiver<bool>,
-) -> Result<(), Error> {
-    run_reporting_upkeep(start, Arc::default(), commands, stop).await
-}
-
-/// Like [`run`], and keeps `upkeep` up to date.
-pub(crate) async fn run_reporting_upkeep(
-    start: AgentOptions,
-    upkeep: Arc<KnownUpkeep>,
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
@@ -279,7 +271,7 @@ pub(crate) async fn run_reporting_upkeep(
         snapshots_in_progress: channel::Sender::new(0),
         repository_changed: tokio::sync::Notify::new(),
         peer_inactivity: monitor::PeerInactivityTracker::default(),
-        upkeep,
+        upkeep: start.upkeep,
         shutdown_phase: channel::Sender::new(ShutdownPhase::Running),
     });
     let mut tasks = BackgroundTasks::default();

@@ -122,13 +122,13 @@ pub async fn serve(
 
     let status_for_liveness = Arc::clone(&status);
     let status_for_limits = Arc::clone(&status);
-    let upkeep = Arc::clone(&status.upkeep);
     let start = AgentOptions {
         settings,
         load: outside.load,
         name,
         instance: outside.instance,
         tool_version,
+        upkeep: Arc::clone(&status.upkeep),
         observer: event_observer(status, metrics, Arc::clone(&clock)),
         clock,
         random: outside.random,
@@ -139,7 +139,7 @@ pub async fn serve(
             reloaded.send_modify(|settings| settings.config.clone_from(config));
         }),
     };
-    let result = run::run_reporting_upkeep(start, upkeep, command_receiver, stopping).await;
+    let result = run::run(start, command_receiver, stopping).await;
 
     // The servers stop only now, so that the status is available until the last snapshot ends.
     shutdown_sender.send_replace(true);

@@ -29,7 +29,7 @@ mod upkeep;
 
 pub use health::health;
 pub(crate) use health::summarize_data_loss;
-pub(crate) use upkeep::KnownUpkeep;
+pub use upkeep::KnownUpkeep;
 
 /// The properties of an agent that are fixed at startup.
 #[derive(Debug, Clone)]

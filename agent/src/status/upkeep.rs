@@ -21,7 +21,7 @@ const MEMBER_PROBE_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The upkeep that was last read from the repository.
 #[derive(Debug, Default)]
-pub(crate) struct KnownUpkeep {
+pub struct KnownUpkeep {
     /// The result of the last successful read, and the settings that it used.
     latest: watch::Sender<Option<(Upkeep, Arc<Settings>)>>,
     refresh_requested: Notify,

@@ -84,6 +84,7 @@ fn start_args_with_clock_offset(settings: Settings, offset: &Arc<AtomicI64>) -> 
         random: Box::new(move || random.fetch_add(1, Ordering::Relaxed)),
         drill: etcdr_agent::DrillProgram::default(),
         observer: Arc::new(|_| {}),
+        upkeep: Arc::default(),
         turned: Arc::new(|| {}),
         configured: Box::new(|_| {}),
     }
