@@ -195,8 +195,7 @@ impl Client {
     /// all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
-    /// other errors.
+    /// Fails if the call fails. See [`Client`].
     pub async fn pause(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::PauseSchedulesRequest { schedule, for_all_agents: all };
@@ -205,37 +204,21 @@ impl Client {
         // A cluster-wide change writes to the repository, which can exceed the short timeout.
         let response: pb::PauseSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
+        Ok(response.changed)
     }
 
     /// Resumes `schedule`, or every schedule if it is `None`. If `all` is set, the change applies
     /// to all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
-    /// other errors.
+    /// Fails if the call fails. See [`Client`].
     pub async fn resume(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::ResumeSchedulesRequest { schedule, for_all_agents: all };
         let rpc = async |mut api: AdminClient<Channel>| api.resume_schedules(request).await;
         let response: pb::ResumeSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
-    }
-
-    /// Returns `names`, unless a cluster-wide change was requested and not applied. An older agent
-    /// ignores the flag and changes only its own schedules.
-    fn check_cluster_wide_applied(
-        &self,
-        names: Vec<String>,
-        requested_for_all: bool,
-        applied_to_all: bool,
-    ) -> Result<Vec<String>, Error> {
-        if requested_for_all && !applied_to_all {
-            Err(Error::OneAgentOnly { address: self.address.clone() })
-        } else {
-            Ok(names)
-        }
+        Ok(response.changed)
     }
 
     /// Defragments the members one at a time. Returns a message for each member, and whether the

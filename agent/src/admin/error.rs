@@ -69,12 +69,6 @@ pub enum Error {
         /// A description of the underlying error.
         reason: String,
     },
-    /// The agent runs an older version that cannot pause or resume schedules cluster-wide.
-    #[error("the agent at {address} runs an older version that does not support --all")]
-    OneAgentOnly {
-        /// The address of the agent.
-        address: String,
-    },
     /// The agent sent an unexpected or invalid response.
     #[error("unexpected response from the agent at {address}: {reason}")]
     Answer {
@@ -144,13 +138,6 @@ impl Diagnose for Error {
             Self::Unreachable { .. } => transient(
                 "Check the address and port. Also check that the client certificate is signed by \
                  the CA that the agent trusts (agent.admin.cacert).",
-            ),
-            Self::OneAgentOnly { .. } => Diagnosis::permanent(
-                Failed,
-                "Schedules were changed only on the agent that you connected to. The other agents \
-                 are unaffected.",
-                "Connect to an agent that runs this version of etcdr. Alternatively, omit --all \
-                 and run the command once for each agent.",
             ),
             Self::Lost { .. } => {
                 transient("Check the agent's log, then retry.").with_safe(MAY_BE_IN_PROGRESS_NOTE)
