@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart, Subcommand, message};
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -85,9 +85,7 @@ pub enum Error {
         /// A description of the data that the failure did not affect.
         safe: String,
         /// Advice on what to do next.
-        next: String,
-        /// The parts of `next`; empty if it is plain text.
-        next_parts: Vec<MessagePart>,
+        next: Message,
         /// The exit code that the command should return.
         exit_code: ExitCode,
     },
@@ -144,11 +142,9 @@ impl Diagnose for Error {
             }
             Self::Answer { .. } => permanent(Failed, "Use the same etcdr version as the agent.")
                 .with_safe(MAY_BE_IN_PROGRESS_NOTE),
-            Self::Refused { safe, next, next_parts, exit_code, .. } => Diagnosis::transient(
-                *exit_code,
-                safe.clone(),
-                Message::from_fields(next, next_parts),
-            ),
+            Self::Refused { safe, next, exit_code, .. } => {
+                Diagnosis::transient(*exit_code, safe.clone(), next.clone())
+            }
         }
     }
 }
@@ -175,15 +171,10 @@ pub(super) fn from_grpc_status(address: &str, status: &Status) -> Error {
     match pb::Failure::decode(status.details()) {
         Ok(failure) if !failure.next.is_empty() => {
             let exit_code = ExitCode::from_failure_code(failure.exit_code);
-            // An older agent sends no parts.
-            let next_parts = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
-            Error::Refused {
-                message,
-                safe: failure.safe,
-                next: failure.next,
-                next_parts,
-                exit_code,
-            }
+            // The text is complete, so parts that are empty or of an unknown kind lose nothing.
+            let parts: Vec<_> = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
+            let next = Message::from_fields(&failure.next, &parts);
+            Error::Refused { message, safe: failure.safe, next, exit_code }
         }
         _ => match status.code() {
             Code::Unimplemented if message.is_empty() => {
