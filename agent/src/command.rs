@@ -21,9 +21,7 @@ pub enum Command {
         progress: Arc<dyn Progress>,
         /// Receives the snapshot manifests and the warnings. There are two manifests if the members
         /// have different data and neither side has a majority.
-        reply: Reply<(Vec<Manifest>, Vec<String>)>,
-        /// Receives the warnings with their codes, before `reply` is sent.
-        notices: oneshot::Sender<Vec<Notice>>,
+        reply: Reply<(Vec<Manifest>, Vec<Notice>)>,
     },
     /// Verifies a snapshot.
     Verify {

@@ -53,19 +53,11 @@ impl Api for Admin {
     ) -> RpcResult<Response<Self::SaveSnapshotStream>> {
         let (relay, state) = SaveProgressPublisher::new();
         let progress: Arc<dyn Progress> = Arc::new(relay);
-        let (notices, notice_receiver) = oneshot::channel();
-        let reply_receiver =
-            send_command(self, |reply| Command::Save { progress, reply, notices }).await?;
+        let reply_receiver = send_command(self, |reply| Command::Save { progress, reply }).await?;
 
         // The buffer holds the message that is being sent and the next one.
         let (sender, receiver) = mpsc::channel(2);
-        tokio::spawn(stream_save_progress(
-            sender,
-            state,
-            reply_receiver,
-            notice_receiver,
-            self.signs,
-        ));
+        tokio::spawn(stream_save_progress(sender, state, reply_receiver, self.signs));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
@@ -162,14 +154,13 @@ async fn set_schedules_paused(
 }
 
 type SaveResponseSender = mpsc::Sender<RpcResult<pb::SaveSnapshotResponse>>;
-type SaveOutcome = Result<(Vec<Manifest>, Vec<String>), crate::Error>;
+type SaveOutcome = Result<(Vec<Manifest>, Vec<Notice>), crate::Error>;
 
 /// Streams progress updates to the client until the save finishes, and then sends its result.
 async fn stream_save_progress(
     sender: SaveResponseSender,
     state: watch::Receiver<pb::SaveProgress>,
     mut reply_receiver: oneshot::Receiver<SaveOutcome>,
-    mut notices: oneshot::Receiver<Vec<Notice>>,
     signed: bool,
 ) {
     let mut ticks = interval(PROGRESS_INTERVAL);
@@ -179,10 +170,7 @@ async fn stream_save_progress(
     let final_response = loop {
         tokio::select! {
             biased;
-            saved = &mut reply_receiver => {
-                let notices = notices.try_recv().unwrap_or_default();
-                break build_save_response(saved, &notices, signed);
-            }
+            saved = &mut reply_receiver => break build_save_response(saved, signed),
             () = sender.closed() => return,
             _ = ticks.tick() => {
                 let current = state.borrow().clone();
@@ -199,16 +187,16 @@ async fn stream_save_progress(
 
 fn build_save_response(
     saved: Result<SaveOutcome, oneshot::error::RecvError>,
-    notices: &[Notice],
     signed: bool,
 ) -> RpcResult<pb::SaveSnapshotResponse> {
-    let (manifests, warnings) = reply_to_rpc_result(saved)?;
+    let (manifests, notices) = reply_to_rpc_result(saved)?;
     let snapshots = manifests.iter().map(|manifest| {
         let id = manifest.id.to_string();
         Ok(pb::SavedSnapshot { id, manifest_json: to_json(manifest)?, signed })
     });
     let snapshots = snapshots.collect::<RpcResult<_>>()?;
 
+    let warnings = notices.iter().map(|notice| notice.text.clone()).collect();
     let result = pb::SaveResult { snapshots, warnings, notices_json: to_json(&notices)? };
     Ok(pb::SaveSnapshotResponse { step: Some(pb::save_snapshot_response::Step::Result(result)) })
 }

@@ -69,9 +69,7 @@ pub struct RemoteSaved {
     /// Each snapshot's manifest, and whether the agent signed it. There are two snapshots if the
     /// members have different data and neither side has a majority.
     pub snapshots: Vec<(Manifest, bool)>,
-    /// Problems that need attention, as text.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings that need attention.
     pub notices: Vec<Notice>,
 }
 
@@ -144,12 +142,13 @@ impl Client {
                 snapshot.signed,
             ))
         });
-        Ok(RemoteSaved {
-            snapshots: snapshots.collect::<Result<_, _>>()?,
-            warnings: result.warnings,
-            // An older agent sends no codes.
-            notices: serde_json::from_str(&result.notices_json).unwrap_or_default(),
-        })
+        let snapshots = snapshots.collect::<Result<_, _>>()?;
+
+        let notices = match result.notices_json.as_str() {
+            "" => Vec::new(),
+            json => self.parse_json_response(json)?,
+        };
+        Ok(RemoteSaved { snapshots, notices })
     }
 
     /// Returns the IDs of the newest `limit` snapshots, and the total number of snapshots. A
@@ -356,5 +355,3 @@ fn with_timeouts(endpoint: Endpoint) -> Endpoint {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(CONNECT_TIMEOUT)
 }
-
-etcdr_schemas::has_notices!(RemoteSaved { warnings: Warning });

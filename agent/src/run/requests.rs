@@ -29,7 +29,7 @@ pub(super) fn spawn_command(
 async fn execute_command(shared: &Arc<SharedState>, command: Command) {
     // If the caller is no longer waiting, the reply is discarded.
     match command {
-        Command::Save { progress, reply, notices } => {
+        Command::Save { progress, reply } => {
             let result = capturing::take_requested_snapshot(shared, &progress).await;
             if let Err(error) = &result {
                 shared.report_snapshot_failure(None, error, false);
@@ -37,13 +37,11 @@ async fn execute_command(shared: &Arc<SharedState>, command: Command) {
             shared.repository_changed.notify_one();
 
             let result = result.map(|saved| {
-                let notice_list: Vec<_> = saved
+                let warnings = saved
                     .iter()
                     .flat_map(SaveOutcome::all_notices)
                     .filter(Notice::is_warning)
                     .collect();
-                let warnings = notice_list.iter().map(|notice| notice.text.clone()).collect();
-                drop(notices.send(notice_list));
                 (saved.into_iter().map(|saved| saved.manifest).collect(), warnings)
             });
             drop(reply.send(result));

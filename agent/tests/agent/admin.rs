@@ -11,7 +11,7 @@ use etcdr_agent::admin::{
 use etcdr_agent::command::Command;
 use etcdr_schemas::config::AdminConfig;
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::timeout;
@@ -34,14 +34,14 @@ impl RepositoryAccess for FakeRepository {
 async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>, save_gate: Arc<Mutex<()>>) {
     while let Some(command) = commands.recv().await {
         match command {
-            Command::Save { progress, reply, notices } => {
-                drop(notices.send(vec![NoticeKind::EtcdAlarm.with("look at this")]));
+            Command::Save { progress, reply } => {
                 progress.begin("saving", Some(100));
                 progress.advance(40);
                 drop(timeout(Duration::from_secs(90), save_gate.lock()).await);
                 progress.advance(60);
                 progress.end();
-                let saved = (vec![manifest(minutes_ago(0), &[])], vec!["look at this".to_owned()]);
+                let warning = NoticeKind::EtcdAlarm.with("look at this");
+                let saved = (vec![manifest(minutes_ago(0), &[])], vec![warning]);
                 let _ = reply.send(Ok(saved));
             }
             Command::Verify { level, reply, .. } => {
@@ -141,8 +141,8 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     let progress = RecordedProgress(Vec::new().into(), Some(guard).into());
     let saved = client.save(&progress).await.unwrap();
     assert_eq!(saved.snapshots[0].0.id, snapshot_id(minutes_ago(0)));
-    assert!(saved.snapshots[0].1 && saved.warnings == ["look at this"]);
-    assert_eq!(saved.notices(), [NoticeKind::EtcdAlarm.with("look at this")]);
+    assert!(saved.snapshots[0].1);
+    assert_eq!(saved.notices, [NoticeKind::EtcdAlarm.with("look at this")]);
     assert_eq!(progress.0.lock().unwrap()[..2], ["saving Some(100)", "40"]);
 
     let (ids, total) = client.list(0).await.unwrap();

@@ -11,7 +11,7 @@ use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::Event;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, StatusReport};
-use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress};
+use etcdr_schemas::{ExitCode, NoProgress};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
@@ -207,8 +207,8 @@ impl Agent for LocalAgent {
     fn save(&self) -> LocalBoxFuture<'_, Result<install::Saved, String>> {
         async {
             let saved = connect().await?.save(&NoProgress).await.map_err(|it| it.to_string())?;
-            let notices = saved.notices();
-            Ok((saved.snapshots.into_iter().map(|(manifest, _)| manifest).collect(), notices))
+            let manifests = saved.snapshots.into_iter().map(|(manifest, _)| manifest).collect();
+            Ok((manifests, saved.notices))
         }
         .boxed_local()
     }

@@ -340,7 +340,7 @@ async fn save_snapshot_via_agent(
     let saved = client.save(progress.as_ref()).await?;
 
     let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
-    let mut warnings = saved.notices();
+    let mut warnings = saved.notices;
     let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
         SaveOutcome::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
     });
