@@ -372,8 +372,6 @@ pub struct CapturedSnapshot {
     /// The duration of each stage of the save.
     pub stages: Stages,
     /// The warnings raised while the snapshot was taken.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// Warnings and notes about the etcd clusters that are backed up under this cluster name.
     pub lineage: LineageRemarks,
@@ -486,5 +484,3 @@ pub struct ArchiveReplication {
     /// The error from the last replication attempt, if that attempt failed.
     pub error: Option<String>,
 }
-
-etcdr_schemas::has_notices!(CapturedSnapshot { warnings: Warning });

@@ -324,7 +324,8 @@ fn log_snapshot(captured: &CapturedSnapshot) {
     if let Some(note) = &captured.lineage.note {
         info!(id = %manifest.id, note, "note on the etcd cluster");
     }
-    for warning in captured.warnings.iter().chain(&captured.lineage.warning) {
+    let warnings = captured.notices.iter().map(|notice| &notice.text);
+    for warning in warnings.chain(&captured.lineage.warning) {
         warn!(id = %manifest.id, warning, "snapshot saved with a warning");
     }
 }

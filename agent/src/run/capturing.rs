@@ -534,13 +534,11 @@ fn emit_snapshot_saved(
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
-        warnings: Vec::new(),
-        notices: Vec::new(),
+        notices: saved.notices_at(NoticeLevel::Warning),
         lineage: saved.lineage(),
         without_quorum: saved.without_quorum,
         failed_over,
     };
-    let captured = captured.with_notices(saved.notices_at(NoticeLevel::Warning));
     shared.emit_event(&Event::Captured(Box::new(captured)));
 }
 

@@ -352,8 +352,8 @@ impl ObservedState {
 
         self.last_saved_snapshot = Some(manifest.id);
         let has_unreached_members = !manifest.unasked.is_empty();
-        let notices = captured.notices();
-        let other_notices = notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
+        let other_notices =
+            captured.notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
         for notice in other_notices.take(5) {
             let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
             self.active_warnings.raise_with_cause(

@@ -13,9 +13,7 @@ use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, Verificati
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::report::{Level, Verdict};
-use etcdr_schemas::{
-    ClusterId, HasNotices as _, MemberId, NoticeKind, Quorum, Revision, SnapshotId,
-};
+use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
 use serde_json::json;
 
 /// Returns the fixed time that the tests treat as "now".
@@ -81,18 +79,17 @@ pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str
         read_back: Duration::from_secs(1),
         commit: Duration::from_millis(60),
     };
+    let warnings = suspect.iter().map(|text| NoticeKind::SnapshotSuspect.with((*text).to_owned()));
     let captured = CapturedSnapshot {
         schedule: schedule.map(str::to_owned),
         manifest: manifest(at, suspect),
         stages,
-        warnings: Vec::new(),
-        notices: Vec::new(),
+        notices: warnings.collect(),
         lineage: LineageRemarks::default(),
         without_quorum: suspect.iter().any(|text| text.starts_with("no quorum")),
         failed_over: false,
     };
-    let warnings = suspect.iter().map(|text| NoticeKind::SnapshotSuspect.with((*text).to_owned()));
-    Event::Captured(Box::new(captured.with_notices(warnings)))
+    Event::Captured(Box::new(captured))
 }
 
 pub fn snapshot_failed(schedule: &str, error: &str, again: bool) -> Event {
