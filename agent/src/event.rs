@@ -21,7 +21,7 @@ use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, Verdict};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, MemberId, MessagePart, Notice, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, Message, Notice, Quorum, Revision, SnapshotId};
 
 pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
@@ -93,9 +93,7 @@ pub enum Event {
         /// The error message.
         error: String,
         /// Advice on how to fix the error.
-        next: String,
-        /// The parts of `next`; empty if it is plain text.
-        next_parts: Vec<MessagePart>,
+        next: Message,
         /// `true` if writing a snapshot failed, and `false` if a read failed.
         write: bool,
         /// Whether the bucket or the repository's metadata is missing.
@@ -120,9 +118,7 @@ pub enum Event {
         /// means that no trusted list is available.
         used: Option<Vec<String>>,
         /// A warning that `etcdr.json` differs from this host's local state, with advice.
-        changed: Option<String>,
-        /// The parts of `changed`; empty if it is plain text.
-        changed_parts: Vec<MessagePart>,
+        changed: Option<Message>,
         /// An informational note on how this host's setup affects the recipients.
         note: Option<String>,
     },
@@ -467,9 +463,7 @@ pub struct CopyFailure {
     /// The error message.
     pub error: String,
     /// Advice on how to fix the error.
-    pub next: String,
-    /// The parts of `next`; empty if it is plain text.
-    pub next_parts: Vec<MessagePart>,
+    pub next: Message,
 }
 
 /// The progress of change archive replication to a secondary repository.

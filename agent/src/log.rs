@@ -73,7 +73,7 @@ impl Log {
                 for recipients in self.filter_new_messages("used", used.collect()) {
                     info!(recipients, "encryption recipients for new snapshots");
                 }
-                let changes = changed.iter().cloned().collect();
+                let changes = changed.iter().map(ToString::to_string).collect();
                 for text in self.filter_new_messages("recipients", changes) {
                     error!(text, "repository metadata changed unexpectedly");
                 }
@@ -175,10 +175,10 @@ fn log_event(event: &Event) {
             error!(schedule, error, again, "snapshot failed");
         }
         Event::StoreFailed { error, next, write: false, .. } => {
-            warn!(error, next, "cannot access the repository");
+            warn!(error, next = next.to_string(), "cannot access the repository");
         }
         Event::StoreFailed { error, next, write: true, .. } => {
-            warn!(error, next, "cannot write to the repository");
+            warn!(error, next = next.to_string(), "cannot write to the repository");
         }
         Event::StoreWait(wait) => log_store_wait(wait),
         Event::WriteCondition { kept: false, expected } => log_no_conditional_writes(*expected),
@@ -430,13 +430,8 @@ mod tests {
 
     #[test]
     fn a_missing_repository_is_logged_once_each_time_it_goes_missing() {
-        let failed = |gone| Event::StoreFailed {
-            error: String::new(),
-            next: String::new(),
-            next_parts: Vec::new(),
-            write: false,
-            gone,
-        };
+        let failed =
+            |gone| Event::StoreFailed { error: String::new(), next: "".into(), write: false, gone };
         let lock_failed = || Event::Claim {
             schedule: "hourly".to_owned(),
             tick: chrono::DateTime::UNIX_EPOCH,

@@ -158,12 +158,10 @@ impl SharedState {
 
     /// Emits an event for a storage or network failure. `is_write` is `true` if a write failed.
     fn report_store_failure(&self, error: &Error, is_write: bool) {
-        let (next, next_parts) = error.configuration_advice().into_fields();
         let is_missing = error.is_repository_missing();
         self.emit_event(&Event::StoreFailed {
             error: error.to_string(),
-            next,
-            next_parts,
+            next: error.configuration_advice(),
             write: is_write,
             gone: is_missing,
         });

@@ -123,8 +123,8 @@ async fn run_replication_pass(
 
     let outcome = sync_replica(shared, settings, config, state).await;
     outcome.unwrap_or_else(|error| {
-        let (next, next_parts) = error.diagnosis().advice().into_fields();
-        state.status.failure = Some(CopyFailure { error: error.to_string(), next, next_parts });
+        let next = error.diagnosis().advice();
+        state.status.failure = Some(CopyFailure { error: error.to_string(), next });
         shared.emit_event(&Event::Copies(state.status.clone()));
         false
     })

@@ -15,7 +15,7 @@ use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
@@ -210,9 +210,7 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Sett
         Err(_) => return,
     };
 
-    let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
-    let changed_parts = changed_parts.unwrap_or_default();
-    shared.emit_event(&Event::Recipients { used, changed, changed_parts, note });
+    shared.emit_event(&Event::Recipients { used, changed, note });
 }
 
 #[cfg(test)]

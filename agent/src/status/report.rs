@@ -12,7 +12,7 @@ use etcdr_schemas::report::{
     StoreStatus, UpkeepOutcome,
 };
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Message, Subcommand, file_watch, message};
+use etcdr_schemas::{Subcommand, file_watch, message};
 
 use super::conditions::{
     ANCESTOR_RUNNING, ARCHIVE_FORKED, ARCHIVE_LATE, AUDIT_DAMAGED, CANNOT_OVERWRITE, ETCD_ALARM,
@@ -493,8 +493,7 @@ fn snapshot_lag_warning(
     let mut advice = (REPLICATION_LATE.default_advice)();
     if let Some(failure) = &replica.failure {
         text.push_str(&format!(": {}", failure.error));
-        let cause = Message::from_fields(&failure.next, &failure.next_parts);
-        advice = cause.then(" Saving snapshots does not depend on replication.");
+        advice = failure.next.clone().then(" Saving snapshots does not depend on replication.");
     }
     Some(REPLICATION_LATE.build_warning_with_advice(
         waiting_since + target_lag,

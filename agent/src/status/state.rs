@@ -13,8 +13,7 @@ use etcdr_schemas::report::{
     StreamStatus, Verdict, VerifyStatus,
 };
 use etcdr_schemas::{
-    ClusterId, HasNotices as _, MemberId, Message, NoticeKind, NoticeLevel, Quorum, Revision,
-    SnapshotId,
+    ClusterId, HasNotices as _, MemberId, NoticeKind, NoticeLevel, Quorum, Revision, SnapshotId,
 };
 
 mod etcd;
@@ -150,10 +149,9 @@ impl ObservedState {
             Event::Alarms(alarms) => self.update_alarms(alarms, now),
             Event::Schedules(schedules) => self.update_schedules(schedules, now),
             Event::Catalog(catalog) => self.record_repository_listing(catalog, now),
-            Event::StoreFailed { error, next, next_parts, write, gone } => {
+            Event::StoreFailed { error, next, write, gone } => {
                 self.is_repository_gone = *gone;
-                let advice = Message::from_fields(next, next_parts);
-                self.record_store_failure(error, advice, *write, now);
+                self.record_store_failure(error, next.clone(), *write, now);
             }
             Event::FailedOver { repository, id } => self.record_failover(repository, *id, now),
             Event::StoreAnswered => self.record_store_success(now),

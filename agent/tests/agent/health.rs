@@ -39,8 +39,8 @@ fn quorum(held: bool, answering: u64) -> Event {
 
 fn bucket_gone() -> Event {
     let error = "the bucket of s3://backups/etcd does not exist".to_owned();
-    let next = "Check the bucket's name, the region and the endpoint.".to_owned();
-    Event::StoreFailed { error, next, next_parts: Vec::new(), write: false, gone: true }
+    let next = "Check the bucket's name, the region and the endpoint.".into();
+    Event::StoreFailed { error, next, write: false, gone: true }
 }
 
 fn certificate_expiring_in(days: i64) -> Event {

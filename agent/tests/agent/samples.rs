@@ -99,8 +99,8 @@ pub fn snapshot_failed(schedule: &str, error: &str, again: bool) -> Event {
 }
 
 pub fn store_failed(error: &str, write: bool) -> Event {
-    let next = "Check what the credentials may do.".to_owned();
-    Event::StoreFailed { error: error.to_owned(), next, next_parts: Vec::new(), write, gone: false }
+    let next = "Check what the credentials may do.".into();
+    Event::StoreFailed { error: error.to_owned(), next, write, gone: false }
 }
 
 pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> ListedSnapshot {
@@ -138,11 +138,8 @@ pub fn replica_progress(
     waiting_minutes: Option<i64>,
     error: Option<&str>,
 ) -> Event {
-    let failure = error.map(|error| CopyFailure {
-        error: error.to_owned(),
-        next: "Look at that store.".to_owned(),
-        next_parts: Vec::new(),
-    });
+    let failure = error
+        .map(|error| CopyFailure { error: error.to_owned(), next: "Look at that store.".into() });
     Event::Copies(SnapshotReplication {
         repository: "second".to_owned(),
         url: "s3://second".to_owned(),

@@ -554,11 +554,10 @@ fn events_raise_and_clear_conditions() {
             "repository.changed",
             Event::Recipients {
                 used: None,
-                changed_parts: Vec::new(),
                 changed: Some("it adds the recipient x".into()),
                 note: None,
             },
-            Event::Recipients { used: None, changed_parts: Vec::new(), changed: None, note: None },
+            Event::Recipients { used: None, changed: None, note: None },
         ),
         (
             "snapshots.missing",

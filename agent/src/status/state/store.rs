@@ -294,11 +294,9 @@ impl ObservedState {
     /// Applies an event about recipients, keys, absent agents or missing snapshots.
     pub(super) fn apply_trust_event(&mut self, event: &Event, now: DateTime<Utc>) {
         match event {
-            Event::Recipients { used, changed, changed_parts, .. } => {
+            Event::Recipients { used, changed, .. } => {
                 self.recipients.this_agent.clone_from(used);
-                let changed =
-                    changed.as_ref().map(|text| Message::from_fields(text, changed_parts));
-                self.update_recipients_warning(changed, now);
+                self.update_recipients_warning(changed.clone(), now);
             }
             Event::OtherRecipients(others) => self.update_other_agent_recipients(others, now),
             Event::WithoutAgent(members) => self.update_members_without_agent(members, now),
