@@ -516,9 +516,7 @@ impl SupervisorLoop {
             Condition::Lost(reason) | Condition::Damaged(reason) => {
                 SupervisorAction::HandleDataLoss(reason)
             }
-            Condition::Unchecked { why: reason, next, next_parts } => {
-                self.retry_soon(&reason, Message::from_fields(&next, &next_parts))
-            }
+            Condition::Unchecked { why: reason, next } => self.retry_soon(&reason, next),
         }
     }
 
@@ -556,8 +554,7 @@ impl SupervisorLoop {
         };
         result.unwrap_or_else(|error| Condition::Unchecked {
             why: format!("cannot check the data directory: {error}"),
-            next: "Report this bug and include the log.".to_owned(),
-            next_parts: Vec::new(),
+            next: "Report this bug and include the log.".into(),
         })
     }
 

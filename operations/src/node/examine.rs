@@ -12,9 +12,7 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
 use etcdr_restore_engine::{findings, local};
 use etcdr_schemas::report::{Finding, Severity};
-use etcdr_schemas::{
-    ClusterId, EtcdVersion, MemberId, Message, MessagePart, Progress, Subcommand, message,
-};
+use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Message, Progress, Subcommand, message};
 
 use super::etcd_settings::EtcdSettings;
 use crate::platform::member_record::{Disk, MemberRecord};
@@ -53,10 +51,8 @@ pub enum Condition {
     Unchecked {
         /// A description of the problem.
         why: String,
-        /// The advice for the operator, as plain text.
-        next: String,
-        /// The advice in `next`, split into text and commands. Empty if the advice is only text.
-        next_parts: Vec<MessagePart>,
+        /// The advice for the operator.
+        next: Message,
     },
 }
 
@@ -75,8 +71,7 @@ pub struct Examination<'a> {
 
 /// Builds a [`Condition::Unchecked`] from a description of the problem and advice.
 fn unchecked_condition(reason: impl Into<String>, advice: impl Into<Message>) -> Condition {
-    let (next, next_parts) = advice.into().into_fields();
-    Condition::Unchecked { why: reason.into(), next, next_parts }
+    Condition::Unchecked { why: reason.into(), next: advice.into() }
 }
 
 impl Examination<'_> {
