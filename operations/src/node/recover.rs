@@ -41,11 +41,8 @@ use crate::support::stop::StopFlag;
 pub struct Proposal {
     /// The proposed plan.
     pub plan: RecoveryPlan,
-    /// The warnings that the restore would report.
-    pub warnings: Vec<String>,
-    /// Notes on how the point in time was built, such as the lease TTLs that were guessed.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings that the restore would report, and notes on how the point in time was built,
+    /// such as the lease TTLs that were guessed.
     pub notices: Vec<Notice>,
     /// The error that prevented the use of changes archived after the snapshot. `None` if no such
     /// error occurred.
@@ -146,7 +143,7 @@ impl ProposalRequest<'_> {
             NoticeKind::NodeNewerSurvivor
                 .with(format!("{survivor}, but the plan restores the older revision {restored}"))
         });
-        proposal.prepend_notices(warnings);
+        proposal.notices = warnings.chain(proposal.notices).collect();
         Ok(proposal)
     }
 
@@ -210,14 +207,7 @@ impl ProposalRequest<'_> {
 
         notices.retain(|notice| !report.notices.contains(notice));
         notices.extend(report.notices_at(NoticeLevel::Warning));
-        Ok(Proposal {
-            plan,
-            warnings: Vec::new(),
-            notes: Vec::new(),
-            notices: Vec::new(),
-            left_out,
-        }
-        .with_notices(notices))
+        Ok(Proposal { plan, notices, left_out })
     }
 
     /// Returns a warning if a replica has newer data. All hosts restore from the repository that
@@ -441,8 +431,6 @@ fn install_restored_data(staging_dir: &Path, etcd: &EtcdSettings) -> io::Result<
     // The staging directory may still contain the restore receipt, which is not needed here.
     remove_dir_if_present(staging_dir)
 }
-
-etcdr_schemas::has_notices!(Proposal { warnings: Warning, notes: Note });
 
 #[cfg(test)]
 mod tests {

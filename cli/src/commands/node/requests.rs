@@ -19,9 +19,7 @@ use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
-use etcdr_schemas::{
-    ExitCode, HasNotices as _, Message, NodePhase, NoticeKind, Subcommand, message,
-};
+use etcdr_schemas::{ExitCode, Message, NodePhase, NoticeKind, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -373,14 +371,14 @@ async fn propose_cluster_recovery(
 
 /// Prints the plan that all nodes would follow, and its warnings.
 fn print_recovery_proposal(proposal: &Proposal) -> Result<()> {
-    let Proposal { plan, left_out, .. } = proposal;
+    let Proposal { plan, notices, left_out } = proposal;
     if let Some(error) = left_out {
         output::print_notice(&NoticeKind::NodeChangesExcluded.with(format!(
             "cannot restore the changes archived after snapshot {}: {error}",
             plan.snapshot
         )));
     }
-    output::print_notices(&proposal.notices(), false);
+    output::print_notices(notices, false);
 
     let names: Vec<_> = plan.members.iter().map(|member| member.name.clone()).collect();
     let mut lines = vec![
