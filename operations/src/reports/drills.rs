@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, newest};
 use etcdr_schemas::report::{DoubtfulReport, DrillCheck, DrillHistory, DrillReport, DrillVerdict};
-use etcdr_schemas::{ClusterName, DrillId, HasNotices as _, Notice, NoticeKind};
+use etcdr_schemas::{ClusterName, DrillId, Notice, NoticeKind};
 use futures_util::{StreamExt as _, stream};
 
 use crate::Error;
@@ -57,8 +57,6 @@ pub struct Concluded {
     /// The final report, even if it could not be stored.
     pub report: DrillReport,
     /// Failures to notify the webhook or to read or store reports. They do not affect the verdict.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
 }
 
@@ -102,7 +100,7 @@ pub async fn conclude(
         );
     }
 
-    Concluded { report, warnings: Vec::new(), notices: Vec::new() }.with_notices(warnings)
+    Concluded { report, notices: warnings }
 }
 
 /// Removes the output of custom commands, because reports are not encrypted, and agents serve them.
@@ -264,5 +262,3 @@ fn reason_if_implausible(
 fn add_clock_skew(time: DateTime<Utc>, skew: chrono::Duration) -> DateTime<Utc> {
     time.checked_add_signed(skew).unwrap_or(time)
 }
-
-etcdr_schemas::has_notices!(Concluded { warnings: Warning });

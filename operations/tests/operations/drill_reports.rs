@@ -246,7 +246,8 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
 
         assert_eq!(requests.lock().unwrap().len() - before, calls, "{verdict} at {minute}");
         assert_eq!(concluded.report.notified.map(DrillVerdict::name), notified);
-        let warnings = concluded.warnings.join("\n");
+        let texts: Vec<_> = concluded.notices.iter().map(|notice| notice.text.as_str()).collect();
+        let warnings = texts.join("\n");
         assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty());
         assert!(!warnings.contains("secret-path"), "{warnings}");
     }
@@ -284,5 +285,5 @@ async fn failure_to_store_or_notify_does_not_change_the_verdict() {
     let bad: DrillReport = serde_json::from_value(bad).unwrap();
 
     let concluded = drills::conclude(&settings, &fixture.repository, bad.clone(), &|| 9).await;
-    assert_eq!((concluded.report, concluded.warnings.len()), (bad, 2), "{:?}", concluded.warnings);
+    assert_eq!((concluded.report, concluded.notices.len()), (bad, 2), "{:?}", concluded.notices);
 }

@@ -81,7 +81,7 @@ impl ReportFlags {
         let random = || context::random_bytes().map_or(0, u32::from_le_bytes);
         let settings = &global.settings;
         let concluded = drills::conclude(settings, &repository, report, &random).await;
-        output::print_notices(&concluded.notices(), false);
+        output::print_notices(&concluded.notices, false);
         concluded.report
     }
 
