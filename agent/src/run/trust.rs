@@ -169,7 +169,7 @@ fn members_without_agent(
 ) -> Vec<(String, Option<DateTime<Utc>>)> {
     let covered_members: BTreeSet<_> =
         announcements.iter().filter_map(|announcement| announcement.member).collect();
-    // Agents of earlier versions do not announce their member.
+    // An agent announces no member until it has identified its own, and could cover any of them.
     let has_unknown_member = |announcement: &AgentRecipients| {
         announcement.member.is_none()
             && is_announced_within(announcement, RECIPIENT_ANNOUNCEMENT_TTL, now)
