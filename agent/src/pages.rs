@@ -129,7 +129,7 @@ impl Pages {
 
 async fn status_page(State(pages): State<Pages>) -> Html<String> {
     let report = pages.status.report(pages.now());
-    Html(page::render(&report, &pages.status.breaks()))
+    Html(render(&report, &pages.status.breaks()))
 }
 
 /// Serves the report of the last drill, as `etcdr drill --last --html FILE` writes it.

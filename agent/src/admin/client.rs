@@ -8,7 +8,7 @@ use std::time::Duration;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Report, StatusReport};
-use etcdr_schemas::{Notice, Progress, SnapshotId};
+use etcdr_schemas::{HasNotices, Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};
@@ -71,6 +71,16 @@ pub struct RemoteSaved {
     pub snapshots: Vec<(Manifest, bool)>,
     /// The warnings that need attention.
     pub notices: Vec<Notice>,
+}
+
+impl HasNotices for RemoteSaved {
+    fn notices(&self) -> Vec<Notice> {
+        self.notices.clone()
+    }
+
+    fn set_notices(&mut self, notices: Vec<Notice>) {
+        self.notices = notices;
+    }
 }
 
 impl Client {

@@ -236,7 +236,7 @@ mod tests {
             ("one never was", &[(Some(1), 0), (Some(2), 1)], &[("c", None)]),
             ("one for all", &[(Some(1), 0)], &[]),
             ("one is left", &[(Some(1), 0), (Some(2), 30)], &[("b", Some(30)), ("c", None)]),
-            ("an earlier version", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
+            ("an unknown member", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
             ("it was one, and is gone", &[(Some(1), 0), (Some(2), 1), (None, 9)], &[("c", None)]),
         ];
 

@@ -8,7 +8,7 @@ use etcdr_operations::exit_code;
 use etcdr_operations::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
-use etcdr_schemas::{ClusterName, ExitCode, HasNotices as _, NoticeKind, Subcommand, message};
+use etcdr_schemas::{ClusterName, ExitCode, NoticeKind, Subcommand, message};
 
 use super::render;
 use crate::exit::CliError;
