@@ -75,6 +75,8 @@ pub struct AgentOptions {
     pub drill: DrillProgram,
     /// Receives every event.
     pub observer: Arc<dyn Fn(&Event) + Send + Sync>,
+    /// Receives the parts of the status that are not events, such as the last prune.
+    pub upkeep: Arc<KnownUpkeep>,
     /// Called about once per second to signal that the main loop is responsive.
     pub turned: Arc<dyn Fn() + Send + Sync>,
     /// Called with the new configuration after each reload that takes effect.
@@ -156,12 +158,10 @@ impl SharedState {
 
     /// Emits an event for a storage or network failure. `is_write` is `true` if a write failed.
     fn report_store_failure(&self, error: &Error, is_write: bool) {
-        let (next, next_parts) = error.configuration_advice().into_fields();
         let is_missing = error.is_repository_missing();
         self.emit_event(&Event::StoreFailed {
             error: error.to_string(),
-            next,
-            next_parts,
+            next: error.configuration_advice(),
             write: is_write,
             gone: is_missing,
         });
@@ -237,16 +237,6 @@ impl SharedState {
 /// events.
 pub async fn run(
     start: AgentOptions,
-    commands: mpsc::Receiver<Command>,
-    stop: channel::Receiver<bool>,
-) -> Result<(), Error> {
-    run_reporting_upkeep(start, Arc::default(), commands, stop).await
-}
-
-/// Like [`run`], and keeps `upkeep` up to date.
-pub(crate) async fn run_reporting_upkeep(
-    start: AgentOptions,
-    upkeep: Arc<KnownUpkeep>,
     mut commands: mpsc::Receiver<Command>,
     mut stop: channel::Receiver<bool>,
 ) -> Result<(), Error> {
@@ -279,7 +269,7 @@ pub(crate) async fn run_reporting_upkeep(
         snapshots_in_progress: channel::Sender::new(0),
         repository_changed: tokio::sync::Notify::new(),
         peer_inactivity: monitor::PeerInactivityTracker::default(),
-        upkeep,
+        upkeep: start.upkeep,
         shutdown_phase: channel::Sender::new(ShutdownPhase::Running),
     });
     let mut tasks = BackgroundTasks::default();

@@ -14,18 +14,14 @@
 //! are also written as checkpoints, so a killed audit can resume from the last one. Progress is
 //! therefore stored in the repository, and needs no local disk.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration as StdDuration;
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_repository::{
-    AuditReportName, ClusterObjects, Error as RepositoryError, Identities, Repository, StoreFault,
-    VerificationStatus, layout,
-};
+use etcdr_repository::{AuditReportName, Error as RepositoryError, Identities, Repository, layout};
 use etcdr_schemas::report::{
-    ArchiveAudit, AuditReport, AuditState, AuditVerdict, AuditWithArchive, Finding, Level,
+    AuditReport, AuditSettings, AuditState, AuditVerdict, Finding, FindingKind, Level,
 };
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
 use futures_util::Stream;
@@ -35,7 +31,8 @@ use crate::Clock;
 pub use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::replicas::SecondarySnapshots;
-use crate::reports;
+use crate::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};
+use crate::reports::{self, ReportReadError};
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::support::fan_out::fan_out;
@@ -57,7 +54,6 @@ mod choose;
 mod compare;
 mod files;
 mod findings;
-mod history;
 pub mod kinds;
 mod manifest_facts;
 mod recipients;
@@ -86,6 +82,9 @@ pub struct AuditRequest {
     pub selection: Selection,
     /// Whether to resume the newest audit that matches `selection`, if that audit is unfinished.
     pub resume: bool,
+    /// The period in which an object that has passed is read only once. With a period, the audit
+    /// takes over the results of earlier audits from any host. [`run_on_files`] ignores it.
+    pub reverify: Option<StdDuration>,
     /// The age limits for snapshots and orphaned objects.
     pub limits: Limits,
     /// The recipients that snapshots are expected to be encrypted to.
@@ -142,10 +141,12 @@ pub struct Audited {
     pub key: Option<String>,
 }
 
-/// Like [`run_with_archive`], without the totals for the change archive.
+/// Audits the snapshots and the change archive of one cluster.
 ///
 /// # Errors
-/// Returns the same errors as [`run_with_archive`].
+/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
+/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
+/// errors.
 pub async fn run(
     repository: &Repository,
     request: &AuditRequest,
@@ -154,41 +155,7 @@ pub async fn run(
     stop: &mut Stop,
     progress: &Arc<dyn Progress>,
 ) -> Result<Audited, Error> {
-    Ok(Box::pin(run_with_archive(repository, request, budget, clock, stop, progress)).await?.0)
-}
-
-/// Audits the snapshots and the change archive of one cluster.
-///
-/// # Errors
-/// Fails if the cluster cannot be listed. Returns [`Error::AuditInterrupted`] if the audit is
-/// stopped while it reads the manifests. Problems with the backups are findings in the report, not
-/// errors.
-pub async fn run_with_archive(
-    repository: &Repository,
-    request: &AuditRequest,
-    budget: &mut Budget,
-    clock: &Clock,
-    stop: &mut Stop,
-    progress: &Arc<dyn Progress>,
-) -> Result<(Audited, Option<ArchiveAudit>), Error> {
-    Box::pin(run_shared(repository, request, None, budget, clock, stop, progress)).await
-}
-
-/// Like [`run_with_archive`]. With a `reverify` period, it takes over the results of earlier audits
-/// from any host, and reads an object that has passed only once per period.
-///
-/// # Errors
-/// Returns the same errors as [`run_with_archive`].
-pub async fn run_shared(
-    repository: &Repository,
-    request: &AuditRequest,
-    reverify: Option<StdDuration>,
-    budget: &mut Budget,
-    clock: &Clock,
-    stop: &mut Stop,
-    progress: &Arc<dyn Progress>,
-) -> Result<(Audited, Option<ArchiveAudit>), Error> {
-    let prepare = Box::pin(prepare_in_turn(repository, request, reverify, budget, clock));
+    let prepare = Box::pin(prepare_in_turn(repository, request, budget, clock));
     let prepared = tokio::select! {
         biased;
         () = stop.wait() => return Err(Error::AuditInterrupted),
@@ -213,7 +180,7 @@ pub async fn run_shared(
     let sequence = baseline.last_report_number;
     let mut checkpoints =
         AuditCheckpointWriter::new(repository, destination, *checkpoint, started_at, sequence);
-    if reverify.is_some() && !queue.pending.is_empty() {
+    if request.reverify.is_some() && !queue.pending.is_empty() {
         // This checkpoint makes the audits of other hosts wait.
         let report = baseline.build_report(&queue, &segments, AuditState::Running, clock());
         checkpoints.save_progress(report, clock()).await;
@@ -247,7 +214,7 @@ pub async fn run_shared(
     let report = baseline.build_report(&queue, &segments, state, clock());
     let (report, key) =
         write_final_report(report, request, turns.is_budget_too_small(), checkpoints).await;
-    Ok((Audited { report: report.report, resumed: sequence > 0, key }, report.archive))
+    Ok(Audited { report, resumed: sequence > 0, key })
 }
 
 /// Calls `audit` for each of `clusters`, and yields the results in that order.
@@ -269,11 +236,10 @@ pub fn for_each_cluster<F: Future>(
 async fn prepare_in_turn(
     repository: &Repository,
     request: &AuditRequest,
-    reverify: Option<StdDuration>,
     budget: &Budget,
     clock: &Clock,
 ) -> Result<PreparedAudit, Error> {
-    if reverify.is_some() && !request.resume {
+    if request.reverify.is_some() && !request.resume {
         let spare = budget.until.map_or(OTHER_AUDIT_TIMEOUT, |until| (until - clock()) / 2);
         let wait = async {
             while let Ok((other, _)) = last(repository, &request.cluster).await
@@ -288,25 +254,40 @@ async fn prepare_in_turn(
     }
 
     let now = clock();
-    let schedule = reverify.map(|period| Reverification { period, now });
+    let schedule = request.reverify.map(|period| Reverification { period, now });
     baseline::prepare_audit(repository, request, schedule, now).await
+}
+
+/// Reads the reports in `names`, newest first, for the snapshots `ids` and for an audit to resume.
+async fn read_earlier_audits(
+    repository: &Repository,
+    request: &AuditRequest,
+    names: impl Iterator<Item = AuditReportName>,
+    ids: &[SnapshotId],
+    now: DateTime<Utc>,
+) -> Result<EarlierAudits, RepositoryError> {
+    let matches = |settings: &AuditSettings| request.selection.matches(settings);
+    let mut query = EarlierAuditsQuery { snapshot_ids: ids, may_resume: None, now };
+    if request.resume {
+        query.may_resume = Some(&matches);
+    }
+    audits::read(repository, &request.cluster, names, query).await
 }
 
 /// Writes the last report of a run. Returns the report and, if it was stored, its object key.
 async fn write_final_report(
-    mut full_report: AuditWithArchive,
+    mut report: AuditReport,
     request: &AuditRequest,
     is_budget_too_small: bool,
     mut checkpoints: AuditCheckpointWriter<'_>,
-) -> (AuditWithArchive, Option<String>) {
+) -> (AuditReport, Option<String>) {
     if is_budget_too_small {
         let message = "the audit's size or time limit is too small to check even one snapshot";
         let finding = kinds::BUDGET.at(request.cluster.to_string(), message);
-        add_finding(&mut full_report.report, finding);
+        add_finding(&mut report, finding);
     }
 
-    let written = checkpoints.write_report(full_report.clone()).await;
-    let report = &mut full_report.report;
+    let written = checkpoints.write_report(report.clone()).await;
     let mut key = None;
     match written {
         Ok(sequence) => {
@@ -317,21 +298,10 @@ async fn write_final_report(
         }
         Err(error) => {
             let place = layout::reports::<AuditReportName>(&request.cluster).to_string();
-            add_finding(report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
+            add_finding(&mut report, kinds::REPORT_UNWRITTEN.at(place, error.to_string()));
         }
     }
-    (full_report, key)
-}
-
-/// Like [`last_with_archive`], without the totals for the change archive.
-///
-/// # Errors
-/// Returns the same errors as [`last_with_archive`].
-pub async fn last(
-    repository: &Repository,
-    cluster: &ClusterName,
-) -> Result<(AuditReport, String), Error> {
-    last_with_archive(repository, cluster).await.map(|(last, key)| (last.report, key))
+    (report, key)
 }
 
 /// Returns a cluster's newest audit report and its object key.
@@ -339,17 +309,17 @@ pub async fn last(
 /// # Errors
 /// Returns [`Error::NoReport`] if there is no report, and [`Error::BadReport`] if the newest report
 /// is corrupt or lacks a valid signature.
-pub async fn last_with_archive(
+pub async fn last(
     repository: &Repository,
     cluster: &ClusterName,
-) -> Result<(AuditWithArchive, String), Error> {
+) -> Result<(AuditReport, String), Error> {
     for (name, _) in repository.reports(cluster).await? {
         let key = layout::report(cluster, name).to_string();
         match reports::read(repository, cluster, name, &[]).await {
             Ok(Some(report)) => return Ok((report, key)),
             Ok(None) => {}
             Err(error) => {
-                let (kind, message) = history::classify_report_error(error)?;
+                let (kind, message) = classify_report_error(error)?;
                 return Err(Error::BadReport { key, kind, message });
             }
         }
@@ -357,27 +327,18 @@ pub async fn last_with_archive(
     Err(Error::NoReport { cluster: cluster.clone() })
 }
 
-/// Returns the result of the last audit of each snapshot: either verified at level `object` or
-/// deeper, or corrupt.
-///
-/// The result may include snapshots that no longer exist.
+/// Converts the error for an invalid report into a finding kind and a message.
 ///
 /// # Errors
-/// Fails if the reports cannot be read. If access to them is denied, the result is empty instead.
-pub async fn read_snapshot_results(
-    repository: &Repository,
-    cluster: &ClusterName,
-    objects: &ClusterObjects,
-    now: DateTime<Utc>,
-) -> Result<BTreeMap<SnapshotId, VerificationStatus>, RepositoryError> {
-    let query =
-        history::EarlierAuditsQuery { snapshot_ids: &objects.ids, selection_to_resume: None, now };
-    let names = objects.reports.iter().rev().copied();
-    match history::read(repository, cluster, names, query).await {
-        Ok(history) => Ok(history.verification_statuses()),
-        Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
-        Err(error) => Err(error),
-    }
+/// Returns the storage backend's error if the report could not be read at all.
+fn classify_report_error(error: ReportReadError) -> Result<(FindingKind, String), RepositoryError> {
+    let text = error.to_string();
+    Ok(match error {
+        ReportReadError::Store(error) => return Err(error),
+        ReportReadError::BadSignature(_) => (kinds::REPORT_SIGNATURE, text),
+        ReportReadError::Unsigned => (kinds::REPORT_UNSIGNED, text),
+        ReportReadError::Damaged(_) => (kinds::REPORT_DAMAGED, text),
+    })
 }
 
 /// Adds a warning to a finished report, and updates the counts and the verdict.

@@ -49,7 +49,7 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Lists the objects of a cluster except its change archive, and reads all its manifests.
+    /// Lists the objects of a cluster that are in `scope`, and reads all its manifests.
     ///
     /// Calls `on_manifest` with each manifest or its read error, newest first. Manifests that
     /// disappear after the listing are skipped.
@@ -60,22 +60,10 @@ impl Inventory {
     pub async fn read(
         repository: &Repository,
         cluster: &ClusterName,
-        on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
-    ) -> Result<Self> {
-        Self::read_in(repository, cluster, ListingScope::WithoutArchive, on_manifest).await
-    }
-
-    /// Like [`Inventory::read`], for the objects in `scope`.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Inventory::read`].
-    pub async fn read_in(
-        repository: &Repository,
-        cluster: &ClusterName,
         scope: ListingScope,
         on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) -> Result<Self> {
-        let objects = repository.list_objects_in(cluster, scope).await?;
+        let objects = repository.list_objects(cluster, scope).await?;
         let ids = objects.ids.clone();
         let mut inventory = Self { objects, ..Self::default() };
         inventory.read_manifests(repository, cluster, &ids, on_manifest).await;
@@ -88,7 +76,7 @@ impl Inventory {
     /// # Errors
     /// Returns the same errors as [`Inventory::read`].
     pub async fn read_again(&self, repository: &Repository, cluster: &ClusterName) -> Result<Self> {
-        let objects = repository.list_objects_in(cluster, ListingScope::WithoutArchive).await?;
+        let objects = repository.list_objects(cluster, ListingScope::WithoutArchive).await?;
         let current_ids: BTreeSet<_> = objects.ids.iter().copied().collect();
         let previous_ids: BTreeSet<_> = self.objects.ids.iter().copied().collect();
         let new_ids: Vec<_> = current_ids.difference(&previous_ids).copied().collect();
@@ -202,12 +190,12 @@ impl Inventory {
 }
 
 impl Repository {
-    /// Reads the inventory of a cluster.
+    /// Reads the inventory of a cluster, without its change archive.
     ///
     /// # Errors
     /// Returns the same errors as [`Inventory::read`].
     pub async fn inventory(&self, cluster: &ClusterName) -> Result<Inventory> {
-        Inventory::read(self, cluster, |_, _| ()).await
+        Inventory::read(self, cluster, ListingScope::WithoutArchive, |_, _| ()).await
     }
 }
 

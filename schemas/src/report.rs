@@ -40,12 +40,12 @@ mod version;
 
 pub use audit::{
     ArchiveAudit, AuditInventory, AuditOrder, AuditOutcome, AuditReader, AuditReport, AuditResult,
-    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, AuditWithArchive,
-    DamagedChanges, SegmentRange,
+    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, DamagedChanges,
+    SegmentRange,
 };
 pub use clusters::{
-    ClusterFailure, ClusterProblem, ClusterStatus, ClustersReport, CopySet, DrillSet, ProblemKind,
-    RepositoryStatus,
+    ClusterFailure, ClusterProblem, ClusterStatus, ClusterUpkeep, ClustersReport, CopySet,
+    DrillSet, ProblemKind, RepositoryStatus,
 };
 pub use config_check::{Checked, ConfigCheck, ConfigCheckReport};
 pub use contents::{
@@ -103,11 +103,9 @@ pub use stream::{
     HashedRevision, KeyChange, KeyHistoryReport, PrunedStream, StreamLag, StreamPart, StreamReport,
     StreamStatus, StreamVerifyReport,
 };
-pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
+pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
-pub use upkeep::{
-    ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
-};
+pub use upkeep::{Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask};
 pub use verify::{Verdict, VerifyReport};
 pub use version::{FormatVersions, VersionReport};
 
@@ -164,9 +162,7 @@ impl_named! {
     RestoreReceipt => "restore-receipt",
     DemoReport => "demo",
     AuditReport => "audit",
-    AuditWithArchive => "audit",
     AuditSet => "audit-set",
-    AuditSet<AuditWithArchive> => "audit-set",
     DrillReport => "drill",
     DrillSet => "drill-set",
     CopySet => "copy-set",

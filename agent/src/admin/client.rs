@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::report::{Level, Report, StatusReport, WithUpkeep};
-use etcdr_schemas::{Notice, Progress, SnapshotId};
+use etcdr_schemas::report::{Level, Report, StatusReport};
+use etcdr_schemas::{HasNotices, Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};
@@ -52,16 +52,35 @@ pub struct Client {
     channel: Channel,
 }
 
+/// The information that an agent updates before it responds to a status request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refresh {
+    /// The agent responds at once.
+    Nothing,
+    /// The agent probes the members.
+    Members,
+    /// The agent also reads the repository again, which costs a few storage requests.
+    MembersAndRepository,
+}
+
 /// The result of a snapshot that an agent took on request.
 #[derive(Debug)]
 pub struct RemoteSaved {
     /// Each snapshot's manifest, and whether the agent signed it. There are two snapshots if the
     /// members have different data and neither side has a majority.
     pub snapshots: Vec<(Manifest, bool)>,
-    /// Problems that need attention, as text.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
+    /// The warnings that need attention.
     pub notices: Vec<Notice>,
+}
+
+impl HasNotices for RemoteSaved {
+    fn notices(&self) -> Vec<Notice> {
+        self.notices.clone()
+    }
+
+    fn set_notices(&mut self, notices: Vec<Notice>) {
+        self.notices = notices;
+    }
 }
 
 impl Client {
@@ -87,28 +106,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the call fails. See [`Client`].
-    pub async fn status(&self) -> Result<StatusReport, Error> {
-        Ok(self.get_status(&[]).await?.report)
-    }
-
-    /// Like [`Self::status`], with the cluster's last prune, audit and drill. The agent first
-    /// probes the members. With `refresh`, it also reads the repository again, which costs a few
-    /// storage requests.
-    ///
-    /// # Errors
-    /// Fails if the call fails. See [`Client`].
-    pub async fn status_with_upkeep(
-        &self,
-        refresh: bool,
-    ) -> Result<WithUpkeep<StatusReport>, Error> {
-        self.get_status(if refresh { &[PROBE_HEADER, REFRESH_HEADER] } else { &[PROBE_HEADER] })
-            .await
-    }
-
-    async fn get_status(
-        &self,
-        headers: &[&'static str],
-    ) -> Result<WithUpkeep<StatusReport>, Error> {
+    pub async fn status(&self, refresh: Refresh) -> Result<StatusReport, Error> {
+        let headers: &[&'static str] = match refresh {
+            Refresh::Nothing => &[],
+            Refresh::Members => &[PROBE_HEADER],
+            Refresh::MembersAndRepository => &[PROBE_HEADER, REFRESH_HEADER],
+        };
         let mut request = Request::new(pb::GetStatusRequest {});
         for header in headers {
             request.metadata_mut().insert(*header, MetadataValue::from_static("1"));
@@ -149,12 +152,13 @@ impl Client {
                 snapshot.signed,
             ))
         });
-        Ok(RemoteSaved {
-            snapshots: snapshots.collect::<Result<_, _>>()?,
-            warnings: result.warnings,
-            // An older agent sends no codes.
-            notices: serde_json::from_str(&result.notices_json).unwrap_or_default(),
-        })
+        let snapshots = snapshots.collect::<Result<_, _>>()?;
+
+        let notices = match result.notices_json.as_str() {
+            "" => Vec::new(),
+            json => self.parse_json_response(json)?,
+        };
+        Ok(RemoteSaved { snapshots, notices })
     }
 
     /// Returns the IDs of the newest `limit` snapshots, and the total number of snapshots. A
@@ -200,8 +204,7 @@ impl Client {
     /// all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
-    /// other errors.
+    /// Fails if the call fails. See [`Client`].
     pub async fn pause(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::PauseSchedulesRequest { schedule, for_all_agents: all };
@@ -210,37 +213,21 @@ impl Client {
         // A cluster-wide change writes to the repository, which can exceed the short timeout.
         let response: pb::PauseSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
+        Ok(response.changed)
     }
 
     /// Resumes `schedule`, or every schedule if it is `None`. If `all` is set, the change applies
     /// to all agents of the cluster. Returns the names of the schedules whose state changed.
     ///
     /// # Errors
-    /// Returns [`Error::OneAgentOnly`] if the agent does not support `all`. See [`Client`] for the
-    /// other errors.
+    /// Fails if the call fails. See [`Client`].
     pub async fn resume(&self, schedule: Option<String>, all: bool) -> Result<Vec<String>, Error> {
         let schedule = schedule.unwrap_or_default();
         let request = pb::ResumeSchedulesRequest { schedule, for_all_agents: all };
         let rpc = async |mut api: AdminClient<Channel>| api.resume_schedules(request).await;
         let response: pb::ResumeSchedulesResponse =
             if all { self.call(rpc).await? } else { self.call_with_timeout(rpc).await? };
-        self.check_cluster_wide_applied(response.changed, all, response.for_all_agents)
-    }
-
-    /// Returns `names`, unless a cluster-wide change was requested and not applied. An older agent
-    /// ignores the flag and changes only its own schedules.
-    fn check_cluster_wide_applied(
-        &self,
-        names: Vec<String>,
-        requested_for_all: bool,
-        applied_to_all: bool,
-    ) -> Result<Vec<String>, Error> {
-        if requested_for_all && !applied_to_all {
-            Err(Error::OneAgentOnly { address: self.address.clone() })
-        } else {
-            Ok(names)
-        }
+        Ok(response.changed)
     }
 
     /// Defragments the members one at a time. Returns a message for each member, and whether the
@@ -378,5 +365,3 @@ fn with_timeouts(endpoint: Endpoint) -> Endpoint {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(CONNECT_TIMEOUT)
 }
-
-etcdr_schemas::has_notices!(RemoteSaved { warnings: Warning });

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use etcdr_schemas::pb::admin as pb;
-use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart, Subcommand, message};
+use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -69,12 +69,6 @@ pub enum Error {
         /// A description of the underlying error.
         reason: String,
     },
-    /// The agent runs an older version that cannot pause or resume schedules cluster-wide.
-    #[error("the agent at {address} runs an older version that does not support --all")]
-    OneAgentOnly {
-        /// The address of the agent.
-        address: String,
-    },
     /// The agent sent an unexpected or invalid response.
     #[error("unexpected response from the agent at {address}: {reason}")]
     Answer {
@@ -91,9 +85,7 @@ pub enum Error {
         /// A description of the data that the failure did not affect.
         safe: String,
         /// Advice on what to do next.
-        next: String,
-        /// The parts of `next`; empty if it is plain text.
-        next_parts: Vec<MessagePart>,
+        next: Message,
         /// The exit code that the command should return.
         exit_code: ExitCode,
     },
@@ -145,23 +137,14 @@ impl Diagnose for Error {
                 "Check the address and port. Also check that the client certificate is signed by \
                  the CA that the agent trusts (agent.admin.cacert).",
             ),
-            Self::OneAgentOnly { .. } => Diagnosis::permanent(
-                Failed,
-                "Schedules were changed only on the agent that you connected to. The other agents \
-                 are unaffected.",
-                "Connect to an agent that runs this version of etcdr. Alternatively, omit --all \
-                 and run the command once for each agent.",
-            ),
             Self::Lost { .. } => {
                 transient("Check the agent's log, then retry.").with_safe(MAY_BE_IN_PROGRESS_NOTE)
             }
             Self::Answer { .. } => permanent(Failed, "Use the same etcdr version as the agent.")
                 .with_safe(MAY_BE_IN_PROGRESS_NOTE),
-            Self::Refused { safe, next, next_parts, exit_code, .. } => Diagnosis::transient(
-                *exit_code,
-                safe.clone(),
-                Message::from_fields(next, next_parts),
-            ),
+            Self::Refused { safe, next, exit_code, .. } => {
+                Diagnosis::transient(*exit_code, safe.clone(), next.clone())
+            }
         }
     }
 }
@@ -188,15 +171,10 @@ pub(super) fn from_grpc_status(address: &str, status: &Status) -> Error {
     match pb::Failure::decode(status.details()) {
         Ok(failure) if !failure.next.is_empty() => {
             let exit_code = ExitCode::from_failure_code(failure.exit_code);
-            // An older agent sends no parts.
-            let next_parts = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
-            Error::Refused {
-                message,
-                safe: failure.safe,
-                next: failure.next,
-                next_parts,
-                exit_code,
-            }
+            // The text is complete, so parts that are empty or of an unknown kind lose nothing.
+            let parts: Vec<_> = serde_json::from_str(&failure.next_parts_json).unwrap_or_default();
+            let next = Message::from_fields(&failure.next, &parts);
+            Error::Refused { message, safe: failure.safe, next, exit_code }
         }
         _ => match status.code() {
             Code::Unimplemented if message.is_empty() => {

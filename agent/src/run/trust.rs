@@ -15,7 +15,7 @@ use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
@@ -169,7 +169,7 @@ fn members_without_agent(
 ) -> Vec<(String, Option<DateTime<Utc>>)> {
     let covered_members: BTreeSet<_> =
         announcements.iter().filter_map(|announcement| announcement.member).collect();
-    // Agents of earlier versions do not announce their member.
+    // An agent announces no member until it has identified its own, and could cover any of them.
     let has_unknown_member = |announcement: &AgentRecipients| {
         announcement.member.is_none()
             && is_announced_within(announcement, RECIPIENT_ANNOUNCEMENT_TTL, now)
@@ -210,9 +210,7 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Sett
         Err(_) => return,
     };
 
-    let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
-    let changed_parts = changed_parts.unwrap_or_default();
-    shared.emit_event(&Event::Recipients { used, changed, changed_parts, note });
+    shared.emit_event(&Event::Recipients { used, changed, note });
 }
 
 #[cfg(test)]
@@ -238,7 +236,7 @@ mod tests {
             ("one never was", &[(Some(1), 0), (Some(2), 1)], &[("c", None)]),
             ("one for all", &[(Some(1), 0)], &[]),
             ("one is left", &[(Some(1), 0), (Some(2), 30)], &[("b", Some(30)), ("c", None)]),
-            ("an earlier version", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
+            ("an unknown member", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
             ("it was one, and is gone", &[(Some(1), 0), (Some(2), 1), (None, 9)], &[("c", None)]),
         ];
 

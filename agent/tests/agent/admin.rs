@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcdr_agent::admin::{
-    self, Admin, AnyFailure, Client, Credentials, Error, Listener, RepositoryAccess,
+    self, Admin, AnyFailure, Client, Credentials, Error, Listener, Refresh, RepositoryAccess,
 };
 use etcdr_agent::command::Command;
 use etcdr_schemas::config::AdminConfig;
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::timeout;
@@ -34,14 +34,14 @@ impl RepositoryAccess for FakeRepository {
 async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>, save_gate: Arc<Mutex<()>>) {
     while let Some(command) = commands.recv().await {
         match command {
-            Command::Save { progress, reply, notices } => {
-                drop(notices.send(vec![NoticeKind::EtcdAlarm.with("look at this")]));
+            Command::Save { progress, reply } => {
                 progress.begin("saving", Some(100));
                 progress.advance(40);
                 drop(timeout(Duration::from_secs(90), save_gate.lock()).await);
                 progress.advance(60);
                 progress.end();
-                let saved = (vec![manifest(minutes_ago(0), &[])], vec!["look at this".to_owned()]);
+                let warning = NoticeKind::EtcdAlarm.with("look at this");
+                let saved = (vec![manifest(minutes_ago(0), &[])], vec![warning]);
                 let _ = reply.send(Ok(saved));
             }
             Command::Verify { level, reply, .. } => {
@@ -134,15 +134,15 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     assert_eq!(entries.len(), 1, "{entries:?}");
 
     let client = Client::connect(&server.address, &Credentials::default()).await.unwrap();
-    let status = client.status().await.unwrap();
+    let status = client.status(Refresh::Nothing).await.unwrap();
     assert!(status.ready && status.newest.id == Some(snapshot_id(minutes_ago(12))));
 
     let guard = Arc::clone(&server.save_gate).lock_owned().await;
     let progress = RecordedProgress(Vec::new().into(), Some(guard).into());
     let saved = client.save(&progress).await.unwrap();
     assert_eq!(saved.snapshots[0].0.id, snapshot_id(minutes_ago(0)));
-    assert!(saved.snapshots[0].1 && saved.warnings == ["look at this"]);
-    assert_eq!(saved.notices(), [NoticeKind::EtcdAlarm.with("look at this")]);
+    assert!(saved.snapshots[0].1);
+    assert_eq!(saved.notices, [NoticeKind::EtcdAlarm.with("look at this")]);
     assert_eq!(progress.0.lock().unwrap()[..2], ["saving Some(100)", "40"]);
 
     let (ids, total) = client.list(0).await.unwrap();
@@ -178,7 +178,7 @@ async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
     let server = start_server(&socket_config(&path));
     assert!(matches!(Listener::bind(&socket_config(&path)), Err(Error::InUse { .. })));
     let client = Client::connect(&server.address, &Credentials::default()).await;
-    client.expect("the first one still answers").status().await.unwrap();
+    client.expect("the first one still answers").status(Refresh::Nothing).await.unwrap();
     server.stop().await;
 
     std::fs::write(&path, "somebody's file").unwrap();
@@ -240,7 +240,7 @@ async fn tcp_requires_a_client_certificate_from_the_configured_ca() {
     let server = start_server(&config);
     let address = format!("https://{}", server.address);
     let client = Client::connect(&address, &good).await.unwrap();
-    assert!(client.status().await.unwrap().ready);
+    assert!(client.status(Refresh::Nothing).await.unwrap().ready);
 
     // This client trusts the agent, but the agent does not trust the client.
     let untrusted_client = Credentials { cacert: good.cacert.clone(), ..other.clone() };
@@ -248,7 +248,7 @@ async fn tcp_requires_a_client_certificate_from_the_configured_ca() {
     let wrong_server_ca = Credentials { cacert: other.cacert.clone(), ..good.clone() };
     for credentials in [untrusted_client, wrong_server_ca] {
         let result = match Client::connect(&address, &credentials).await {
-            Ok(client) => client.status().await.map(drop),
+            Ok(client) => client.status(Refresh::Nothing).await.map(drop),
             Err(error) => Err(error),
         };
         let error = result.expect_err("it must be refused");

@@ -61,7 +61,7 @@ impl Error {
         }
     }
 
-    /// Returns the diagnosis for an error of [`crate::prune::run_deleting_first`].
+    /// Returns the diagnosis for an error of [`crate::prune::WhenFull::DeleteFirst`].
     #[must_use]
     pub fn diagnosis_after_deleting_first(&self) -> Diagnosis {
         let diagnosis = self.diagnosis_after(OperationKind::Delete);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use etcdr_agent::admin::{Client, Credentials};
+use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
 use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::Event;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, StatusReport};
-use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress};
+use etcdr_schemas::{ExitCode, NoProgress};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
@@ -207,14 +207,15 @@ impl Agent for LocalAgent {
     fn save(&self) -> LocalBoxFuture<'_, Result<install::Saved, String>> {
         async {
             let saved = connect().await?.save(&NoProgress).await.map_err(|it| it.to_string())?;
-            let notices = saved.notices();
-            Ok((saved.snapshots.into_iter().map(|(manifest, _)| manifest).collect(), notices))
+            let manifests = saved.snapshots.into_iter().map(|(manifest, _)| manifest).collect();
+            Ok((manifests, saved.notices))
         }
         .boxed_local()
     }
 
     fn status(&self) -> LocalBoxFuture<'_, Result<StatusReport, String>> {
-        async { connect().await?.status().await.map_err(|it| it.to_string()) }.boxed_local()
+        async { connect().await?.status(Refresh::Nothing).await.map_err(|it| it.to_string()) }
+            .boxed_local()
     }
 }
 
