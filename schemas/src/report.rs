@@ -79,7 +79,7 @@ pub use prune::{
 };
 pub use recover::{
     Instead, RecoverCause, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport,
-    RecoverSource, RecoverStep, RecoverWithCause,
+    RecoverSource, RecoverStep,
 };
 pub use restore::{
     CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
@@ -184,7 +184,6 @@ impl_named! {
     KeyHistoryReport => "key-history",
     TimelineReport => "timeline",
     RecoverReport => "recover",
-    RecoverWithCause => "recover",
     UndeleteReport => "undelete",
     OpenReport => "open",
     KeyListReport => "key-list",

@@ -15,13 +15,11 @@ use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::lookup::LeftBehind;
 use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::{
-    self, Action, AgentFailure, Conclusion, Context, JoinOptions, LeaseChoice, Mode, Options,
-    Request,
+    self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Outcome, RecoveryRequest,
 };
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
-use etcdr_schemas::report::RecoverWithCause;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, Notice, Revision};
 use futures_util::FutureExt as _;
 
@@ -384,9 +382,12 @@ pub(super) struct Args {
 }
 
 fn parse_peer_address(text: &str) -> Result<(String, IpAddr), &'static str> {
-    let pair =
-        text.split_once('=').and_then(|(name, it)| Some((name.to_owned(), it.parse().ok()?)));
-    pair.ok_or("expected a member's name and its IP address, such as cp2=10.0.0.12")
+    if let Some((name, address)) = text.split_once('=')
+        && let Ok(address) = address.parse()
+    {
+        return Ok((name.to_owned(), address));
+    }
+    Err("expected a member's name and its IP address, such as cp2=10.0.0.12")
 }
 
 impl Args {
@@ -409,10 +410,11 @@ impl Args {
         let (selection, left_behind) = lookup.resolver.select_and_compare(&name).await;
         let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
-        self.to = self.to.and(Some(selected.value));
+        if self.to.is_some() {
+            self.to = Some(selected.value);
+        }
 
-        let options = self.options(left_behind);
-        let request = self.into_request(global)?;
+        let request = self.into_request(global, left_behind)?;
         let agent_address = &global.settings.config.agent.admin.listen;
         let save_with_agent = || save_snapshot_via_agent(agent_address.clone()).boxed_local();
         let context = Context {
@@ -426,97 +428,97 @@ impl Args {
             on_event: &super::progress_text::print_recovery_event,
             stop,
         };
-        let Conclusion {
-            outcome,
+        let Outcome {
+            mut report,
             briefing,
-            cause,
+            code,
+            is_executed,
             is_fix_enough,
-            unevaluated,
-            abandoned_recovery,
-            ..
-        } = recover::run_to_conclusion(&request, &options, &context).await?;
+            undo_command,
+            failure,
+            warning,
+        } = recover::run(&request, &context).await?;
 
         let briefing = output::escape_report_strings(briefing);
-        let mut result = RecoverWithCause::new(outcome.report, cause);
-        (result.unevaluated, result.abandoned_recovery) = (unevaluated, abandoned_recovery);
-        let report = &mut result.report;
-        if outcome.is_executed {
+        if is_executed {
             report.milliseconds = started.elapsed().as_millis().try_into().ok();
-            let undo = outcome.undo_command;
-            output::print(global.output, result, |result| {
-                render::render_result(&result.report, &briefing, undo.as_deref())
+            output::print(global.output, report, |report| {
+                render::render_result(report, &briefing, undo_command.as_deref())
             })?;
-            return Ok(outcome.code);
+            return Ok(code);
         }
 
         // A comparison reads two whole databases, which is too slow for the initial diagnosis.
         let is_detailed = request.mode == Mode::DryRun
             || request.mode == Mode::Diagnose && request.action != Action::Recover;
-        if let Some(source) = report.source.as_ref().filter(|_| is_detailed) {
-            let database = recover::database_in(source.name.as_ref());
-            let name = database.map_or(source.name.clone(), |path| path.display().to_string());
+        if is_detailed && let Some(source) = &report.source {
+            let name = match recover::database_in(source.name.as_ref()) {
+                Some(database) => database.display().to_string(),
+                None => source.name.clone(),
+            };
             report.comparison =
                 comparison::compare_with_latest_backup(global, &name, Selection::default()).await;
         }
 
         // A fix stays the last thing on the screen.
-        let (before, after) =
-            if is_fix_enough { (outcome.warning, None) } else { (None, outcome.warning) };
-        before.iter().for_each(output::print_notice);
-        output::print(global.output, result, |preview| {
-            render::render_preview(preview, &briefing, is_fix_enough)
+        if is_fix_enough && let Some(warning) = &warning {
+            output::print_notice(warning);
+        }
+        output::print(global.output, report, |report| {
+            render::render_preview(report, &briefing, is_fix_enough)
         })?;
-        after.iter().for_each(output::print_notice);
-        outcome.failure.map_or(Ok(outcome.code), |error| Err(error.into()))
-    }
+        if !is_fix_enough && let Some(warning) = &warning {
+            output::print_notice(warning);
+        }
 
-    fn options(&self, left_behind: LeftBehind) -> Options {
-        let mut options = Options::default();
-        options.left_behind = left_behind;
-        options.unit.clone_from(&self.unit);
-        options.ignores_systemd = environment::is_systemd_offline();
-        options.leases = self
-            .leases
-            .as_deref()
-            .map(|choice| if choice == "drop" { LeaseChoice::Drop } else { LeaseChoice::Keep });
-        options.clients_stopped = self.clients_stopped;
-        options.discard_v2_keys = self.discard_v2_keys;
-        options.move_from.clone_from(&self.move_from);
-        options.address = self.address;
-        options.rehearsal = self.rehearsal;
-        options.login_arguments = self.login.to_arguments();
-        options.peer_addresses = self.peer_address.iter().cloned().collect();
-        options
+        match failure {
+            Some(error) => Err(error.into()),
+            None => Ok(code),
+        }
     }
 
     fn action(&self) -> Action {
-        let options = JoinOptions {
-            wait: self.wait,
-            seed_revision: self.seed_revision.map(Revision),
-            rollback: self.rollback,
-        };
-        // clap allows at most one of these.
-        let actions = [
-            self.to.clone().map(Action::RestoreBackup),
-            self.from.clone().map(Action::RestoreDirectory),
-            self.join.clone().map(|url| Action::Join(url, options)),
-            self.undo.then_some(Action::Undo),
-            self.files.then_some(Action::RestoreFiles),
-            self.reclaim_space.then_some(Action::ReclaimSpace),
-            self.stop.then_some(Action::Stop),
-        ];
-        actions.into_iter().flatten().next().unwrap_or_default()
+        // clap allows at most one of these flags.
+        if let Some(name) = &self.to {
+            Action::RestoreBackup(name.clone())
+        } else if let Some(directory) = &self.from {
+            Action::RestoreDirectory(directory.clone())
+        } else if let Some(url) = &self.join {
+            let options = JoinOptions {
+                wait: self.wait,
+                seed_revision: self.seed_revision.map(Revision),
+                rollback: self.rollback,
+            };
+            Action::Join(url.clone(), options)
+        } else if self.undo {
+            Action::Undo
+        } else if self.files {
+            Action::RestoreFiles
+        } else if self.reclaim_space {
+            Action::ReclaimSpace
+        } else if self.stop {
+            Action::Stop
+        } else {
+            Action::Recover
+        }
     }
 
-    fn into_request(self, global: &Global) -> Result<Request> {
-        let mode = match (self.yes, self.dry_run) {
-            (true, _) => Mode::Execute,
-            (false, true) => Mode::DryRun,
-            (false, false) => Mode::Diagnose,
+    fn into_request(self, global: &Global, left_behind: LeftBehind) -> Result<RecoveryRequest> {
+        let mode = if self.yes {
+            Mode::Execute
+        } else if self.dry_run {
+            Mode::DryRun
+        } else {
+            Mode::Diagnose
+        };
+        let leases = match self.leases.as_deref() {
+            Some("drop") => Some(LeaseChoice::Drop),
+            Some(_) => Some(LeaseChoice::Keep),
+            None => None,
         };
 
         let global_arguments = global.to_arguments().into_iter();
-        Ok(Request {
+        Ok(RecoveryRequest {
             action: self.action(),
             mode,
             force: self.restore,
@@ -525,6 +527,18 @@ impl Args {
             manifests: context::absolute_path(&self.manifests)?,
             data_dir: self.data_dir,
             global_arguments: global_arguments.map(|word| word.display().to_string()).collect(),
+            login_arguments: self.login.to_arguments(),
+            unit: self.unit,
+            ignores_units: environment::is_systemd_offline(),
+            leases,
+            clients_stopped: self.clients_stopped,
+            discard_v2_keys: self.discard_v2_keys,
+            move_from: self.move_from,
+            address: self.address,
+            peer_addresses: self.peer_address.into_iter().collect(),
+            rehearsal: self.rehearsal,
+            left_behind,
+            manual_stop: None,
         })
     }
 }

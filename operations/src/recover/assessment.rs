@@ -18,8 +18,6 @@ pub(crate) struct Assessment {
     pub(crate) problem: Problem,
     /// The same, once any move that the facts propose is part of the request.
     pub(crate) after_move: Problem,
-    /// The same, without the findings that are more specific than the state of the cluster.
-    pub(crate) cluster: Problem,
     /// The state of the members, whatever problems this host has.
     pub(crate) members: Problem,
     /// The reason why this host's etcd does not serve, unless its data or the problem explains it.
@@ -33,56 +31,116 @@ pub(crate) struct Cause {
     pub(crate) start: StartCheck,
 }
 
-/// The problem that must be fixed first. The public `Situation` and `Verdict` describe each
-/// variant.
+/// The diagnosis of the cluster and this host. Of several problems, it is the one to fix first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Problem {
     // The cluster is serving, and so is this host's member.
+    /// No problem was found.
     Healthy,
+    /// The backups show that objects were deleted.
     ObjectsDeleted,
+    /// Another member is down or serves different data.
     PeerDown,
+    /// Hosts that a recovery excluded from the cluster are still running with their old data.
     StalePeers,
+    /// etcd has raised a NOSPACE alarm.
     NoSpace,
+    /// etcd has raised a CORRUPT alarm.
     CorruptAlarm,
 
     // The cluster is serving without this host's member.
+    /// This member is not serving, but another member is.
     MemberLost,
+    /// This host belongs to a cluster that a recovery replaced.
     Replaced,
+    /// `etcdr recover` stopped this host, but has not replaced its data.
     Stopped,
 
     // The cluster must be restored.
+    /// No member is serving.
     QuorumLost,
+    /// The only serving member lost its data and started a new cluster.
     EmptyCluster,
 
     // No member is known to be serving the current data, but a restore on this host could do harm.
+    /// A member serves this cluster's data, but was rolled back or has split off.
     Behind,
+    /// This host's member serves a different cluster than the one in the backups.
     OtherCluster,
+    /// Another member has newer data than this host.
     PeerIsNewer,
+    /// A member is running, but cannot be queried.
     PeersUnqueryable,
+    /// The change archive is still growing, so the cluster is serving elsewhere.
     ArchiveAdvancing,
 
     // The host itself needs attention.
-    /// It runs an API server, whose etcd is on other hosts.
+    /// This host has no member, and its API server uses an etcd on other hosts.
     EtcdElsewhere,
-    /// It has the copy that a rehearsal has restored.
+    /// This host has the copy that a rehearsal has restored.
     Rehearsal,
+    /// The snapshots contain host files of other kubeadm hosts, but none of this host.
     NoSavedFiles,
+    /// Host files are missing, and can be restored from a snapshot.
     FilesLost,
+    /// Host files are missing, and no snapshot contains them.
     FilesMissing,
+    /// This host's CAs or server token differ from the saved ones.
     OtherAuthorities,
-    /// The program that starts etcd is not running.
+    /// The program that starts etcd, such as the kubelet, is not running.
     ManagerStopped,
+    /// Certificates on this host have expired.
     CertificatesExpired,
+    /// The disk that contains the data directory is full.
     DiskFull,
 
     // Findings that are more specific than the state of the cluster.
+    /// etcd is healthy, but this host's API server is not ready.
     ApiServerDown,
+    /// This host's member started moments ago on intact data, and is not serving yet.
     MemberStarting,
+    /// etcd's settings or its member list have an IP address that this host does not have.
     AddressChanged,
+    /// The unit has default settings, which keep the saved ones from being restored.
     SettingsDiffer,
 }
 
 impl Problem {
+    /// Returns the stable code that identifies this problem in reports.
+    pub(crate) const fn code(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::ObjectsDeleted => "objects_deleted",
+            Self::PeerDown => "peer_down",
+            Self::StalePeers => "stale_peers",
+            Self::NoSpace => "no_space",
+            Self::CorruptAlarm => "corrupt_alarm",
+            Self::MemberLost => "member_lost",
+            Self::Replaced => "replaced",
+            Self::Stopped => "stopped",
+            Self::QuorumLost => "quorum_lost",
+            Self::EmptyCluster => "empty_cluster",
+            Self::Behind => "behind",
+            Self::OtherCluster => "other_cluster",
+            Self::PeerIsNewer => "peer_is_newer",
+            Self::PeersUnqueryable => "peers_unqueryable",
+            Self::ArchiveAdvancing => "archive_advancing",
+            Self::EtcdElsewhere => "etcd_elsewhere",
+            Self::Rehearsal => "rehearsal",
+            Self::NoSavedFiles => "no_saved_files",
+            Self::FilesLost => "files_lost",
+            Self::FilesMissing => "files_missing",
+            Self::OtherAuthorities => "other_authorities",
+            Self::ManagerStopped => "kubelet_stopped",
+            Self::CertificatesExpired => "certificates_expired",
+            Self::DiskFull => "disk_full",
+            Self::ApiServerDown => "api_server_down",
+            Self::MemberStarting => "member_starting",
+            Self::AddressChanged => "address_changed",
+            Self::SettingsDiffer => "settings_differ",
+        }
+    }
+
     /// Returns `true` if a restore is the remedy.
     pub(crate) const fn needs_restore(self) -> bool {
         matches!(self, Self::QuorumLost | Self::EmptyCluster)
@@ -162,7 +220,7 @@ pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {
     let is_explained =
         |fault: &Fault| problem == Problem::MemberStarting && *fault == Fault::Unknown;
     let cause = fault.filter(|it| !is_explained(it)).map(|fault| Cause::new(facts, fault));
-    Assessment { problem, after_move, cluster, members, cause }
+    Assessment { problem, after_move, members, cause }
 }
 
 /// Returns a finding that is more specific than the state of the `cluster`, or else that state.

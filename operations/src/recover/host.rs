@@ -4,4 +4,3 @@ pub(super) mod host_control;
 pub(super) mod journal;
 pub(super) mod local;
 pub(super) mod relocation;
-pub(super) mod static_pods;

@@ -198,7 +198,7 @@ impl RecoveryTask {
         facts: &RecoveryFacts,
         in_source: &[SkippedData],
     ) -> Omissions {
-        let in_source = &[in_source, &request.left_behind].concat();
+        let in_source = &[in_source, &request.left_behind.skipped].concat();
         let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
         let of_restore =
             |revision| Omissions::of_restore(&request.action, facts, revision, in_source);

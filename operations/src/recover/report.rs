@@ -1,4 +1,4 @@
-//! Renders a decision, or the outcomes of its execution, as the report. Nothing else writes to it.
+//! Renders a decision, or the outcomes of its execution, as the report.
 
 pub(super) mod findings;
 pub(super) mod reinstall;
@@ -8,6 +8,7 @@ use etcdr_schemas::report::{Instead, RecoverCause, RecoverInstruction, RecoverRe
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
 
 use self::findings::{describe_facts, describe_local_databases, describe_restore_source};
+use super::Outcome;
 use super::assessment::Cause;
 use super::assessment::faults::Fault;
 use super::briefing::Briefing;
@@ -20,8 +21,6 @@ use super::plan::{RecoveryPlan, RecoveryTask, RestoreSource};
 use super::preflight::Checks;
 use super::request::{Action, Mode};
 use super::step::{Place, Step};
-use super::verdict::to_verdict;
-use super::{Conclusion, Outcome};
 use crate::Error;
 use crate::exit_code::with_warnings;
 
@@ -31,7 +30,9 @@ const REPLACEMENT_CONDITION: &str =
 /// Returns the findings that do not depend on the plan.
 pub(super) fn list_findings(case: Case<'_>) -> Vec<String> {
     let mut found = describe_facts(case.facts);
-    found.extend(repetition_step(case).map(|it| format!("{} {}", it.why, it.commands.concat())));
+    if let Some(step) = repetition_step(case) {
+        found.push(format!("{} {}", step.why, step.commands.concat()));
+    }
     found
 }
 
@@ -41,58 +42,77 @@ pub(super) fn of_preview(
     (plan, checks): (&RecoveryPlan, Checks),
     decision: &Decision,
     offers: &[Step],
-) -> Conclusion {
+) -> Outcome {
     let Case { request, facts, .. } = case;
     let is_dry_run = request.mode == Mode::DryRun;
     let source = shown_source(case, plan, &checks);
-    let accounts_warning = checks.source.as_ref().and_then(|it| it.accounts_warning.as_ref());
+    let mut has_doubts = checks.omissions.need_attention();
 
-    let mut found = list_findings(case);
-    found.extend(checks.omissions.describe());
-    found.extend(source.map(|it| describe_restore_source(facts, it, &checks.omissions)));
-    found.extend(accounts_warning.map(|text| format!("Its {text}")));
+    let mut report = diagnosis_report(case, &checks.omissions);
+    if let Some(source) = source {
+        report.found.push(describe_restore_source(facts, source, &checks.omissions));
+        report.source = Some(source.to_report(facts));
+    }
+    if let Some(checked) = &checks.source
+        && let Some(warning) = &checked.accounts_warning
+    {
+        report.found.push(format!("Its {warning}"));
+        has_doubts = true;
+    }
+    if matches!(plan.task, RecoveryTask::Restore(_)) {
+        report.moments = facts.backups.offered_recovery_points();
+        report.survivors = describe_local_databases(facts);
+    }
+    if is_dry_run && facts.is_automated() {
+        report.plan = describe_stages(request, facts, plan);
+    }
 
     let steps = to_instructions(case, decision.steps());
-    let is_restore = matches!(plan.task, RecoveryTask::Restore(_));
-    let is_manual = !facts.is_automated() && !decision.replaces_request();
-    let own_steps = steps.iter().filter(|step| is_manual && step.host.is_some());
-    let lists_stages = is_dry_run && facts.is_automated();
-    let report = RecoverReport {
-        found,
-        instead: to_alternative(&steps).filter(|_| decision.replaces_request()),
-        moments: if is_restore { facts.backups.offered_recovery_points() } else { Vec::new() },
-        survivors: if is_restore { describe_local_databases(facts) } else { Vec::new() },
-        source: source.map(|source| source.to_report(facts)),
-        plan: if lists_stages { describe_stages(request, facts, plan) } else { Vec::new() },
-        next: own_steps.flat_map(|step| step.commands.clone()).collect(),
-        instructions: [steps.clone(), to_instructions(case, offers)].concat(),
-        ..diagnosis_report(case)
-    };
+    if decision.replaces_request() {
+        report.instead = to_alternative(&steps);
+    } else if !facts.is_automated() {
+        for step in steps.iter().filter(|step| step.host.is_some()) {
+            report.next.extend_from_slice(&step.commands);
+        }
+    }
+    report.instructions = [steps, to_instructions(case, offers)].concat();
+
+    let mut is_fix_enough = false;
+    if let Decision::FixCause { cause, steps, is_enough, .. } = decision {
+        report.cause = Some(describe_cause(cause, to_instructions(case, steps)));
+        is_fix_enough = *is_enough;
+    }
 
     let mut sections = summary::preview_sections(case, decision);
-    sections.extend((!offers.is_empty()).then(|| summary::section(facts, None, offers)));
-    let restored = source.filter(|_| !decision.replaces_request() || request.force);
+    if !offers.is_empty() {
+        sections.push(summary::section(facts, None, offers));
+    }
+    let restored = if decision.replaces_request() && !request.force { None } else { source };
+    // The findings describe this host's own database, which is the first survivor.
+    let own_databases = usize::from(facts.database.is_some());
     let briefing = Briefing {
         headline: summary::headline(case),
-        other_databases: report
-            .survivors
-            .iter()
-            .skip(facts.database.iter().len())
-            .cloned()
-            .collect(),
+        other_databases: report.survivors.iter().skip(own_databases).cloned().collect(),
         risk: summary::describe_risk(facts, restored, &checks.omissions),
         sections,
     };
 
-    let code = decision.exit_code(checks.omissions.need_attention() || accounts_warning.is_some());
-    let Checks { mut failure, omissions, .. } = checks;
-    let warning = failure.take_if(|_| !is_dry_run).map(|error| failure_warning(&error));
-    let outcome =
-        Outcome { report, code, is_executed: false, undo_command: None, failure, warning };
-    let conclusion = conclude(case, outcome, briefing, &omissions);
-    let Decision::FixCause { cause, steps, is_enough, .. } = decision else { return conclusion };
-    let cause = Some(describe_cause(cause, to_instructions(case, steps)));
-    Conclusion { cause, is_fix_enough: *is_enough, ..conclusion }
+    let mut outcome = Outcome {
+        report,
+        briefing,
+        code: decision.exit_code(has_doubts),
+        is_executed: false,
+        is_fix_enough,
+        undo_command: None,
+        failure: None,
+        warning: None,
+    };
+    if is_dry_run {
+        outcome.failure = checks.failure;
+    } else {
+        outcome.warning = checks.failure.as_ref().map(failure_warning);
+    }
+    outcome
 }
 
 /// Reports an execution. `choices` are the options if the cluster that was restored still runs, and
@@ -102,53 +122,68 @@ pub(super) fn of_execution(
     outcomes: Outcomes,
     mut choices: Vec<Step>,
     reinstall: Option<Step>,
-) -> Conclusion {
+) -> Outcome {
     let Case { request, facts, .. } = case;
     let Outcomes { steps, mut follow_ups, is_running, source, omissions, can_undo } = outcomes;
-    follow_ups.extend(repetition_step(case).into_iter().chain(reinstall).map(FollowUp::Offered));
+    if let Some(step) = repetition_step(case) {
+        follow_ups.push(FollowUp::Offered(step));
+    }
+    if let Some(step) = reinstall {
+        follow_ups.push(FollowUp::Offered(step));
+    }
     if choices.is_empty() && facts.is_archive_advancing {
         choices.push(Step::text(OLD_CLUSTER_RUNS));
     }
 
-    let mut next: Vec<_> = follow_ups.iter().filter_map(|it| to_line(case, it)).collect();
-    if let Some(finding) = choices.first().filter(|_| !next.is_empty()) {
+    let mut next: Vec<_> =
+        follow_ups.iter().filter_map(|follow_up| to_line(case, follow_up)).collect();
+    if !next.is_empty()
+        && let Some(finding) = choices.first()
+    {
         next.insert(0, format!("{} {REPLACEMENT_CONDITION}", finding.why));
     }
     let remaining: Vec<_> = follow_ups.iter().map(FollowUp::to_step).collect();
-    let has_commands = remaining.iter().filter(|step| !step.commands.is_empty());
-    let to_type: Vec<_> = choices.iter().chain(has_commands).cloned().collect();
+    let mut to_type = choices.clone();
+    to_type.extend(remaining.iter().filter(|step| !step.commands.is_empty()).cloned());
 
-    let introduction = if choices.is_empty() {
-        "Remaining steps, most urgent first"
-    } else {
-        REPLACEMENT_CONDITION
-    };
-    let introduction = is_running.then(|| format!("{introduction}:"));
-    let sections = [
-        summary::section(facts, None, &choices),
-        summary::section(facts, introduction, &remaining),
-    ];
-    let briefing = Briefing {
-        headline: summary::headline(case),
-        risk: source.iter().map(|source| summary::describe_result(facts, source)).collect(),
-        sections: sections.into_iter().filter(|it| !it.steps.is_empty()).collect(),
-        ..Briefing::default()
-    };
+    let mut briefing = Briefing { headline: summary::headline(case), ..Briefing::default() };
+    if let Some(source) = &source {
+        briefing.risk = summary::describe_result(facts, source);
+    }
+    if !choices.is_empty() {
+        briefing.sections.push(summary::section(facts, None, &choices));
+    }
+    if !remaining.is_empty() {
+        let introduction = if !is_running {
+            None
+        } else if choices.is_empty() {
+            Some("Remaining steps, most urgent first:".to_owned())
+        } else {
+            Some(format!("{REPLACEMENT_CONDITION}:"))
+        };
+        briefing.sections.push(summary::section(facts, introduction, &remaining));
+    }
 
     let code = with_warnings(ExitCode::Done, is_running && !next.is_empty());
     let report = RecoverReport {
-        found: list_findings(case).into_iter().chain(omissions.describe()).collect(),
         source: source.map(|source| source.to_report(facts)),
         steps,
         running: is_running,
         next,
         instructions: to_instructions(case, &to_type),
-        ..diagnosis_report(case)
+        ..diagnosis_report(case, &omissions)
     };
-    let undo_command = can_undo.then(|| request.follow_up(Action::Undo).render());
-    let outcome =
-        Outcome { report, code, is_executed: true, undo_command, failure: None, warning: None };
-    conclude(case, outcome, briefing, &omissions)
+    let undo_command = if can_undo { Some(request.follow_up(Action::Undo).render()) } else { None };
+    Outcome {
+        report,
+        briefing,
+        code,
+        is_executed: true,
+        is_fix_enough: false,
+        undo_command,
+        failure: None,
+        warning: None,
+    }
 }
 
 /// Returns the entry in the report's `next`, unless the recovery is complete without it.
@@ -165,29 +200,19 @@ fn to_line(case: Case<'_>, follow_up: &FollowUp) -> Option<String> {
 }
 
 /// Returns the parts of the report that every run has.
-fn diagnosis_report(Case { facts, assessment, .. }: Case<'_>) -> RecoverReport {
+fn diagnosis_report(case: Case<'_>, omissions: &Omissions) -> RecoverReport {
+    let Case { facts, assessment, .. } = case;
+    let mut found = list_findings(case);
+    found.extend(omissions.describe());
+
     RecoverReport {
         host: facts.member_name.clone(),
-        situation: to_verdict(assessment.problem).code().to_owned(),
+        situation: assessment.problem.code().to_owned(),
+        found,
         members: findings::member_reports(facts),
-        ..RecoverReport::default()
-    }
-}
-
-fn conclude(
-    case: Case<'_>,
-    outcome: Outcome,
-    briefing: Briefing,
-    omissions: &Omissions,
-) -> Conclusion {
-    Conclusion {
-        briefing,
-        outcome,
-        verdict: to_verdict(case.assessment.problem),
-        cause: None,
-        is_fix_enough: false,
         unevaluated: omissions.unevaluated(),
-        abandoned_recovery: case.facts.abandoned_journal().map(|journal| journal.began_at),
+        abandoned_recovery: facts.abandoned_journal().map(|journal| journal.began_at),
+        ..RecoverReport::default()
     }
 }
 
@@ -198,21 +223,21 @@ fn shown_source<'a>(
     plan: &'a RecoveryPlan,
     checks: &'a Checks,
 ) -> Option<&'a RestoreSource> {
-    let is_shown = plan.needs_checks(request) || request.action != Action::Recover;
+    if request.action == Action::Recover && !plan.needs_checks(request) {
+        return None;
+    }
     let checked = checks.source.as_ref().map(|checked| &checked.source);
-    plan.task.sources().first().or(checked).filter(|_| is_shown)
+    plan.task.sources().first().or(checked)
 }
 
 fn describe_cause(Cause { fault, start }: &Cause, steps: Vec<RecoverInstruction>) -> RecoverCause {
-    let mut report = RecoverCause::default();
-    report.code = fault.code().to_owned();
-    report.start = start.code().to_owned();
-    report.summary = fault.describe();
-    if let Some(objection) = start.describe_objection().filter(|_| *fault != Fault::Held) {
-        report.summary += &format!(". Do not bring this member back as it is: {objection}");
+    let mut summary = fault.describe();
+    if *fault != Fault::Held
+        && let Some(objection) = start.describe_objection()
+    {
+        summary += &format!(". Do not bring this member back as it is: {objection}");
     }
-    report.steps = steps;
-    report
+    RecoverCause { code: fault.code().to_owned(), summary, start: start.code().to_owned(), steps }
 }
 
 fn failure_warning(error: &Error) -> Notice {

@@ -9,35 +9,55 @@ use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
+use crate::lookup::LeftBehind;
 use crate::platform::detect::MANIFESTS;
-use crate::support::skipped::SkippedData;
 
-/// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
+/// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
-pub(crate) struct RecoveryRequest {
-    pub(crate) action: Action,
-    pub(crate) mode: Mode,
-    pub(crate) force: bool,
-    pub(crate) give_up: Vec<String>,
-    pub(crate) others_stopped: bool,
-    pub(crate) manifests: PathBuf,
-    pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) global_arguments: Vec<String>,
-    pub(crate) login_arguments: Vec<String>,
-    pub(crate) unit: Option<String>,
-    pub(crate) ignores_units: bool,
-    pub(crate) leases: Option<LeaseChoice>,
-    pub(crate) clients_stopped: bool,
-    pub(crate) discard_v2_keys: bool,
-    pub(crate) move_from: Option<String>,
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
-    pub(crate) rehearsal: bool,
-    pub(crate) left_behind: Vec<SkippedData>,
+pub struct RecoveryRequest {
+    /// The action that the operator selected.
+    pub action: Action,
+    /// The mode, which determines whether the action is executed or only previewed.
+    pub mode: Mode,
+    /// `true` to proceed even if the diagnosis recommends a different action.
+    pub force: bool,
+    /// The names of the members that the operator declares lost (`--give-up`).
+    pub give_up: Vec<String>,
+    /// `true` if the operator declares that all other members are stopped (`--others-stopped`).
+    pub others_stopped: bool,
+    /// The absolute path of the static pod manifests directory.
+    pub manifests: PathBuf,
+    /// The etcd data directory of a host without static pods, or `None` to detect it.
+    pub data_dir: Option<PathBuf>,
+    /// The command-line arguments that select the repository and the keys. They are appended to
+    /// every suggested command.
+    pub global_arguments: Vec<String>,
+    /// The flags of the etcd login, which every suggested recovery repeats.
+    pub login_arguments: Vec<String>,
+    /// The unit that runs etcd, or `None` to detect it.
+    pub unit: Option<String>,
+    /// `true` to treat this host as one without systemd.
+    pub ignores_units: bool,
+    /// The treatment of the source's leased keys.
+    pub leases: Option<LeaseChoice>,
+    /// `true` if the operator declares that the API servers or the lease holders are stopped.
+    pub clients_stopped: bool,
+    /// `true` if the operator accepts the loss of the v2 keys.
+    pub discard_v2_keys: bool,
+    /// The member that this machine runs at another address from now on (`--move-from`).
+    pub move_from: Option<String>,
+    /// That address, or `None` if this host has only one.
+    pub address: Option<IpAddr>,
+    /// The new addresses of other members, by name.
+    pub peer_addresses: BTreeMap<String, IpAddr>,
+    /// `true` to restore a copy that runs only etcd and the API server (`--rehearsal`).
+    pub rehearsal: bool,
+    /// The newer data outside the selected repository.
+    pub left_behind: LeftBehind,
     /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is
-    /// empty if it is unknown.
-    pub(crate) manual_stop: Option<String>,
+    /// empty if it is unknown. A run replaces this value with the one that it finds on the host.
+    pub manual_stop: Option<String>,
 }
 
 /// The treatment of leased keys in a restore.

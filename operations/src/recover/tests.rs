@@ -23,7 +23,7 @@ use super::preflight::source::CheckedSource;
 use super::probe::facts::RecoveryFacts;
 use super::report::findings::describe_restore_source;
 use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
-use super::{Conclusion, report};
+use super::{Outcome, report};
 use crate::Error;
 use crate::archive::MassDeletion;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
@@ -221,7 +221,7 @@ fn check(case: Case<'_>, plan: RecoveryPlan) -> (RecoveryPlan, Checks) {
 }
 
 /// Returns the report of a run that changes nothing.
-fn preview(request: &RecoveryRequest, facts: &RecoveryFacts) -> Conclusion {
+fn preview(request: &RecoveryRequest, facts: &RecoveryFacts) -> Outcome {
     let case = Case { request, facts, assessment: &assess(facts) };
     let (plan, checks) = check(case, plan_recovery(request, facts).unwrap());
     let decision = decide(case, &plan, &checks);
@@ -229,7 +229,7 @@ fn preview(request: &RecoveryRequest, facts: &RecoveryFacts) -> Conclusion {
 }
 
 fn instructions(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
-    preview(request, facts).outcome.report.instructions
+    preview(request, facts).report.instructions
 }
 
 /// Returns the steps for the diagnosed problem, which are none if it needs a restore.
@@ -434,7 +434,7 @@ fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
     for (index, (changes, code, command)) in cases.into_iter().enumerate() {
         let (facts, request) = (&facts_with(changes), &request(Action::Recover));
         let plan = plan_recovery(request, facts).unwrap();
-        assert_eq!(super::verdict::to_verdict(diagnose(facts)).code(), code, "row {index}");
+        assert_eq!(diagnose(facts).code(), code, "row {index}");
         assert_eq!(plan.objection, Some(TaskObjection::WrongRemedy), "row {index}");
 
         let last = advise(request, facts).pop();

@@ -1,10 +1,9 @@
-//! Tests that journals, receipts and state files from an earlier build keep their serialized names.
+//! Tests that receipts and state files from an earlier build keep their serialized names.
 
 use std::fs;
 use std::path::Path;
 
 use etcdr_operations::node::{MemberRecord, Order};
-use etcdr_operations::recover::Journal;
 use etcdr_operations::status::Survey;
 use etcdr_schemas::report::{NodeStatus, Report, RestoreReceipt, UndeleteReport};
 use serde::Serialize;
@@ -16,9 +15,8 @@ type RoundTrip = fn(&Value) -> serde_json::Result<Value>;
 const FIXTURES: &str = "../tests/repositories/local-files";
 
 /// The round-trip function for each fixture, by file name prefix.
-const READERS: [(&str, RoundTrip); 7] = [
+const READERS: [(&str, RoundTrip); 6] = [
     ("clusters", round_trip::<Survey>),
-    ("journal", round_trip::<Journal>),
     ("node-member", round_trip::<MemberRecord>),
     ("node-order", round_trip::<Order>),
     ("node-status", round_trip::<NodeStatus>),
@@ -56,6 +54,10 @@ fn every_stored_field_survives_a_round_trip() {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
+        // The journal's type is private, so a unit test in `recover` reads these fixtures.
+        if name.starts_with("journal") {
+            continue;
+        }
         let (prefix, reader) = READERS.iter().find(|(prefix, _)| name.starts_with(prefix)).unwrap();
         unused_readers.retain(|unused| unused != prefix);
 

@@ -77,15 +77,6 @@ pub struct RecoverReport {
     /// `instead` contains a command that changes nothing.
     #[serde(default)]
     pub instructions: Vec<RecoverInstruction>,
-}
-
-/// The report of `etcdr recover`, with the reason why this host's etcd does not serve.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "RecoverReport")]
-pub struct RecoverWithCause {
-    /// The diagnosis, the recovery points and the steps that were run.
-    #[serde(flatten)]
-    pub report: RecoverReport,
     /// The reason why this host's etcd does not serve its data, and the steps to try before
     /// `instructions`. Absent if etcd serves, if the data is lost or corrupt, or if a source or an
     /// action is named.
@@ -99,14 +90,6 @@ pub struct RecoverWithCause {
     /// advanced since. Absent if there is no such recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_recovery: Option<DateTime<Utc>>,
-}
-
-impl RecoverWithCause {
-    /// Adds a cause to a report.
-    #[must_use]
-    pub const fn new(report: RecoverReport, cause: Option<RecoverCause>) -> Self {
-        Self { report, cause, unevaluated: Vec::new(), abandoned_recovery: None }
-    }
 }
 
 /// The reason why a member does not serve, although its data may be intact.

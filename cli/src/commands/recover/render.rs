@@ -2,7 +2,7 @@
 
 use etcdr_operations::recover::{Briefing, BriefingSection};
 use etcdr_schemas::escape::escape;
-use etcdr_schemas::report::{RecoverReport, RecoverWithCause};
+use etcdr_schemas::report::RecoverReport;
 
 use crate::commands::comparison;
 use crate::commands::progress_text::{format_list_item, render_instructions, render_numbered};
@@ -11,11 +11,10 @@ use crate::text_wrap;
 /// Renders a run that changed nothing. The cause, the risk and the next steps come last, so that
 /// they stay on the screen. If the fix of the cause `is_enough`, no source is listed.
 pub(super) fn render_preview(
-    preview: &RecoverWithCause,
+    report: &RecoverReport,
     briefing: &Briefing,
     is_enough: bool,
 ) -> String {
-    let report = &preview.report;
     let mut lines = vec![wrap(&briefing.headline)];
     lines.extend(report.found.iter().map(|finding| format_list_item(finding)));
     if !is_enough {
@@ -23,7 +22,9 @@ pub(super) fn render_preview(
         lines.push(String::new());
     }
 
-    lines.extend(preview.cause.iter().map(|cause| wrap(&format!("Cause: {}.", cause.summary))));
+    if let Some(cause) = &report.cause {
+        lines.push(wrap(&format!("Cause: {}.", cause.summary)));
+    }
     lines.push(wrap(&briefing.risk));
     lines.extend(render_sections(briefing, |section| render_instructions(&section.steps)));
     lines.join("\n")
@@ -40,8 +41,10 @@ fn render_sources_and_plan(report: &RecoverReport, briefing: &Briefing) -> Vec<S
         lines.push("Backups".to_owned());
     }
     for point in &report.moments {
-        let revision =
-            point.revision.map(|revision| format!("revision {revision}, ")).unwrap_or_default();
+        let revision = match point.revision {
+            Some(revision) => format!("revision {revision}, "),
+            None => String::new(),
+        };
         let time = point.at.format("%F %T UTC");
         lines.push(format_list_item(&format!(
             "--to {}: {revision}{time}, {}",
@@ -49,7 +52,9 @@ fn render_sources_and_plan(report: &RecoverReport, briefing: &Briefing) -> Vec<S
         )));
     }
 
-    lines.extend(report.comparison.iter().flat_map(comparison::render_comparison));
+    if let Some(comparison) = &report.comparison {
+        lines.extend(comparison::render_comparison(comparison));
+    }
     for (step, number) in report.plan.iter().zip(1..) {
         lines.push(text_wrap::wrap_indented_for_stdout(&format!("{number}. {step}"), 3));
     }
@@ -72,8 +77,12 @@ pub(super) fn render_result(
     } else {
         "Done.".to_owned()
     }];
-    lines.extend((!briefing.risk.is_empty()).then(|| wrap(&briefing.risk)));
-    lines.extend(undo_command.map(|command| format!("To undo it, run: {}", escape(command))));
+    if !briefing.risk.is_empty() {
+        lines.push(wrap(&briefing.risk));
+    }
+    if let Some(command) = undo_command {
+        lines.push(format!("To undo it, run: {}", escape(command)));
+    }
 
     // Only an introduction makes the steps a list. Other steps are options.
     lines.extend(render_sections(briefing, |section| match section.introduction {
@@ -88,11 +97,17 @@ fn render_sections(
     briefing: &Briefing,
     render_steps: impl Fn(&BriefingSection) -> Vec<String>,
 ) -> Vec<String> {
-    let render = |section: &BriefingSection| {
-        let introduction = section.introduction.as_deref().map(wrap);
-        introduction.into_iter().chain(render_steps(section)).collect::<Vec<_>>()
-    };
-    briefing.sections.iter().map(render).collect::<Vec<_>>().join(&String::new())
+    let mut lines = Vec::new();
+    for (index, section) in briefing.sections.iter().enumerate() {
+        if index > 0 {
+            lines.push(String::new());
+        }
+        if let Some(introduction) = &section.introduction {
+            lines.push(wrap(introduction));
+        }
+        lines.extend(render_steps(section));
+    }
+    lines
 }
 
 fn wrap(text: &str) -> String {

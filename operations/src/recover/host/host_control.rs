@@ -20,33 +20,27 @@ use crate::support::wait::PollTimer;
 /// within this time.
 const RECOVERY_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A handle to this host's static pods and recovery journal.
+/// A handle to this host's files and recovery journal.
 #[derive(Debug)]
-pub struct Recovery {
+pub(crate) struct Recovery {
     pub(crate) layout: HostLayout,
-    /// The directory of the manifests that the public methods control.
-    pub(crate) manifests: PathBuf,
 }
 
 impl Recovery {
-    /// Creates a handle for the host whose static pod manifests are in `manifests`.
-    #[must_use]
-    pub fn new(manifests: &Path) -> Self {
-        Self::of(None, manifests)
-    }
-
     /// Creates a handle for the journal and the files of `member`, if that is known.
     pub(crate) fn of(member: Option<&LocalMember>, manifests: &Path) -> Self {
-        let layout =
-            member.map_or_else(|| default_layout(manifests), |it| it.profile.layout.clone());
-        Self { layout, manifests: manifests.to_owned() }
+        let layout = match member {
+            Some(member) => member.profile.layout.clone(),
+            None => default_layout(manifests),
+        };
+        Self { layout }
     }
 
     /// Reads the journal of this host's last recovery. Returns `None` if there is no journal.
     ///
     /// # Errors
     /// Returns an error if the journal cannot be read.
-    pub fn journal(&self) -> Result<Option<Journal>, Error> {
+    pub(crate) fn journal(&self) -> Result<Option<Journal>, Error> {
         let path = self.layout.journal_dir.join("journal.json");
         state::read_json(&path).map_err(host_file_error(&path))
     }
@@ -55,7 +49,7 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns an error if the journal cannot be written.
-    pub fn write_journal(&self, journal: &Journal) -> Result<(), Error> {
+    pub(crate) fn write_journal(&self, journal: &Journal) -> Result<(), Error> {
         let path = self.layout.journal_dir.join("journal.json");
         state::write_json(&path, journal).map_err(host_file_error(&path))
     }
@@ -66,7 +60,7 @@ impl Recovery {
     /// # Errors
     /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and [`Error::HostFile`]
     /// if the lock file cannot be created or locked.
-    pub async fn lock(&self) -> Result<File, Error> {
+    pub(crate) async fn lock(&self) -> Result<File, Error> {
         let path = self.layout.journal_dir.join("lock");
         let open = || {
             if let Some(manifests) = &self.layout.manifests_dir {
@@ -90,18 +84,12 @@ impl Recovery {
         }
     }
 
-    /// Returns `true` if a saved file is missing on this host.
-    #[must_use]
-    pub fn lacks(&self, file: &HostFile) -> bool {
-        self.layout.lacks(file)
-    }
-
     /// Restores the saved files that are missing on this host, and returns the number of files
     /// written.
     ///
     /// # Errors
     /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if a file cannot be written.
-    pub fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
+    pub(crate) fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
         self.layout.restore_missing_files(files)
     }
 
@@ -110,7 +98,7 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if the copy fails.
-    pub fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
+    pub(crate) fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
         let target = self.copied_database();
         let mut output = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
         let result = File::open(database).and_then(|mut input| io::copy(&mut input, &mut output));
@@ -128,8 +116,7 @@ impl Recovery {
     }
 
     /// Returns the path that [`Recovery::copy_database`] writes to.
-    #[must_use]
-    pub fn copied_database(&self) -> PathBuf {
+    pub(crate) fn copied_database(&self) -> PathBuf {
         self.layout.journal_dir.join("survivor.db")
     }
 

@@ -19,75 +19,75 @@ use crate::setup::state;
 
 /// The persistent record of a recovery's inputs and progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Journal {
+pub(crate) struct Journal {
     /// The time at which the recovery started.
-    pub began_at: DateTime<Utc>,
+    pub(crate) began_at: DateTime<Utc>,
     /// The flag that selected the data, such as `--to NAME`, or `None` if the data was chosen
     /// automatically. A command with the same flag resumes this recovery.
-    pub request: Option<String>,
+    pub(crate) request: Option<String>,
     /// The source of the data.
-    pub origin: Origin,
+    pub(crate) origin: Origin,
     /// The inode number of the database being replaced. It identifies that database even if an
     /// interrupted run has moved the file.
-    pub inode: Option<u64>,
+    pub(crate) inode: Option<u64>,
     /// The initial cluster token of the restored cluster.
-    pub token: String,
+    pub(crate) token: String,
     /// The names of the members that were known to be stopped when the recovery started.
     #[serde(default)]
-    pub stopped: Vec<String>,
+    pub(crate) stopped: Vec<String>,
     /// The last completed phase.
-    pub done: RecoveryPhase,
+    pub(crate) done: RecoveryPhase,
     /// The path of the replaced database, or `None` until it has been moved aside.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<PathBuf>,
+    pub(crate) before: Option<PathBuf>,
     /// The database that the first run replaced, if this recovery repeats an earlier command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub original: Option<PathBuf>,
+    pub(crate) original: Option<PathBuf>,
     /// The WAL that must still be replayed to obtain the database of `origin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replay: Option<WalReplay>,
+    pub(crate) replay: Option<WalReplay>,
     /// The name of the replica that contains the source, or `None` for the primary repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub repository: Option<String>,
+    pub(crate) repository: Option<String>,
     /// The members on other hosts. They are not part of a restored cluster, but may come back with
     /// stale data.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub peers: Vec<Member>,
+    pub(crate) peers: Vec<Member>,
     /// The highest revision that clients may have seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub highest_revision: Option<Revision>,
+    pub(crate) highest_revision: Option<Revision>,
     /// The options for this host's join or, in a restore, for the joins of the other hosts.
     #[serde(default)]
-    pub join: JoinOptions,
+    pub(crate) join: JoinOptions,
     /// The ID of the cluster that this host joins, once that cluster has been identified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub joined_cluster: Option<ClusterId>,
+    pub(crate) joined_cluster: Option<ClusterId>,
     /// `true` if the restored data is known not to belong to Kubernetes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_plain_etcd: bool,
+    pub(crate) is_plain_etcd: bool,
     /// `true` if the restore omits the leased keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub drops_leased_keys: bool,
+    pub(crate) drops_leased_keys: bool,
     /// The revision of this host's member when it was stopped, or before that when it was examined.
     /// `None` in the journals of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own_revision: Option<Revision>,
+    pub(crate) own_revision: Option<Revision>,
     /// The creation time of the directory with the database being replaced, in microseconds since
     /// 1970. `None` if it is unknown, as in the journals of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub directory_birth: Option<u64>,
+    pub(crate) directory_birth: Option<u64>,
     /// The time at which the recovery was abandoned, because the cluster had advanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub abandoned_at: Option<DateTime<Utc>>,
+    pub(crate) abandoned_at: Option<DateTime<Utc>>,
     /// The move to another address that is part of this recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved: Option<MoveRecord>,
+    pub(crate) moved: Option<MoveRecord>,
 }
 
 /// The source of a recovery's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Origin {
+pub(crate) enum Origin {
     /// A snapshot or a point in time in the repository, by name.
     Moment(String),
     /// A database on this host.
@@ -104,7 +104,7 @@ pub enum Origin {
 /// The last completed phase of a recovery. The work of each phase is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RecoveryPhase {
+pub(crate) enum RecoveryPhase {
     /// The source has been chosen.
     Decided,
     /// The data directory has been replaced.
@@ -155,8 +155,7 @@ impl Journal {
     }
 
     /// Returns `true` if the recovery has phases left to run.
-    #[must_use]
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         self.done != RecoveryPhase::Started
     }
 
@@ -202,4 +201,53 @@ pub(crate) fn receipt_in(data_dir: &Path, journal: &Journal) -> Option<RestoreRe
     let [path, _] = receipt_paths(data_dir);
     let receipt: Report<RestoreReceipt> = state::read_json(&path).ok()??;
     (receipt.body.plan.cluster_token == journal.token).then_some(receipt.body)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Asserts that `rewritten` contains every value in `stored`. Additional fields are allowed.
+    fn assert_preserved(stored: &Value, rewritten: &Value, path: &str) {
+        match stored {
+            Value::Object(fields) => {
+                for (name, value) in fields {
+                    assert_preserved(value, &rewritten[name], &format!("{path}.{name}"));
+                }
+            }
+            Value::Array(items) => {
+                assert_eq!(rewritten.as_array().map(Vec::len), Some(items.len()), "{path}");
+                for (index, item) in items.iter().enumerate() {
+                    assert_preserved(item, &rewritten[index], &format!("{path}[{index}]"));
+                }
+            }
+            _ => assert_eq!(rewritten, stored, "{path}"),
+        }
+    }
+
+    #[test]
+    fn every_field_of_an_earlier_journal_survives_a_round_trip() {
+        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/repositories/local-files");
+        let mut count = 0;
+
+        for entry in fs::read_dir(fixtures).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_str().unwrap();
+            if !name.starts_with("journal") {
+                continue;
+            }
+            count += 1;
+
+            let stored: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+            let journal =
+                Journal::deserialize(&stored).unwrap_or_else(|error| panic!("{name}: {error}"));
+            assert_preserved(&stored, &serde_json::to_value(journal).unwrap(), name);
+        }
+
+        assert!(count > 0, "no fixtures for the journal");
+    }
 }

@@ -97,15 +97,15 @@ pub(crate) struct WalReplaySummary {
 
 /// The parameters for replaying the WAL of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WalReplay {
+pub(crate) struct WalReplay {
     /// The data directory.
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// The WAL directory.
-    pub wal_dir: PathBuf,
+    pub(crate) wal_dir: PathBuf,
     /// The snapshot to replay the WAL on, or `None` to use the database in the data directory.
-    pub snapshot: Option<SnapshotId>,
+    pub(crate) snapshot: Option<SnapshotId>,
     /// `true` if the WAL may be replayed on an empty database.
-    pub allow_empty_base: bool,
+    pub(crate) allow_empty_base: bool,
 }
 
 impl LocalDatabase {
@@ -368,8 +368,7 @@ pub(crate) async fn find_database_copies(
 
 /// Returns the paths of the databases in and next to a data directory: the current database, those
 /// that were moved aside, and copies whose name starts with the directory's name.
-#[must_use]
-pub fn databases(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn databases(data_dir: &Path) -> Vec<PathBuf> {
     let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
     let candidates = list_paths_with_prefix(&data_dir.with_file_name(""), &name)
         .chain(list_paths_with_prefix(data_dir, ""))
@@ -390,8 +389,7 @@ pub fn database_in(path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the revision of a database file, or `None` if the file cannot be read.
-#[must_use]
-pub fn revision_of(database: &Path) -> Option<Revision> {
+pub(crate) fn revision_of(database: &Path) -> Option<Revision> {
     Some(inspect_database(database).ok()?.facts.revision)
 }
 

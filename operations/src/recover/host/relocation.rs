@@ -13,7 +13,7 @@ use crate::platform::relocation::FileChanges;
 
 /// The part of a journal that describes a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoveRecord {
+pub(crate) struct MoveRecord {
     /// The name of the member.
     pub(crate) host: String,
     pub(crate) from: IpAddr,

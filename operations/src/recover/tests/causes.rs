@@ -132,7 +132,7 @@ const CAUSES: [(&str, &[FactsChange], &str); 25] = [
 ];
 
 fn cause_of(facts: &RecoveryFacts) -> Option<RecoverCause> {
-    preview(&request(Action::Recover), facts).cause
+    preview(&request(Action::Recover), facts).report.cause
 }
 
 fn commands_of(cause: &RecoverCause) -> Vec<String> {

@@ -29,7 +29,7 @@ struct Run {
     world: World,
     request: RecoveryRequest,
     facts: RecoveryFacts,
-    conclusion: Conclusion,
+    outcome: Outcome,
 }
 
 impl Run {
@@ -37,7 +37,7 @@ impl Run {
         let request = world.request(request);
         let facts = world.probe(&request, change);
         let request = request.with_proposal(facts.proposal.as_ref().map(|it| &it.host));
-        Self { conclusion: preview(&request, &facts), world: world.clone(), request, facts }
+        Self { outcome: preview(&request, &facts), world: world.clone(), request, facts }
     }
 
     fn is_plain_diagnosis(&self) -> bool {
@@ -45,7 +45,7 @@ impl Run {
     }
 
     fn steps(&self) -> impl Iterator<Item = &RecoverInstruction> {
-        self.conclusion.briefing.sections.iter().flat_map(|section| &section.steps)
+        self.outcome.briefing.sections.iter().flat_map(|section| &section.steps)
     }
 }
 
@@ -58,9 +58,9 @@ fn is_here(step: &RecoverInstruction) -> bool {
 }
 
 /// Returns everything that the operator reads after the findings, in order.
-fn text_of(conclusion: &Conclusion) -> String {
+fn text_of(outcome: &Outcome) -> String {
     let mut text = String::new();
-    for section in &conclusion.briefing.sections {
+    for section in &outcome.briefing.sections {
         text += &section.introduction.clone().unwrap_or_default();
         for step in &section.steps {
             text += &format!("\n{}\n  {}\n", step.why, step.commands.join("\n  "));
@@ -179,8 +179,8 @@ fn first_step_spares_intact_data(run: &Run) -> Verdict {
 
 /// No step names a unit, container, path, host or component that is not among the facts.
 fn steps_name_only_facts(run: &Run) -> Verdict {
-    let Run { world, request, facts, conclusion } = run;
-    let text = text_of(conclusion);
+    let Run { world, request, facts, outcome } = run;
+    let text = text_of(outcome);
     let has_api_server = matches!(world.platform, Platform::Kubeadm | Platform::K3s)
         || facts.cluster_uid().is_some();
     let components = [
@@ -218,7 +218,7 @@ fn steps_name_only_facts(run: &Run) -> Verdict {
 /// that finding and the choice that it needs.
 fn live_cluster_comes_first(run: &Run) -> Verdict {
     const FENCE: &str = "Keep the old machine powered off";
-    let Run { request, facts, conclusion, .. } = run;
+    let Run { request, facts, outcome, .. } = run;
     if !facts.is_archive_advancing {
         return Ok(false);
     }
@@ -244,7 +244,7 @@ fn live_cluster_comes_first(run: &Run) -> Verdict {
         "Stop etcd on",
         "can get",
     ];
-    for text in [text_of(conclusion), text_of(&executed), executed.outcome.report.next.concat()] {
+    for text in [text_of(outcome), text_of(&executed), executed.report.next.concat()] {
         let before = text.split_once("For a rehearsal").map_or(&*text, |(before, _)| before);
         if let Some(harm) = harms.iter().find(|harm| before.contains(*harm)) {
             return Err(format!("`{harm}` comes before the finding in: {text}"));
@@ -305,7 +305,7 @@ fn printed_restores(run: &Run) -> impl Iterator<Item = RecoveryRequest> {
 
 /// Returns `true` if a printed restore neither declares anything nor follows a warning or a repair.
 fn restores_unconfirmed(run: &Run) -> bool {
-    let briefing = &run.conclusion.briefing;
+    let briefing = &run.outcome.briefing;
     let is_warned = briefing.risk.starts_with("Data is at risk") || briefing.sections.len() > 1;
     !is_warned && printed_restores(run).any(|it| it.give_up.is_empty() && !it.others_stopped)
 }
@@ -324,10 +324,7 @@ fn ignorance_does_no_harm(run: &Run) -> Verdict {
             return Err(format!("if {blind_spot}, --yes does harm"));
         }
         if restores_unconfirmed(&blinded) && printed_restores(run).next().is_none() {
-            return Err(format!(
-                "if {blind_spot}, the steps are: {}",
-                text_of(&blinded.conclusion)
-            ));
+            return Err(format!("if {blind_spot}, the steps are: {}", text_of(&blinded.outcome)));
         }
     }
     Ok(true)
@@ -354,7 +351,7 @@ fn check_properties(cases: u32) {
         TestRunner::new_with_rng(config, rng).run(&(worlds(), requests()), |(world, request)| {
             let run = Run::new(&world, request, |_| {});
             for (index, (name, property)) in PROPERTIES.into_iter().enumerate() {
-                let explain = |reason| format!("{name}: {reason}\n{}", text_of(&run.conclusion));
+                let explain = |reason| format!("{name}: {reason}\n{}", text_of(&run.outcome));
                 let applies =
                     property(&run).map_err(|reason| TestCaseError::fail(explain(reason)))?;
                 applied.borrow_mut()[index] += u32::from(applies);

@@ -257,7 +257,7 @@ fn printed_undo_command_restores_the_old_data_at_a_higher_revision() {
     // only in the WAL of a killed etcd is not restored.
     let revision = cluster.revision();
     let database = cluster.members[0].data_dir.join("member/snap/db");
-    let stored_revision = || etcdr_operations::recover::revision_of(&database);
+    let stored_revision = || crate::recover::revision_of(&database);
     let is_committed = || stored_revision().is_some_and(|stored| stored.0 >= revision);
     wait_until("etcd commits the write", is_committed, || cluster.log());
     let members = cluster.members.clone();

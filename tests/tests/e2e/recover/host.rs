@@ -260,7 +260,7 @@ impl Host {
     /// Waits until etcd has flushed its last write to the database.
     pub(super) fn wait_for_flush(&self) {
         let revision = self.revision();
-        let stored_revision = || etcdr_operations::recover::revision_of(&self.database());
+        let stored_revision = || crate::recover::revision_of(&self.database());
         wait_until(
             "etcd flushes",
             || stored_revision().is_some_and(|stored| stored.0 >= revision),

@@ -63,7 +63,7 @@ fn writes_that_only_reached_the_wal_are_restored() {
         host.save();
         host.put("two");
         host.power_off();
-        assert_eq!(etcdr_operations::recover::revision_of(&host.database()).unwrap().0, 2);
+        assert_eq!(crate::recover::revision_of(&host.database()).unwrap().0, 2);
 
         host.run(&["--stop", "--yes"]).assert_ok();
         host.power_on();

@@ -29,7 +29,7 @@ fn joiner_counts_the_writes_that_are_only_in_its_wal() {
         host.save();
         host.put("two");
         host.power_off();
-        assert_eq!(etcdr_operations::recover::revision_of(&host.database()).unwrap().0, 2);
+        assert_eq!(crate::recover::revision_of(&host.database()).unwrap().0, 2);
 
         let cases: [(&[&str], _); 3] = [(&["3"], 0), (&["2"], 21), (&["2", "--rollback"], 0)];
         for (seed, code) in cases {

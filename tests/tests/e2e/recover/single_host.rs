@@ -282,7 +282,7 @@ fn corrupt_database_without_a_wal_is_restored_from_the_snapshot_and_not_from_a_l
         let preview = host.wait_for_diagnosis("quorum_lost");
         assert_eq!(preview["source"]["revision"], 2);
         // The database still opens, but its revision must not be reported as usable.
-        assert!(etcdr_operations::recover::revision_of(&host.database()).is_some());
+        assert!(crate::recover::revision_of(&host.database()).is_some());
         assert!(preview["members"][0]["revision"].is_null(), "{preview:#}");
         assert!(
             preview["survivors"][1].as_str().unwrap().starts_with(&kubeadm_backup),

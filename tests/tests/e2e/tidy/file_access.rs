@@ -84,7 +84,7 @@ fn archive_graph_does_no_io() {
 #[test]
 fn only_the_platform_module_names_a_platform() {
     let mut sources = [read_files("operations/src", ".rs"), read_files("cli/src", ".rs")].concat();
-    let exempt = ["src/platform", "tests", "host/static_pods"];
+    let exempt = ["src/platform", "tests"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["platform::kubeadm", "Host::read", "find_on_host", "\"k3s\"", "\"rke2\""];
@@ -98,9 +98,7 @@ fn only_the_platform_module_names_a_platform() {
 #[test]
 fn recover_names_no_platform() {
     let mut sources = read_files("operations/src/recover", ".rs");
-    // The public API has such names.
-    let exempt = ["tests", "host/static_pods", "api.rs"];
-    sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
+    sources.retain(|(path, _)| !path.contains("tests"));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["kubeadm", "k3s", "rke2", "systemd", "systemctl", "journalctl", "static pod"];
         let hits = code_lines(text).filter_map(|(number, line)| {
