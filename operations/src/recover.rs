@@ -1,22 +1,21 @@
 //! Recovers kubeadm, k3s or an etcd under systemd, and prints the steps for other hosts.
 //!
 //! ```text
-//! probe       reads     the host, the backups and the members   ─▶ Facts
-//! assess      pure                                              ─▶ Assessment
-//! abandon     WRITES    the journal, if it has been overtaken (only with --yes)
-//! plan        pure      the task that the request selects       ─▶ Plan
-//! begin       WRITES    the lock, and a snapshot for `--to now` (only for an ordered plan)
-//! preflight   reads     the source, or the cluster to join      ─▶ Checks
-//! decide      pure                                              ─▶ Decision
-//!  ├ execute  WRITES    the host and the journal                ─▶ Outcomes
-//!  ▼    ▼
-//! offer       reads     the backups of a restored copy's origin ─▶ further steps
-//! report      pure                                              ─▶ Outcome
-//! the caller  adds      `milliseconds`, or a preview's `comparison`, to the report
+//! probe        reads   the host, the backups and the members  ─▶ Facts
+//! assess       pure                                           ─▶ Assessment
+//! abandon      WRITES  an overtaken journal, with --yes
+//! plan         pure                                           ─▶ Plan
+//! begin        WRITES  the lock, and a snapshot for --to now, if the plan is ordered
+//! preflight    reads   the source, or the cluster to join     ─▶ Checks
+//! decide       pure                                           ─▶ Decision
+//! execute      WRITES  if that is the decision                ─▶ Outcomes
+//! offer        reads   whether the original cluster runs      ─▶ further steps
+//! report       pure                                           ─▶ Outcome
+//! the caller   adds    `milliseconds` or `comparison` to the report
 //! ```
-//! [`run`] is the entry point. Without [`Mode::Execute`], it changes nothing, and reports the
-//! commands to run on each host. A plan is *ordered* if the request executes it, and the facts
-//! raise no objection.
+//! [`run`] is the entry point, and runs these stages from top to bottom. A plan is the task that
+//! the request selects. It is *ordered* if the request has [`Mode::Execute`] and the facts raise no
+//! objection. Without that mode, a run changes nothing, and reports the commands for each host.
 
 use etcdr_schemas::report::RecoverReport;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};

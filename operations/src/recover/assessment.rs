@@ -9,6 +9,7 @@ use etcdr_schemas::lineage::{BreakKind, relate};
 use self::faults::{Fault, find_fault};
 use self::start::{StartCheck, check_start};
 use super::probe::facts::RecoveryFacts;
+use super::probe::split::Split;
 use crate::restore::members::{MemberState, MemberStatus, Peer};
 
 /// The result of examining the facts. A run has exactly one.
@@ -210,17 +211,25 @@ pub(crate) fn assess(facts: &RecoveryFacts) -> Assessment {
     };
 
     let after_move = specify(facts, cluster);
-    let problem = match facts.proposal.as_ref().filter(|_| after_move != Problem::SettingsDiffer) {
+    let problem = match &facts.proposal {
+        None => after_move,
+        Some(_) if after_move == Problem::SettingsDiffer => after_move,
         Some(proposal) if proposal.is_bare => Problem::NoSavedFiles,
         Some(_) => Problem::AddressChanged,
-        None => after_move,
     };
+    Assessment { problem, after_move, members, cause: find_cause(facts, problem) }
+}
 
-    let fault = problem.may_have_cause().then(|| find_fault(facts)).flatten();
-    let is_explained =
-        |fault: &Fault| problem == Problem::MemberStarting && *fault == Fault::Unknown;
-    let cause = fault.filter(|it| !is_explained(it)).map(|fault| Cause::new(facts, fault));
-    Assessment { problem, after_move, members, cause }
+fn find_cause(facts: &RecoveryFacts, problem: Problem) -> Option<Cause> {
+    if !problem.may_have_cause() {
+        return None;
+    }
+    let fault = find_fault(facts)?;
+    // The problem already explains why etcd does not serve.
+    if problem == Problem::MemberStarting && fault == Fault::Unknown {
+        return None;
+    }
+    Some(Cause::new(facts, fault))
 }
 
 /// Returns a finding that is more specific than the state of the `cluster`, or else that state.
@@ -242,26 +251,32 @@ fn specify(facts: &RecoveryFacts, cluster: Problem) -> Problem {
 }
 
 fn diagnose_members(facts: &RecoveryFacts) -> Problem {
-    match (facts.own_status_if_serving(), facts.serving_peer()) {
-        (Some(own_status), _) => diagnose_serving_cluster(facts, own_status),
-        (None, Some(_)) if facts.is_stopped_with_original_data && has_usable_data(facts) => {
-            Problem::Stopped
-        }
-        (None, Some(_)) => Problem::MemberLost,
-        (None, None) => diagnose_new_lineage(facts).unwrap_or_else(|| diagnose_outage(facts)),
+    if let Some(own_status) = facts.own_status_if_serving() {
+        return diagnose_serving_cluster(facts, own_status);
     }
+    if facts.serving_peer().is_some() {
+        if facts.is_stopped_with_original_data && has_usable_data(facts) {
+            return Problem::Stopped;
+        }
+        return Problem::MemberLost;
+    }
+    if let Some(problem) = diagnose_new_lineage(facts) {
+        return problem;
+    }
+    diagnose_outage(facts)
 }
 
 /// Returns `true` if a peer serves an etcd cluster that took over from this host's.
 fn is_own_cluster_replaced(facts: &RecoveryFacts) -> bool {
-    let own = facts
-        .own_state()
-        .filter(|_| facts.own_status_if_serving().is_some() || facts.local_revision().is_some());
-    let peer = facts.serving_peer().and_then(|(peer, _)| peer.state.lineage_state());
-    own.zip(peer).is_some_and(|(own, peer)| {
-        let kind = relate(&own, &peer).break_kind(&own, &peer);
-        peer.is_other_cluster(&own) && kind.is_some_and(|kind| !kind.is_loss())
-    })
+    if facts.own_status_if_serving().is_none() && facts.local_revision().is_none() {
+        return false;
+    }
+    let Some(own) = facts.own_state() else { return false };
+    let Some((peer, _)) = facts.serving_peer() else { return false };
+    let Some(peer) = peer.state.lineage_state() else { return false };
+
+    let kind = relate(&own, &peer).break_kind(&own, &peer);
+    peer.is_other_cluster(&own) && kind.is_some_and(|kind| !kind.is_loss())
 }
 
 /// Returns `true` if this host's member could rejoin its cluster with its existing data.
@@ -282,22 +297,29 @@ fn diagnose_host(facts: &RecoveryFacts) -> Option<Problem> {
     let needs_manager =
         facts.own_member_state.status_if_serving().is_none() && !health.needs_restorable_files;
 
-    let problems = [
-        (facts.is_rehearsal() && !facts.is_rehearsing(), Problem::Rehearsal),
-        (facts.external_etcd.is_some(), Problem::EtcdElsewhere),
-        (facts.member.is_none() && has_only_shared_files, Problem::NoSavedFiles),
-        (health.lacks_shared_file(), Problem::FilesMissing),
-        (
-            !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none(),
-            Problem::OtherAuthorities,
-        ),
-        (health.needs_restorable_files && are_files_the_cause, Problem::FilesLost),
-        (!health.missing_files.is_empty(), Problem::FilesMissing),
-        (health.stopped_manager.is_some() && needs_manager, Problem::ManagerStopped),
-        (!health.expired_certificates.is_empty(), Problem::CertificatesExpired),
-        (health.is_disk_full(), Problem::DiskFull),
-    ];
-    problems.into_iter().find_map(|(applies, situation)| applies.then_some(situation))
+    if facts.is_rehearsal() && !facts.is_rehearsing() {
+        Some(Problem::Rehearsal)
+    } else if facts.external_etcd.is_some() {
+        Some(Problem::EtcdElsewhere)
+    } else if facts.member.is_none() && has_only_shared_files {
+        Some(Problem::NoSavedFiles)
+    } else if health.lacks_shared_file() {
+        Some(Problem::FilesMissing)
+    } else if !health.mismatched_ca_files.is_empty() && facts.own_status_if_serving().is_none() {
+        Some(Problem::OtherAuthorities)
+    } else if health.needs_restorable_files && are_files_the_cause {
+        Some(Problem::FilesLost)
+    } else if !health.missing_files.is_empty() {
+        Some(Problem::FilesMissing)
+    } else if health.stopped_manager.is_some() && needs_manager {
+        Some(Problem::ManagerStopped)
+    } else if !health.expired_certificates.is_empty() {
+        Some(Problem::CertificatesExpired)
+    } else if health.is_disk_full() {
+        Some(Problem::DiskFull)
+    } else {
+        None
+    }
 }
 
 /// Diagnoses a cluster in which this host's member serves the current data.
@@ -318,19 +340,28 @@ fn diagnose_serving_cluster(facts: &RecoveryFacts, own_status: &MemberStatus) ->
 }
 
 fn diagnose_alarms(status: &MemberStatus) -> Option<Problem> {
-    let alarms = [("CORRUPT", Problem::CorruptAlarm), ("NOSPACE", Problem::NoSpace)];
-    let is_raised = |kind| status.alarms.iter().any(|alarm| alarm.kind == kind);
-    alarms.into_iter().find_map(|(kind, situation)| is_raised(kind).then_some(situation))
+    if status.alarms.iter().any(|alarm| alarm.kind == "CORRUPT") {
+        Some(Problem::CorruptAlarm)
+    } else if status.alarms.iter().any(|alarm| alarm.kind == "NOSPACE") {
+        Some(Problem::NoSpace)
+    } else {
+        None
+    }
 }
 
 /// Returns the problem of a cluster that clients use after a loss, if it has one. That cluster may
 /// be the right one, so it is repaired whichever side the operator chooses later.
 fn diagnose_new_lineage(facts: &RecoveryFacts) -> Option<Problem> {
-    facts.backup_splits.iter().find(|split| split.needs_choice())?;
-    match facts.own_member_state.status_if_serving() {
-        Some(own) => diagnose_alarms(own),
-        None => facts.serving_peer_after_loss().map(|_| Problem::MemberLost),
+    if !facts.backup_splits.iter().any(Split::needs_choice) {
+        return None;
     }
+    if let Some(own) = facts.own_member_state.status_if_serving() {
+        return diagnose_alarms(own);
+    }
+    if facts.serving_peer_after_loss().is_some() {
+        return Some(Problem::MemberLost);
+    }
+    None
 }
 
 /// Returns the peers that still run etcd although they are no longer members.
@@ -368,26 +399,9 @@ pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &Mem
 
 /// Diagnoses a cluster in which no member is known to be serving the current data.
 fn diagnose_outage(facts: &RecoveryFacts) -> Problem {
-    let serving = || facts.member_states().filter(|state| state.status_if_serving().is_some());
-    let is_this_cluster = |state: &MemberState| {
-        state.status().is_some_and(|status| match facts.cluster_uid() {
-            Some(uid) => status.cluster_uid.as_deref() == Some(uid),
-            None => {
-                status.records.matched.is_some()
-                    && facts.break_from_backups(state) != Some(BreakKind::Reset)
-            }
-        })
-    };
-
-    // A cluster that was started by accident keeps its ID, or at first has a low revision.
-    let is_unrelated = |own: &MemberStatus| {
-        Some(own.cluster_id) != facts.backups.cluster_id
-            && facts.backups.loss.is_none()
-            && facts.backup_revision().is_some_and(|revision| own.revision >= revision)
-    };
-    if facts.own_member_state.status_if_serving().is_some_and(is_unrelated) {
+    if facts.own_member_state.status_if_serving().is_some_and(|own| is_unrelated(facts, own)) {
         Problem::OtherCluster
-    } else if serving().any(is_this_cluster) {
+    } else if facts.member_states().any(|state| serves_this_cluster(facts, state)) {
         Problem::Behind
     } else if facts.member_states().any(|state| matches!(state, MemberState::Unqueryable(_))) {
         Problem::PeersUnqueryable
@@ -395,9 +409,29 @@ fn diagnose_outage(facts: &RecoveryFacts) -> Problem {
         Problem::ArchiveAdvancing
     } else if peer_with_newer_data(facts).is_some() {
         Problem::PeerIsNewer
-    } else if serving().next().is_some() {
+    } else if facts.member_states().any(|state| state.status_if_serving().is_some()) {
         Problem::EmptyCluster
     } else {
         Problem::QuorumLost
+    }
+}
+
+/// Returns `true` if this host's member has nothing to do with the backups.
+fn is_unrelated(facts: &RecoveryFacts, own: &MemberStatus) -> bool {
+    // A cluster that was started by accident keeps its ID, or at first has a low revision.
+    Some(own.cluster_id) != facts.backups.cluster_id
+        && facts.backups.loss.is_none()
+        && facts.backup_revision().is_some_and(|revision| own.revision >= revision)
+}
+
+/// Returns `true` if a member serves data of the cluster to recover, however old that data is.
+fn serves_this_cluster(facts: &RecoveryFacts, state: &MemberState) -> bool {
+    let Some(status) = state.status_if_serving() else { return false };
+    match facts.cluster_uid() {
+        Some(uid) => status.cluster_uid.as_deref() == Some(uid),
+        None => {
+            status.records.matched.is_some()
+                && facts.break_from_backups(state) != Some(BreakKind::Reset)
+        }
     }
 }

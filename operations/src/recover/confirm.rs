@@ -14,7 +14,10 @@ pub(crate) async fn wait_for_etcd(
     host: &LocalMember,
     on_event: EventCallback<'_>,
 ) -> Result<Client, Error> {
-    Ok(wait_until_serving(host, on_event).await?.map_err(RecoverError::LoginRejected)?)
+    match wait_until_serving(host, on_event).await? {
+        Ok(client) => Ok(client),
+        Err(reason) => Err(RecoverError::LoginRejected(reason).into()),
+    }
 }
 
 /// Like [`wait_for_etcd`], but a rejected login is the inner error. etcd checks a login only after
@@ -27,11 +30,7 @@ pub(crate) async fn wait_until_serving(
     let waiting_for = "etcd to serve requests";
 
     loop {
-        let attempt = async {
-            let client = Client::connect(&host.connect).await?;
-            client.current_revision().await.map(|_| client)
-        };
-        let error = match wait.run_attempt(waiting_for, attempt).await {
+        let error = match wait.run_attempt(waiting_for, connect_and_read(host)).await {
             Ok(client) => return Ok(Ok(client)),
             Err(error) if error.is_auth_error() => return Ok(Err(error.to_string())),
             Err(error) => error,
@@ -41,6 +40,12 @@ pub(crate) async fn wait_until_serving(
         }
         host.platform.keep_running().await?;
     }
+}
+
+async fn connect_and_read(host: &LocalMember) -> Result<Client, NodeError> {
+    let client = Client::connect(&host.connect).await?;
+    client.current_revision().await?;
+    Ok(client)
 }
 
 /// Checks that etcd is a member of `cluster_id`, at `revision` or later.

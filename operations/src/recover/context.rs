@@ -90,7 +90,10 @@ impl Context<'_> {
         if self.settings.config.repository.url.is_empty() {
             return None;
         }
-        open_optional(self.settings).await.err().filter(|error| !error.is_permanent())
+        match open_optional(self.settings).await {
+            Err(error) if !error.is_permanent() => Some(error),
+            _ => None,
+        }
     }
 
     /// Opens the keys of a backup in place. Returns `None` if they cannot be read.

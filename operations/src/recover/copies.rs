@@ -42,7 +42,9 @@ pub(super) async fn find_backup_choices(
     outcomes: Option<&Outcomes>,
 ) -> Vec<Step> {
     let has_backups = facts.backups.cluster_id.is_some() || facts.foreign_backups.is_some();
-    let may_lack_snapshot = if let Some(outcomes) = outcomes.filter(|it| it.is_running) {
+    let may_lack_snapshot = if let Some(outcomes) = outcomes
+        && outcomes.is_running
+    {
         outcomes.follow_ups.iter().any(FollowUp::is_required)
             || agent_config::awaiting_installation().is_some()
     } else {

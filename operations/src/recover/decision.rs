@@ -78,16 +78,14 @@ pub(crate) enum Refusal {
 
 /// Decides on a plan, given the results of its checks.
 pub(crate) fn decide(case: Case<'_>, plan: &RecoveryPlan, checks: &Checks) -> Decision {
-    let Case { request, facts, assessment } = case;
+    let Case { request, facts, .. } = case;
     let decision = match case.find_refusal(plan, checks) {
         Some(reason) => Decision::Refuse { reason, instead: Box::new(case.preview(plan, checks)) },
         None if plan.is_ordered => return Decision::Execute(list_stages(facts, plan)),
         None => case.preview(plan, checks),
     };
 
-    let Some(cause) = assessment.cause.clone().filter(|_| request.action == Action::Recover) else {
-        return decision;
-    };
+    let Some(cause) = case.cause_to_fix().cloned() else { return decision };
     let is_enough = cause.fault.is_known_and_local()
         && cause.start.allows_start()
         && request.mode == Mode::Diagnose
@@ -153,28 +151,44 @@ impl Decision {
 }
 
 impl Case<'_> {
+    /// Returns the cause that the operator fixes first, unless a source or an action is named.
+    fn cause_to_fix(&self) -> Option<&Cause> {
+        if self.request.action != Action::Recover {
+            return None;
+        }
+        self.assessment.cause.as_ref()
+    }
+
     fn find_refusal(self, plan: &RecoveryPlan, checks: &Checks) -> Option<Refusal> {
         let Self { request, facts, .. } = self;
         let is_blocked = checks.omissions.blockers().is_some();
-        let failure = checks.failure.is_some().then_some(Refusal::CheckFailed);
         let is_undisputed = plan.objection.is_none();
+        let failure = if checks.failure.is_some() { Some(Refusal::CheckFailed) } else { None };
         let unverified = TaskObjection::SourceChoiceRequired(SourceChoiceReason::Unverified);
 
         match request.mode {
             Mode::Execute if plan.is_ordered => {
-                let consent = checks.impact_of(&plan.task).missing_consent(request);
-                let unevaluated = is_blocked.then_some(Refusal::Unevaluated);
-                failure.or(unevaluated).or(consent.map(Refusal::NoConsent))
+                if failure.is_some() {
+                    return failure;
+                }
+                if is_blocked {
+                    return Some(Refusal::Unevaluated);
+                }
+                checks.impact_of(&plan.task).missing_consent(request).map(Refusal::NoConsent)
             }
             Mode::Execute if plan.objection == Some(unverified) => Some(Refusal::Unverified),
             Mode::Execute => match &facts.proposal {
-                Some(proposal) => proposal.is_bare.then_some(Refusal::MoveNotRequested).or(failure),
+                Some(proposal) if proposal.is_bare => Some(Refusal::MoveNotRequested),
+                Some(_) => failure,
                 None if !plan.task.is_supported(facts) => Some(Refusal::NotAutomated),
-                None => is_undisputed.then_some(Refusal::Unevaluated),
+                None if is_undisputed => Some(Refusal::Unevaluated),
+                None => None,
             },
             Mode::DryRun if is_blocked && is_undisputed => {
-                let needs_choice = checks.impact_of(&plan.task).needs_lease_choice(request);
-                (!needs_choice).then_some(Refusal::Unevaluated)
+                if checks.impact_of(&plan.task).needs_lease_choice(request) {
+                    return None;
+                }
+                Some(Refusal::Unevaluated)
             }
             Mode::DryRun | Mode::Diagnose => failure,
         }
@@ -197,8 +211,10 @@ impl Case<'_> {
         }
 
         // The steps that fix a cause precede these.
-        let cause = assessment.cause.as_ref().filter(|_| request.action == Action::Recover);
-        let repaired = cause.filter(|it| it.start.allows_start()).map(|it| &it.fault);
+        let repaired = match self.cause_to_fix() {
+            Some(cause) if cause.start.allows_start() => Some(&cause.fault),
+            _ => None,
+        };
         let detour = self.vet(&steps, repaired);
         let is_requested = detour.is_none();
         let steps = detour.unwrap_or(steps);

@@ -177,7 +177,8 @@ impl<'a> RecoveryRun<'a> {
 
         let can_undo = self.host_control.journal()?.is_some_and(|last| can_undo(task, &last));
         let Self { steps, total, omissions, .. } = self;
-        let (is_running, follow_ups) = (total.is_running, total.into_follow_ups());
+        let is_running = total.is_running;
+        let follow_ups = total.into_follow_ups();
         Ok(Outcomes { steps: steps.finish(), follow_ups, is_running, source, omissions, can_undo })
     }
 
@@ -196,7 +197,8 @@ impl<'a> RecoveryRun<'a> {
         match stage {
             Stage::PrepareMove => {
                 let prepared = self.prepare_move(host?).await?;
-                self.create_saved_directories().map(|()| prepared)
+                self.create_saved_directories()?;
+                Ok(prepared)
             }
             Stage::SaveCurrentData => Ok(self.save_current_data().await),
             Stage::ReclaimSpace => {
@@ -240,7 +242,9 @@ impl<'a> RecoveryRun<'a> {
         let mut tasks = Vec::new();
         for finding in omissions.describe() {
             (self.context.on_event)(Event::Info(&finding));
-            tasks.extend(omissions.affect_result().then(|| format!("Check your data: {finding}")));
+            if omissions.affect_result() {
+                tasks.push(format!("Check your data: {finding}"));
+            }
         }
         self.omissions = omissions;
         Ok(Done::default().and_tasks(tasks))
@@ -250,13 +254,19 @@ impl<'a> RecoveryRun<'a> {
     fn accept_source(&mut self, checked: CheckedSource) -> Result<(), Error> {
         let verified = Done::with(checked.describe_checks());
         let CheckedSource { source, impact, built, accounts_warning, token, .. } = checked;
-        if let Some((tokens, token)) = self.facts.tokens().zip(token) {
+        if let Some(tokens) = self.facts.tokens()
+            && let Some(token) = token
+        {
             tokens.keep(&token)?;
         }
 
-        let accounts = accounts_warning.map(|text| format!("Check your data: {text}"));
-        self.record(verified.and_tasks(impact.patroni_advice().chain(accounts)));
-        (self.impact, self.built_source) = (impact, built);
+        let mut tasks: Vec<_> = impact.patroni_advice().collect();
+        if let Some(warning) = accounts_warning {
+            tasks.push(format!("Check your data: {warning}"));
+        }
+        self.record(verified.and_tasks(tasks));
+        self.impact = impact;
+        self.built_source = built;
 
         let description = describe_restore_source(self.facts, &source, &self.omissions);
         (self.context.on_event)(Event::Info(&description));
@@ -265,10 +275,12 @@ impl<'a> RecoveryRun<'a> {
 
     /// Saves a snapshot of the writes that are not in any backup yet.
     async fn save_current_data(&mut self) -> Done {
-        let is_repeated = std::mem::replace(&mut self.has_saved_current_data, true);
-        let Some(host) = self.facts.member.as_ref().filter(|_| !is_repeated) else {
+        if self.has_saved_current_data {
             return Done::default();
-        };
+        }
+        self.has_saved_current_data = true;
+
+        let Some(host) = &self.facts.member else { return Done::default() };
         match save_snapshot(self.context, self.facts, &host.connect, Duration::ZERO).await {
             Ok(()) => Done::with("Saved a snapshot of the current data"),
             Err(reason) => {
@@ -285,9 +297,11 @@ impl<'a> RecoveryRun<'a> {
     async fn restore_host_files(&self) -> Result<Done, Error> {
         let Some(saved) = &self.facts.backups.host_files else { return Ok(Done::default()) };
         let health = &self.facts.host_health;
-        if let Some(host) = self.facts.member.as_ref().filter(|_| health.needs_restorable_files) {
+        if health.needs_restorable_files
+            && let Some(host) = &self.facts.member
+        {
             let missing =
-                saved.files.iter().filter(|it| health.restorable_files.contains(&it.path));
+                saved.files.iter().filter(|file| health.restorable_files.contains(&file.path));
             host.platform.hold_for_files(&missing.collect::<Vec<_>>()).await?;
         }
         self.create_saved_directories()?;
@@ -307,7 +321,10 @@ impl<'a> RecoveryRun<'a> {
     fn create_saved_directories(&self) -> Result<(), Error> {
         let backups = &self.facts.backups;
         let Some(saved) = &backups.host_files else { return Ok(()) };
-        for directory in backups.saved_directories.get(&saved.snapshot).into_iter().flatten() {
+        let Some(directories) = backups.saved_directories.get(&saved.snapshot) else {
+            return Ok(());
+        };
+        for directory in directories {
             if saved.files.iter().any(|file| file.path.starts_with(&directory.path)) {
                 create_directory(directory).map_err(host_file_error(&directory.path))?;
             }
@@ -402,8 +419,8 @@ impl<'a> RecoveryRun<'a> {
 
 /// Leaves the start of etcd to the operator, who then makes the `next` request.
 fn hand_over(host: &LocalMember, next: &RecoveryRequest) -> Done {
-    let step = host.profile.manual_control.iter().map(|it| Step::start_manually(it, next));
-    Done::leaving(step.map(FollowUp::Required))
+    let Some(control) = &host.profile.manual_control else { return Done::default() };
+    Done::leaving([FollowUp::Required(Step::start_manually(control, next))])
 }
 
 /// Returns `true` if `--undo` can reverse `task`, whose journal is `last`.
@@ -413,8 +430,6 @@ fn can_undo(task: &RecoveryTask, last: &Journal) -> bool {
         RecoveryTask::Restore(_) | RecoveryTask::MoveMember | RecoveryTask::ResumeInterrupted(_)
     );
     let is_rehearsal = last.moved.as_ref().is_some_and(|record| record.is_rehearsal);
-    has_written_journal
-        && (last.keeps_data()
-            || is_rehearsal
-            || Kind::of(last) == Kind::Restore && last.before.is_some())
+    let has_old_data = Kind::of(last) == Kind::Restore && last.before.is_some();
+    has_written_journal && (last.keeps_data() || is_rehearsal || has_old_data)
 }

@@ -44,16 +44,9 @@ impl Omissions {
         };
 
         let mut names = Vec::new();
-        let mut select = |lists: &[&[SkippedData]]| {
-            let mut skipped = lists.concat();
-            skipped.retain(|it| {
-                let is_new = it.may_be_newer_than(revision) && !names.contains(&it.entry.name);
-                names.extend(is_new.then(|| it.entry.name.clone()));
-                is_new
-            });
-            skipped
-        };
-        Self { candidates: select(candidates), ruled_out: select(ruled_out) }
+        let candidates = select_newer(candidates, revision, &mut names);
+        let ruled_out = select_newer(ruled_out, revision, &mut names);
+        Self { candidates, ruled_out }
     }
 
     /// Returns the omissions of a join that discards `data`. A cluster that still has this member
@@ -63,7 +56,8 @@ impl Omissions {
         data: Option<&LocalDatabase>,
         options: JoinOptions,
     ) -> Self {
-        let is_member = facts.serving_peer().is_some_and(|(_, it)| !facts.is_excluded_by(it));
+        let is_member =
+            facts.serving_peer().is_some_and(|(_, status)| !facts.is_excluded_by(status));
         let skipped = skipped_in(data).to_vec();
         if is_member && !options.wait {
             Self::default()
@@ -94,25 +88,27 @@ impl Omissions {
 
     /// Returns the names of the data without which the recovery must not proceed, if there is any.
     pub(crate) fn blockers(&self) -> Option<String> {
-        let unreadable = self.candidates.iter().filter(|it| it.is_unreadable());
-        let names: Vec<_> = unreadable.map(|it| it.entry.name.as_str()).collect();
-        (!names.is_empty()).then(|| names.join(", "))
+        let unreadable = self.candidates.iter().filter(|data| data.is_unreadable());
+        let names: Vec<_> = unreadable.map(|data| data.entry.name.as_str()).collect();
+        if names.is_empty() { None } else { Some(names.join(", ")) }
     }
 
     /// Returns `true` if an upload of the selected repository's spool would improve the result.
     pub(crate) fn need_upload(&self, facts: &RecoveryFacts) -> bool {
-        let mut spooled = self.candidates.iter().filter(|it| it.reason == SkipReason::Spooled);
-        spooled.any(|it| facts.backups.skipped.iter().any(|own| own.entry.name == it.entry.name))
+        self.candidates.iter().any(|data| {
+            data.reason == SkipReason::Spooled
+                && facts.backups.skipped.iter().any(|own| own.entry.name == data.entry.name)
+        })
     }
 
     /// Returns one finding for each omission.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> {
-        self.iter().map(|it| it.notice().text)
+        self.iter().map(|data| data.notice().text)
     }
 
     pub(crate) fn unevaluated(&self) -> Vec<Unevaluated> {
-        let unevaluated = self.iter().filter(|it| it.reason != SkipReason::Corrupt);
-        unevaluated.map(|it| it.entry.clone()).collect()
+        let unevaluated = self.iter().filter(|data| data.reason != SkipReason::Corrupt);
+        unevaluated.map(|data| data.entry.clone()).collect()
     }
 }
 
@@ -121,6 +117,26 @@ pub(crate) const fn means_newest(name: &SnapshotName) -> bool {
     name.is_now() || name.is_latest()
 }
 
+/// Returns the data in `lists` that may be newer than `revision`, and adds its names to `names`.
+/// Data whose name is there already is left out.
+fn select_newer(
+    lists: &[&[SkippedData]],
+    revision: Option<Revision>,
+    names: &mut Vec<String>,
+) -> Vec<SkippedData> {
+    let mut selected = Vec::new();
+    for data in lists.concat() {
+        if data.may_be_newer_than(revision) && !names.contains(&data.entry.name) {
+            names.push(data.entry.name.clone());
+            selected.push(data);
+        }
+    }
+    selected
+}
+
 fn skipped_in(database: Option<&LocalDatabase>) -> &[SkippedData] {
-    database.map_or(&[], |database| &database.skipped)
+    match database {
+        Some(database) => &database.skipped,
+        None => &[],
+    }
 }

@@ -82,7 +82,7 @@ impl Done {
     /// Returns what cannot wait, then the steps that complete the cluster, and then the rest.
     pub(crate) fn into_follow_ups(self) -> Vec<FollowUp> {
         let Self { urgent, mut left, .. } = self;
-        left.sort_by_key(|it| !matches!(it, FollowUp::Required(_)));
+        left.sort_by_key(|follow_up| !matches!(follow_up, FollowUp::Required(_)));
         [urgent, left].concat()
     }
 

@@ -4,12 +4,10 @@ pub(super) mod stages;
 pub(super) mod target;
 pub(super) mod vetoes;
 
-use std::cmp::Reverse;
 use std::path::PathBuf;
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::RecoverSource;
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -157,10 +155,13 @@ impl RecoveryTask {
 
     /// Returns `true` if etcdr can execute this task on this host.
     pub(crate) fn is_supported(&self, facts: &RecoveryFacts) -> bool {
-        let awaits_stop = facts.manual_control().is_some()
-            && (*self == Self::StopPods || self.needs_stop() && facts.is_member_active());
-        facts.is_automated() && !awaits_stop
-            || matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace | Self::PutBack)
+        if matches!(self, Self::RestoreHostFiles | Self::ReclaimSpace | Self::PutBack) {
+            return true;
+        }
+        let must_stop_etcd =
+            *self == Self::StopPods || self.needs_stop() && facts.is_member_active();
+        let awaits_operator = must_stop_etcd && facts.manual_control().is_some();
+        facts.is_automated() && !awaits_operator
     }
 
     /// Returns `true` if etcd must be stopped for the next stage of the task.
@@ -199,17 +200,19 @@ impl RecoveryTask {
         in_source: &[SkippedData],
     ) -> Omissions {
         let in_source = &[in_source, &request.left_behind.skipped].concat();
-        let of_join = |options| Omissions::of_join(facts, facts.database.as_ref(), options);
-        let of_restore =
-            |revision| Omissions::of_restore(&request.action, facts, revision, in_source);
+        let database = facts.database.as_ref();
         match self {
-            Self::Restore(sources) => of_restore(sources.first().and_then(|it| it.revision)),
-            Self::JoinCluster(_, options) => of_join(*options),
+            Self::Restore(sources) => {
+                let revision = sources.first().and_then(|best| best.revision);
+                Omissions::of_restore(&request.action, facts, revision, in_source)
+            }
+            Self::JoinCluster(_, options) => Omissions::of_join(facts, database, *options),
             Self::ResumeInterrupted(journal) if facts.journal_state == JournalState::Pending => {
                 match journal.origin {
-                    Origin::Cluster(_) => of_join(journal.join),
+                    Origin::Cluster(_) => Omissions::of_join(facts, database, journal.join),
                     Origin::Moment(_) | Origin::Database { .. } => {
-                        of_restore(journal.highest_revision)
+                        let revision = journal.highest_revision;
+                        Omissions::of_restore(&request.action, facts, revision, in_source)
                     }
                 }
             }
@@ -243,7 +246,10 @@ impl RestoreSource {
             Origin::Moment(name) => SourceLocation::Backup(name.parse().ok()?),
             Origin::Database { path, .. } => {
                 let replay = journal.replay.clone();
-                let directory = replay.as_ref().map_or(path, |it| &it.directory).clone();
+                let directory = match &replay {
+                    Some(replay) => replay.directory.clone(),
+                    None => path.clone(),
+                };
                 SourceLocation::Database { file: path.clone(), directory, replay }
             }
             Origin::Cluster(_) => return None,
@@ -253,8 +259,13 @@ impl RestoreSource {
 
     /// Returns the source for a backup, with the revision that its name shows.
     pub(crate) fn from_name(name: SnapshotName) -> Self {
-        let id = name.part().and_then(|id| id.parse::<SnapshotId>().ok());
-        let revision = name.revision().or(id.map(|id| id.revision()));
+        let mut revision = name.revision();
+        if revision.is_none()
+            && let Some(part) = name.part()
+            && let Ok(id) = part.parse::<SnapshotId>()
+        {
+            revision = Some(id.revision());
+        }
         Self { location: SourceLocation::Backup(name), revision }
     }
 
@@ -282,32 +293,44 @@ impl RestoreSource {
         matches!(&self.location, SourceLocation::Database { file, .. } if Some(file) == own_path)
     }
 
-    /// Returns the other side of a break, if this source is one of its sides.
-    pub(crate) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
-        let is_source = |side: &Side| match &side.holder {
+    fn is_side(&self, facts: &RecoveryFacts, side: &Side) -> bool {
+        match &side.holder {
             Holder::Backup(name, _) => *name == self.name(),
             Holder::ThisHost(_) => self.is_data_dir(facts),
             Holder::Peer(_) => false,
-        };
-        let others = facts.splits().filter_map(|Split { sides: [first, second], .. }| {
-            is_source(first).then_some(second).or(is_source(second).then_some(first))
-        });
-        others.max_by_key(|side| side.changes.unwrap_or(u64::MAX))
+        }
+    }
+
+    /// Returns the other side of a break, if this source is one of its sides.
+    pub(crate) fn discarded_side<'a>(&self, facts: &'a RecoveryFacts) -> Option<&'a Side> {
+        let mut others = Vec::new();
+        for Split { sides: [first, second], .. } in facts.splits() {
+            if self.is_side(facts, first) {
+                others.push(second);
+            } else if self.is_side(facts, second) {
+                others.push(first);
+            }
+        }
+        others.into_iter().max_by_key(|side| side.changes.unwrap_or(u64::MAX))
     }
 
     /// Returns the number of changes that restoring this source is known to discard.
     pub(crate) fn discarded_revision_count(&self, facts: &RecoveryFacts) -> u64 {
         if facts.splits().next().is_some() {
-            return self.discarded_side(facts).and_then(|side| side.changes).unwrap_or(0);
+            let Some(side) = self.discarded_side(facts) else { return 0 };
+            return side.changes.unwrap_or(0);
         }
-        let Some((highest, source)) = facts.max_restorable_revision().zip(self.revision) else {
-            return 0;
-        };
+        let Some(highest) = facts.max_restorable_revision() else { return 0 };
+        let Some(mut counted_from) = self.revision else { return 0 };
 
-        let snapshot = facts.backups.snapshot_manifest.as_ref().and_then(Manifest::lineage);
-        let last_bump = snapshot.and_then(|record| record.fingerprint.last_bump);
-        let [earlier, later] = [source.max(last_bump.unwrap_or(source)), highest]
-            .map(|revision| State::new(None, revision, None));
+        if let Some(snapshot) = &facts.backups.snapshot_manifest
+            && let Some(lineage) = snapshot.lineage()
+            && let Some(last_bump) = lineage.fingerprint.last_bump
+        {
+            counted_from = counted_from.max(last_bump);
+        }
+        let earlier = State::new(None, counted_from, None);
+        let later = State::new(None, highest, None);
         later.revisions_since(&earlier).unwrap_or(0)
     }
 
@@ -355,33 +378,18 @@ fn find_objection(
     if keeps_rehearsal || facts.proposal.is_some() && facts.move_obstacle.is_some() {
         return Some(TaskObjection::WrongRemedy);
     }
-    let wrong_remedy_if =
-        |applies| (applies && !request.force).then_some(TaskObjection::WrongRemedy);
 
-    match task {
+    let is_wrong_remedy = match task {
         RecoveryTask::Restore(sources) => {
-            let is_foreign = facts.foreign_backups.is_some()
-                && matches!(request.action, Action::RestoreBackup(_))
-                && !request.force;
-            let choice = source_choice_reason(facts, sources.first())
-                .filter(|_| request.action == Action::Recover);
-            let unverified = is_unverified(request, facts, sources);
-            let choice = unverified.then_some(SourceChoiceReason::Unverified).or(choice);
-            is_foreign
-                .then_some(TaskObjection::ForeignBackup)
-                .or(wrong_remedy_if(request.action != Action::Undo && !problem.needs_restore()))
-                .or(choice.map(TaskObjection::SourceChoiceRequired))
+            return find_objection_to_restore(request, facts, problem, sources);
         }
-        RecoveryTask::MoveMember => wrong_remedy_if(matches!(
-            problem,
-            Problem::ArchiveAdvancing | Problem::FilesMissing | Problem::DiskFull
-        )),
+        RecoveryTask::MoveMember => {
+            matches!(problem, Problem::ArchiveAdvancing | Problem::FilesMissing | Problem::DiskFull)
+        }
         // Guard against replacing a healthy member by mistake.
         RecoveryTask::JoinCluster(_, options) => {
             let is_expected = matches!(problem, Problem::Replaced | Problem::CorruptAlarm);
-            wrong_remedy_if(
-                facts.own_status_if_serving().is_some() && !is_expected && !options.wait,
-            )
+            facts.own_status_if_serving().is_some() && !is_expected && !options.wait
         }
         RecoveryTask::UndoMove
         | RecoveryTask::ResumeInterrupted(_)
@@ -391,8 +399,33 @@ fn find_objection(
         | RecoveryTask::StartPods
         | RecoveryTask::SetAside
         | RecoveryTask::PutBack
-        | RecoveryTask::ReclaimSpace => None,
+        | RecoveryTask::ReclaimSpace => false,
+    };
+    if is_wrong_remedy && !request.force { Some(TaskObjection::WrongRemedy) } else { None }
+}
+
+fn find_objection_to_restore(
+    request: &RecoveryRequest,
+    facts: &RecoveryFacts,
+    problem: Problem,
+    sources: &[RestoreSource],
+) -> Option<TaskObjection> {
+    if !request.force {
+        if facts.foreign_backups.is_some() && matches!(request.action, Action::RestoreBackup(_)) {
+            return Some(TaskObjection::ForeignBackup);
+        }
+        if request.action != Action::Undo && !problem.needs_restore() {
+            return Some(TaskObjection::WrongRemedy);
+        }
     }
+
+    if is_unverified(request, facts, sources) {
+        return Some(TaskObjection::SourceChoiceRequired(SourceChoiceReason::Unverified));
+    }
+    if request.action != Action::Recover {
+        return None;
+    }
+    source_choice_reason(facts, sources.first()).map(TaskObjection::SourceChoiceRequired)
 }
 
 /// Returns `true` if etcdr has chosen a backup that may be forged.
@@ -433,12 +466,6 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
     }
 
     let requested = facts.requested_database.as_ref();
-    let restore_requested = |database: &LocalDatabase| match database.restorable_revision() {
-        Some(revision) => {
-            Ok(RecoveryTask::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
-        }
-        None => Err(RecoverError::NoDatabase(database.directory().to_owned()).into()),
-    };
 
     match &request.action {
         Action::Recover if !request.force && can_keep_data(facts) => Ok(RecoveryTask::MoveMember),
@@ -448,21 +475,25 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
             Ok(RecoveryTask::Restore(vec![RestoreSource { location, revision: name.revision() }]))
         }
         Action::RestoreDirectory(directory) => {
+            if let Some(requested) = requested {
+                return restore_of_database(requested);
+            }
             // The facts of a diagnosis have only this host's own database.
-            let own = facts
-                .database
-                .as_ref()
-                .filter(|it| *directory == it.path || directory == it.directory());
-            restore_requested(requested.or(own).ok_or(RecoverError::NoDatabase(directory.clone()))?)
+            if let Some(own) = &facts.database
+                && (*directory == own.path || directory == own.directory())
+            {
+                return restore_of_database(own);
+            }
+            Err(RecoverError::NoDatabase(directory.clone()).into())
         }
         Action::Undo if facts.installation_to_put_back().is_some() => Ok(RecoveryTask::PutBack),
         Action::Undo if has_only_moved(facts) || facts.is_rehearsal() => Ok(RecoveryTask::UndoMove),
         Action::Undo if facts.is_stopped_with_original_data => Ok(RecoveryTask::StartPods),
-        Action::Undo => restore_requested(requested.ok_or(Error::NothingToUndo)?),
+        Action::Undo => restore_of_database(requested.ok_or(Error::NothingToUndo)?),
         Action::Join(url, options) => {
-            let seed_revision = options.seed_revision.filter(|_| !request.force);
-            if let (Some(status), Some(seed_revision)) =
-                (facts.own_status_if_serving(), seed_revision)
+            if !request.force
+                && let Some(seed_revision) = options.seed_revision
+                && let Some(status) = facts.own_status_if_serving()
                 && was_restored_after_revision(status.revision, seed_revision)
             {
                 return Ok(RecoveryTask::AlreadyJoined);
@@ -475,35 +506,52 @@ fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<Recov
     }
 }
 
+fn restore_of_database(database: &LocalDatabase) -> Result<RecoveryTask, Error> {
+    let Some(revision) = database.restorable_revision() else {
+        return Err(RecoverError::NoDatabase(database.directory().to_owned()).into());
+    };
+    Ok(RecoveryTask::Restore(vec![RestoreSource::from_database(database, Some(revision))]))
+}
+
 /// Returns `true` if another installation is in the way of `action`, and is not its source.
 fn sets_installation_aside(action: &Action, facts: &RecoveryFacts) -> bool {
-    facts.removable_installation().is_some_and(|other| match action {
+    let Some(other) = facts.removable_installation() else { return false };
+    match action {
         Action::Recover | Action::RestoreBackup(_) | Action::Join(..) => true,
-        Action::RestoreDirectory(source) => !other.paths.iter().any(|it| source.starts_with(it)),
+        Action::RestoreDirectory(source) => {
+            !other.paths.iter().any(|path| source.starts_with(path))
+        }
         Action::Undo | Action::RestoreFiles | Action::Stop | Action::ReclaimSpace => false,
-    })
+    }
 }
 
 /// Returns `true` if a moving member has intact, current data, and a quorum to change its peer URL.
 fn can_keep_data(facts: &RecoveryFacts) -> bool {
-    let has_quorum = facts.current_peers().next().is_none() || facts.serving_peer().is_some();
-    // Before etcd 3.5.31, the update of a learner's peer URLs promotes it.
-    let mut listed = facts.serving_peer().into_iter().flat_map(|(_, status)| &status.members);
-    let is_learner = listed.any(|member| member.name == facts.member_name && member.learner);
-    facts.moving().is_some_and(|record| !record.is_new_machine && record.swap.is_none())
-        && has_quorum
-        && !is_learner
-        && check_data(facts, &Fault::Stopped).allows_start()
+    let Some(record) = facts.moving() else { return false };
+    if record.is_new_machine || record.swap.is_some() {
+        return false;
+    }
+
+    if let Some((_, status)) = facts.serving_peer() {
+        // Before etcd 3.5.31, the update of a learner's peer URLs promotes it.
+        if status.members.iter().any(|member| member.name == facts.member_name && member.learner) {
+            return false;
+        }
+    } else if facts.current_peers().next().is_some() {
+        return false;
+    }
+    check_data(facts, &Fault::Stopped).allows_start()
 }
 
 /// Returns `true` if the last recovery includes a move, and has not touched the data.
 fn has_only_moved(facts: &RecoveryFacts) -> bool {
-    facts.journal.as_ref().is_some_and(|journal| {
-        let is_untouched = facts.is_stopped_with_original_data
-            || journal.done == RecoveryPhase::Decided && journal.inode.is_none();
-        journal.keeps_data()
-            || journal.moved.is_some() && facts.unfinished_journal().is_some() && is_untouched
-    })
+    let Some(journal) = &facts.journal else { return false };
+    if journal.keeps_data() {
+        return true;
+    }
+    let is_untouched = facts.is_stopped_with_original_data
+        || journal.done == RecoveryPhase::Decided && journal.inode.is_none();
+    journal.moved.is_some() && facts.unfinished_journal().is_some() && is_untouched
 }
 
 /// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
@@ -514,66 +562,88 @@ fn journal_to_continue(request: &RecoveryRequest, facts: &RecoveryFacts) -> Opti
     }
     let key = request.action.journal_key();
     let is_requested = request.action == Action::Recover || key.is_some() && key == journal.request;
+    if !is_requested {
+        return None;
+    }
 
     // If the restored data has been lost again, there is nothing to start etcd on.
     let awaits_data = journal.done == RecoveryPhase::Decided
         || journal.done == RecoveryPhase::Restored && matches!(journal.origin, Origin::Cluster(_));
     let has_data = facts.database.as_ref().is_some_and(|data| data.intact_revision().is_some());
+    if !awaits_data && !has_data {
+        return None;
+    }
 
     let join = if let Action::Join(_, options) = request.action { options } else { journal.join };
-    (is_requested && (awaits_data || has_data)).then(|| Journal { join, ..journal.clone() })
+    Some(Journal { join, ..journal.clone() })
 }
 
 /// Returns the sources that may be chosen automatically, best first. Copies of a data directory are
 /// never chosen automatically, nor is data without writes.
 fn ranked_restore_sources(facts: &RecoveryFacts) -> Vec<RestoreSource> {
+    let Some(local) = local_source(facts) else { return Vec::from_iter(backup_source(facts)) };
+
+    // Revisions do not rank the sides of a break.
+    if let Some(split) = facts.backup_splits.iter().find(|split| split.own_side().is_some()) {
+        let [saved, own] = &split.sides;
+        if own.has_client_writes && !saved.has_client_writes {
+            return vec![local];
+        }
+        return Vec::from_iter(backup_source(facts));
+    }
+
+    let Some(backup) = backup_source(facts) else { return vec![local] };
+    let is_local_better = if local.revision == backup.revision {
+        wins_tie_with_backup(facts)
+    } else {
+        local.revision > backup.revision
+    };
+    if is_local_better { vec![local, backup] } else { vec![backup, local] }
+}
+
+/// Returns the backup that may be chosen automatically.
+fn backup_source(facts: &RecoveryFacts) -> Option<RestoreSource> {
     // `now` can fall back to an earlier point if the newest is corrupt, but would also follow an
     // agent to the other side of a break.
     let points = match facts.splits().next() {
         Some(_) => facts.backups.pinned_recovery_points(),
         None => facts.backups.recovery_points.clone(),
     };
+    let point = points.first()?;
+
     // A serving cluster that never had a write can still rehearse a recovery.
-    let is_unused = facts.own_status_if_serving().is_some_and(|it| it.revision == Revision::FIRST);
-    let backup = points
-        .first()
-        .filter(|it| is_unused || it.revision != Some(Revision::FIRST))
-        .and_then(|point| {
-            let location = SourceLocation::Backup(point.name.parse().ok()?);
-            Some(RestoreSource { location, revision: point.revision })
-        });
-    let local = facts
-        .database
-        .as_ref()
-        .filter(|database| !facts.serves_wrong_data() && !database.wal_needs_empty_base())
-        .zip(facts.local_restorable_revision().filter(|revision| *revision > Revision::FIRST))
-        .map(|(database, revision)| RestoreSource::from_database(database, Some(revision)));
-
-    // Revisions do not rank the sides of a break.
-    if let Some(split) = facts.backup_splits.iter().find(|split| split.own_side().is_some()) {
-        let [saved, own] = &split.sides;
-        let keeps_more = own.has_client_writes && !saved.has_client_writes;
-        return Vec::from_iter(local.filter(|_| keeps_more).or(backup));
+    let is_unused =
+        facts.own_status_if_serving().is_some_and(|status| status.revision == Revision::FIRST);
+    if point.revision == Some(Revision::FIRST) && !is_unused {
+        return None;
     }
+    let location = SourceLocation::Backup(point.name.parse().ok()?);
+    Some(RestoreSource { location, revision: point.revision })
+}
 
-    let tie = if wins_tie_with_backup(facts) { [local, backup] } else { [backup, local] };
-    let mut sources: Vec<_> = tie.into_iter().flatten().collect();
-    sources.sort_by_key(|source| Reverse(source.revision));
-    sources
+/// Returns this host's data directory, if it may be chosen automatically.
+fn local_source(facts: &RecoveryFacts) -> Option<RestoreSource> {
+    let database = facts.database.as_ref()?;
+    let revision = facts.local_restorable_revision()?;
+    if revision <= Revision::FIRST || facts.serves_wrong_data() || database.wal_needs_empty_base() {
+        return None;
+    }
+    Some(RestoreSource::from_database(database, Some(revision)))
 }
 
 /// Returns `true` if the data directory is better than a backup at the same revision. Changes to
 /// users, roles and leases raise no revision and are not archived, so only a snapshot that is
 /// further along the same Raft log can have more of them than an intact directory.
 fn wins_tie_with_backup(facts: &RecoveryFacts) -> bool {
-    let Some(data) = facts.database.as_ref().filter(|it| it.intact_revision().is_some()) else {
+    let Some(data) = &facts.database else { return false };
+    if data.intact_revision().is_none() {
         return false;
-    };
-    let is_ahead = |snapshot: &Manifest| {
-        snapshot.cluster_id == data.cluster_id
-            && data.raft_position.is_some_and(|(_, index)| snapshot.raft_index > Some(index))
-    };
-    !facts.backups.snapshot_manifest.as_ref().is_some_and(is_ahead)
+    }
+    let Some(snapshot) = &facts.backups.snapshot_manifest else { return true };
+    let Some((_, index)) = data.raft_position else { return true };
+    let is_snapshot_ahead =
+        snapshot.cluster_id == data.cluster_id && snapshot.raft_index > Some(index);
+    !is_snapshot_ahead
 }
 
 /// Returns the reason why `best` must not be restored automatically, or `None` if it may be.
@@ -592,36 +662,33 @@ fn source_choice_reason(
         if is_kept { saved.has_client_writes } else { other.has_client_writes }
     });
 
-    let reasons = [
-        (
-            database.is_some_and(|database| {
-                database.wal == WalReplayState::Locked && database.corruption.is_some()
-            }),
-            SourceChoiceReason::LockedWal,
-        ),
-        (has_source && discards_client_writes, SourceChoiceReason::Split),
-        (!facts.backups.other_lost_ends.is_empty(), SourceChoiceReason::SeveralLostEnds),
-        (
-            LiveCluster::need_choice(&facts.backups.live_clusters),
-            SourceChoiceReason::SeveralLiveClusters,
-        ),
-        (
-            has_source && !keeps_own_side && !facts.backups.disputed.is_empty(),
-            SourceChoiceReason::OrderUnknown,
-        ),
-        (has_source && facts.has_corrupt_alarm(), SourceChoiceReason::CorruptAlarm),
-        (
-            has_source && facts.backups.recent_mass_deletion.is_some(),
-            SourceChoiceReason::MassDeletion,
-        ),
-        (has_source && facts.are_backups_from_clone, SourceChoiceReason::BackupsFromClone),
-        (
-            keeps_own_side && database.is_some_and(|database| database.etcd_replays_more),
-            SourceChoiceReason::EtcdReplaysMore,
-        ),
-        (has_more_on_empty_base, SourceChoiceReason::WalNeedsEmptyBase),
-    ];
-    reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    let is_wal_locked = database.is_some_and(|database| {
+        database.wal == WalReplayState::Locked && database.corruption.is_some()
+    });
+
+    if is_wal_locked {
+        Some(SourceChoiceReason::LockedWal)
+    } else if has_source && discards_client_writes {
+        Some(SourceChoiceReason::Split)
+    } else if !facts.backups.other_lost_ends.is_empty() {
+        Some(SourceChoiceReason::SeveralLostEnds)
+    } else if LiveCluster::need_choice(&facts.backups.live_clusters) {
+        Some(SourceChoiceReason::SeveralLiveClusters)
+    } else if has_source && !keeps_own_side && !facts.backups.disputed.is_empty() {
+        Some(SourceChoiceReason::OrderUnknown)
+    } else if has_source && facts.has_corrupt_alarm() {
+        Some(SourceChoiceReason::CorruptAlarm)
+    } else if has_source && facts.backups.recent_mass_deletion.is_some() {
+        Some(SourceChoiceReason::MassDeletion)
+    } else if has_source && facts.are_backups_from_clone {
+        Some(SourceChoiceReason::BackupsFromClone)
+    } else if keeps_own_side && database.is_some_and(|database| database.etcd_replays_more) {
+        Some(SourceChoiceReason::EtcdReplaysMore)
+    } else if has_more_on_empty_base {
+        Some(SourceChoiceReason::WalNeedsEmptyBase)
+    } else {
+        None
+    }
 }
 
 /// Returns the options with which the other hosts join a cluster restored from `source`.
@@ -646,7 +713,11 @@ pub(crate) fn join_options(
 /// Returns the members that a join may remove if they block it.
 pub(crate) fn removable_members(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<String> {
     let mut names = request.give_up.clone();
-    names.extend(facts.moving().filter(|it| !it.is_new_machine).map(|it| it.host.clone()));
+    if let Some(record) = facts.moving()
+        && !record.is_new_machine
+    {
+        names.push(record.host.clone());
+    }
     if let Some(journal) = journal_to_continue(request, facts) {
         names.extend(journal.stopped);
     }
@@ -701,21 +772,24 @@ pub(crate) fn check_no_split_brain(
         | RecoveryTask::ReclaimSpace => return Ok(()),
     };
 
-    let peer_names_where = |applies: &dyn Fn(&Peer) -> bool| -> Vec<String> {
-        let peers = facts.peers.iter().filter(|peer| applies(peer));
-        peers.map(|peer| peer.member.name.clone()).collect()
-    };
+    let mut running = Vec::new();
+    let mut undeclared = Vec::new();
+    for peer in &facts.peers {
+        let name = &peer.member.name;
+        if peer.state.is_running() {
+            running.push(name.clone());
+        } else if needs_stop_declaration(request, facts, peer) && !already_declared.contains(name) {
+            undeclared.push(name.clone());
+        }
+    }
 
-    let running = peer_names_where(&|peer| peer.state.is_running());
     if !running.is_empty() {
         return Err(Error::OthersRun(running));
     }
-
-    let undeclared = peer_names_where(&|peer| {
-        needs_stop_declaration(request, facts, peer)
-            && !already_declared.contains(&peer.member.name)
-    });
-    if undeclared.is_empty() { Ok(()) } else { Err(Error::OthersUnconfirmed(undeclared)) }
+    if !undeclared.is_empty() {
+        return Err(Error::OthersUnconfirmed(undeclared));
+    }
+    Ok(())
 }
 
 /// Returns an error if the task would start etcd on old data while a peer runs a restored cluster.
@@ -724,17 +798,20 @@ fn check_cluster_not_replaced(facts: &RecoveryFacts, task: &RecoveryTask) -> Res
     let starts_etcd = *task == RecoveryTask::StartPods
         || facts.host_health.needs_restorable_files
         || facts.is_held;
-    let replacement = facts.peers.iter().find(|peer| {
-        peer.state.status().is_some_and(|status| {
-            facts.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
-                && Some(status.revision) > facts.local_revision()
-        })
-    });
-
     // etcd may serve from a database that etcdr finds corrupt, or cannot read.
     let has_data = *task == RecoveryTask::StartPods || facts.local_revision().is_some();
-    match replacement.filter(|_| starts_etcd && has_data) {
-        Some(peer) => Err(Error::RestoredAt(peer.client_url().to_owned())),
-        None => Ok(()),
+    if !starts_etcd || !has_data {
+        return Ok(());
     }
+
+    let Some(own_id) = facts.own_cluster_id() else { return Ok(()) };
+    for peer in &facts.peers {
+        if let Some(status) = peer.state.status()
+            && status.cluster_id != own_id
+            && Some(status.revision) > facts.local_revision()
+        {
+            return Err(Error::RestoredAt(peer.client_url().to_owned()));
+        }
+    }
+    Ok(())
 }

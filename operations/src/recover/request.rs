@@ -152,11 +152,16 @@ impl Action {
             Self::ReclaimSpace => recover.args(["--reclaim-space"]),
             Self::Join(url, options) => {
                 let mut command = recover.args(["--join"]).value(url);
-                command = command.args(options.wait.then_some("--wait"));
+                if options.wait {
+                    command = command.args(["--wait"]);
+                }
                 if let Some(revision) = options.seed_revision {
                     command = command.args(["--seed-revision"]).value(revision);
                 }
-                command.args(options.rollback.then_some("--rollback"))
+                if options.rollback {
+                    command = command.args(["--rollback"]);
+                }
+                command
             }
         }
     }
@@ -208,14 +213,29 @@ impl RecoveryRequest {
     /// Renders the command line that makes this request.
     pub(crate) fn render(&self) -> String {
         let mut text = self.render_command(self.to_command());
-        text.extend(self.restore_flags().flat_map(|flag| [" ", flag]));
+        match self.leases {
+            Some(LeaseChoice::Keep) => text += " --leases=keep",
+            Some(LeaseChoice::Drop) => text += " --leases=drop",
+            None => {}
+        }
+        if self.clients_stopped {
+            text += " --clients-stopped";
+        }
+        if self.discard_v2_keys {
+            text += " --discard-v2-keys";
+        }
         text
     }
 
     /// Returns the command, without the repository, the paths and the decisions about clients.
     pub(crate) fn to_command(&self) -> SuggestedCommand {
-        let mut command = self.action.command().args(self.force.then_some("--restore"));
-        command = command.args(self.rehearsal.then_some("--rehearsal"));
+        let mut command = self.action.command();
+        if self.force {
+            command = command.args(["--restore"]);
+        }
+        if self.rehearsal {
+            command = command.args(["--rehearsal"]);
+        }
         if let Some(host) = &self.move_from {
             command = command.args(["--move-from"]).value(host);
         }
@@ -228,32 +248,27 @@ impl RecoveryRequest {
         for name in &self.give_up {
             command = command.args(["--give-up"]).value(name);
         }
-        command.args(self.others_stopped.then_some("--others-stopped")).args(match self.mode {
-            Mode::Diagnose => None,
-            Mode::DryRun => Some("--dry-run"),
-            Mode::Execute => Some("--yes"),
-        })
-    }
+        if self.others_stopped {
+            command = command.args(["--others-stopped"]);
+        }
 
-    /// Returns the flags for the lease choice and the declarations about clients.
-    fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
-        let leases = self.leases.map(|choice| match choice {
-            LeaseChoice::Keep => "--leases=keep",
-            LeaseChoice::Drop => "--leases=drop",
-        });
-        leases
-            .into_iter()
-            .chain(self.clients_stopped.then_some("--clients-stopped"))
-            .chain(self.discard_v2_keys.then_some("--discard-v2-keys"))
+        match self.mode {
+            Mode::Diagnose => command,
+            Mode::DryRun => command.args(["--dry-run"]),
+            Mode::Execute => command.args(["--yes"]),
+        }
     }
 
     /// Renders a command with the arguments that select the same repository and paths as this run.
-    pub(crate) fn render_command(&self, command: SuggestedCommand) -> String {
-        let is_recover = command.is(Subcommand::Recover);
-        let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
+    pub(crate) fn render_command(&self, mut command: SuggestedCommand) -> String {
+        for argument in &self.global_arguments {
+            command = command.value(argument);
+        }
 
-        if is_recover {
-            command = self.login_arguments.iter().fold(command, SuggestedCommand::value);
+        if command.is(Subcommand::Recover) {
+            for argument in &self.login_arguments {
+                command = command.value(argument);
+            }
             if let Some(unit) = &self.unit {
                 command = command.value(format!("--unit={unit}"));
             }

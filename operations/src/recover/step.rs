@@ -34,9 +34,12 @@ impl Step {
         why: impl Into<String>,
         commands: impl IntoIterator<Item = String>,
     ) -> Self {
-        let (unknown, commands): (Vec<_>, _) = commands.into_iter().partition(String::is_empty);
+        let mut commands = Vec::from_iter(commands);
+        let has_unknown_command = commands.iter().any(String::is_empty);
+        commands.retain(|command| !command.is_empty());
+
         let mut why = why.into();
-        if !unknown.is_empty() && why.ends_with(':') {
+        if has_unknown_command && why.ends_with(':') {
             why.replace_range(why.len() - 1.., ".");
         }
         Self { place, why, commands, request: None }
@@ -54,26 +57,28 @@ impl Step {
 
     /// Creates a step that runs `etcdr recover`, after any stop that is the operator's task.
     pub(crate) fn recover(place: Place, why: impl Into<String>, request: RecoveryRequest) -> Self {
-        let why = why.into();
+        let mut why = why.into();
+        let mut command = request.render();
         let needs_stop = request.mode == Mode::Execute
             && (request.action.replaces_data() || request.action == Action::Stop);
-        let (why, command) = match request.manual_stop.as_deref().filter(|_| needs_stop) {
-            None => (why, request.render()),
-            Some(_) if matches!(place, Place::Member(_) | Place::Described) => {
+
+        if needs_stop && let Some(stop) = &request.manual_stop {
+            // Another host may be stopped with another command.
+            if matches!(place, Place::Member(_) | Place::Described) {
                 let why =
                     format!("{}. This prints that host's commands:", why.trim_end_matches(':'));
-                return Self::recover(
-                    place,
-                    why,
-                    RecoveryRequest { mode: Mode::Diagnose, ..request },
-                );
+                let diagnosis = RecoveryRequest { mode: Mode::Diagnose, ..request };
+                return Self::recover(place, why, diagnosis);
             }
-            Some(stop) if request.action == Action::Stop => {
-                return Self::new(place, why, [stop.to_owned()]);
+            if request.action == Action::Stop {
+                return Self::new(place, why, [stop.clone()]);
             }
-            Some("") => (format!("First stop etcd, and keep it stopped. {why}"), request.render()),
-            Some(stop) => (why, format!("{stop} && {}", request.render())),
-        };
+            if stop.is_empty() {
+                why = format!("First stop etcd, and keep it stopped. {why}");
+            } else {
+                command = format!("{stop} && {command}");
+            }
+        }
         Self { request: Some(Box::new(request)), ..Self::new(place, why, [command]) }
     }
 
@@ -109,6 +114,15 @@ impl Step {
     pub(crate) fn prefaced(mut self, sentence: &str) -> Self {
         self.why.insert_str(0, sentence);
         self
+    }
+
+    /// Returns the request that this step executes on this host, unless it is only an option.
+    pub(crate) fn request_to_execute_here(&self) -> Option<&RecoveryRequest> {
+        let request = self.request.as_deref()?;
+        if request.mode == Mode::Execute && self.place == Place::ThisHost {
+            return Some(request);
+        }
+        None
     }
 
     /// Returns the form of the JSON report, in which this host has its member's name, `own_name`.

@@ -8,7 +8,6 @@ use crate::platform::etcd_log::rejected_flag;
 use crate::platform::process_settings::flag_of_variable;
 use crate::platform::status::{Persistence, ProcessState, ServiceStatus, StartObstacle};
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::restore::members::Peer;
 
 /// The flags that a restore or a join sets itself.
 const REPLACED_FLAGS: [&str; 2] = ["initial-cluster", "initial-cluster-state"];
@@ -163,33 +162,52 @@ pub(super) fn find_fault(facts: &RecoveryFacts) -> Option<Fault> {
     if !is_intact || facts.local_restorable_revision() <= Some(Revision::FIRST) {
         return None;
     }
-    let held = facts.is_held.then_some(Fault::Held);
-    let fault = held.or(fault_on_host(facts, service)).unwrap_or_else(|| fault_in_cluster(facts));
-    let time_to_start = service.time_to_start.filter(|_| fault == Fault::Unknown);
-    Some(time_to_start.map_or(fault, |it| Fault::Starting((it.as_secs() + 1).next_multiple_of(10))))
+    if facts.is_held {
+        return Some(Fault::Held);
+    }
+
+    let fault = match fault_on_host(facts, service) {
+        Some(fault) => fault,
+        None => fault_in_cluster(facts),
+    };
+    if fault == Fault::Unknown
+        && let Some(time) = service.time_to_start
+    {
+        return Some(Fault::Starting((time.as_secs() + 1).next_multiple_of(10)));
+    }
+    Some(fault)
 }
 
 /// Returns the first of the faults that keep etcd from running on this host.
 fn fault_on_host(facts: &RecoveryFacts, service: &ServiceStatus) -> Option<Fault> {
     let health = &facts.host_health;
-    let obstacle = service.obstacles.first().or(health.stopped_manager.as_ref());
-    let obstacle = obstacle.filter(|_| service.process != ProcessState::Running);
+    if let Some(directory) = &health.read_only_directory {
+        return Some(Fault::DiskReadOnly(directory.clone()));
+    }
+    if service.process != ProcessState::Running
+        && let Some(obstacle) = service.obstacles.first().or(health.stopped_manager.as_ref())
+    {
+        return Some(Fault::CannotStart(obstacle.clone()));
+    }
 
     let mut expired = health.expired_certificates.clone();
     expired.extend(health.expired_member_certificates.iter().map(|(_, file)| file.clone()));
     expired.sort();
     expired.dedup();
+    if !expired.is_empty() {
+        return Some(Fault::CertificatesExpired(expired));
+    }
 
-    let faults = [
-        health.read_only_directory.clone().map(Fault::DiskReadOnly),
-        obstacle.cloned().map(Fault::CannotStart),
-        (!expired.is_empty()).then_some(Fault::CertificatesExpired(expired)),
-        health.is_disk_full().then_some(Fault::DiskFull),
-        health.rival_definition.clone().map(Fault::CannotStart),
-        service.lock_holder.clone().map(|(pid, name)| Fault::DatabaseLocked(pid, name)),
-        fault_in_process(facts, service.process.clone()),
-    ];
-    faults.into_iter().flatten().next()
+    if health.is_disk_full() {
+        return Some(Fault::DiskFull);
+    }
+    if let Some(rival) = &health.rival_definition {
+        return Some(Fault::CannotStart(rival.clone()));
+    }
+    if let Some((pid, name)) = &service.lock_holder {
+        return Some(Fault::DatabaseLocked(*pid, name.clone()));
+    }
+    fault_in_process(facts, service.process.clone())
 }
 
 fn fault_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Fault> {
@@ -201,37 +219,45 @@ fn fault_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Faul
         ProcessState::Killed(how) => Fault::Killed(how),
         ProcessState::StartLimit => Fault::StartLimit,
         ProcessState::Unknown => Fault::Unknown,
-        ProcessState::Failed(error) => {
-            // A record has too few settings to show whether a flag has been corrected.
-            let rejected = rejected_flag(&error).filter(|_| facts.manual_control().is_none());
-            let Some((flag, value)) = rejected else {
-                return Some(Fault::Exited(error));
-            };
-            let current = facts.member.as_ref().and_then(|member| match flag_of_variable(flag) {
-                Some(setting) => member.platform.setting(&setting),
-                None => member.platform.argument(flag),
-            });
-            if current.is_some_and(|current| value.is_none_or(|value| value == current)) {
-                Fault::FlagRejected { flag: flag.to_owned(), error }
-            } else {
-                // The flag has been corrected since.
-                Fault::Stopped
-            }
-        }
+        ProcessState::Failed(error) => fault_in_error(facts, error),
     })
+}
+
+/// Returns the fault of an etcd that has exited with `error`.
+fn fault_in_error(facts: &RecoveryFacts, error: String) -> Fault {
+    // A record has too few settings to show whether a flag has been corrected.
+    if facts.manual_control().is_some() {
+        return Fault::Exited(error);
+    }
+    let Some((flag, rejected_value)) = rejected_flag(&error) else { return Fault::Exited(error) };
+
+    let Some(member) = &facts.member else { return Fault::Stopped };
+    let current = match flag_of_variable(flag) {
+        Some(setting) => member.platform.setting(&setting),
+        None => member.platform.argument(flag),
+    };
+    if let Some(current) = current
+        && rejected_value.is_none_or(|value| value == current)
+    {
+        return Fault::FlagRejected { flag: flag.to_owned(), error };
+    }
+    // The flag has been corrected since.
+    Fault::Stopped
 }
 
 /// Returns the reason why an etcd that is running has no quorum.
 fn fault_in_cluster(facts: &RecoveryFacts) -> Fault {
-    let rejected = facts.service.as_ref().and_then(|it| it.rejected_certificate.clone());
-    if let Some((file, problem)) = rejected.filter(|_| !facts.peers.is_empty()) {
-        Fault::PeerCertificate(file, problem)
+    if !facts.peers.is_empty()
+        && let Some(service) = &facts.service
+        && let Some((file, problem)) = &service.rejected_certificate
+    {
+        Fault::PeerCertificate(file.clone(), problem)
     } else if !facts.has_running_majority() {
         Fault::PeersDown
     } else if facts.blocked_peer_urls.is_empty() {
         Fault::Unknown
     } else {
-        Fault::PeerUrlsBlocked(facts.blocked_peer_urls.iter().map(|it| it.1.clone()).collect())
+        Fault::PeerUrlsBlocked(blocked_urls(facts))
     }
 }
 
@@ -240,39 +266,71 @@ pub(crate) fn find_blockers(facts: &RecoveryFacts, is_join: bool) -> Vec<Fault> 
     let health = &facts.host_health;
     let Some(service) = facts.service.clone() else { return Vec::new() };
 
+    let mut blockers = Vec::new();
+    if let Some(directory) = &health.read_only_directory {
+        blockers.push(Fault::DiskReadOnly(directory.clone()));
+    }
+    for obstacle in service.obstacles {
+        if outlasts_recovery(facts, &obstacle) {
+            blockers.push(Fault::CannotStart(obstacle));
+        }
+    }
+    // Stopping the service may end another etcd, but no other program.
+    if let Some((pid, name)) = service.lock_holder
+        && name != "etcd"
+    {
+        blockers.push(Fault::DatabaseLocked(pid, name));
+    }
+
     // A file of CAs may also have a valid one.
-    let expired = health.expired_member_certificates.iter().filter(|(flag, _)| {
-        *flag == "cert-file" && !health.accepts_any_certificate
-            || *flag == "peer-cert-file" && is_join
-    });
-    let expired: Vec<_> = expired.map(|(_, file)| file.clone()).collect();
+    let mut expired = Vec::new();
+    for (flag, file) in &health.expired_member_certificates {
+        let blocks_clients = *flag == "cert-file" && !health.accepts_any_certificate;
+        let blocks_peers = *flag == "peer-cert-file" && is_join;
+        if blocks_clients || blocks_peers {
+            expired.push(file.clone());
+        }
+    }
+    if !expired.is_empty() {
+        blockers.push(Fault::CertificatesExpired(expired));
+    }
 
-    let is_blocked =
-        |peer: &Peer| facts.blocked_peer_urls.iter().any(|it| it.0 == peer.member.name);
-    let is_cut_off = is_join
-        && !facts.blocked_peer_urls.is_empty()
-        && facts.current_peers().filter(|peer| peer.state.is_running()).all(is_blocked);
-    let blocked = facts.blocked_peer_urls.iter().map(|(_, urls)| urls.clone());
+    if let Some(fault) = fault_in_process(facts, service.process) {
+        let remains = match &fault {
+            Fault::FlagRejected { flag, .. } => {
+                !REPLACED_FLAGS.contains(&flag_of_variable(flag).as_deref().unwrap_or(flag))
+            }
+            Fault::CannotStart(obstacle) => outlasts_recovery(facts, obstacle),
+            _ => false,
+        };
+        if remains {
+            blockers.push(fault);
+        }
+    }
 
-    let remains = |obstacle: &StartObstacle| match obstacle.persistence {
+    if is_join && is_cut_off(facts) {
+        blockers.push(Fault::PeerUrlsBlocked(blocked_urls(facts)));
+    }
+    blockers
+}
+
+/// Returns `true` if `obstacle` would still be there after a restore or a join.
+fn outlasts_recovery(facts: &RecoveryFacts, obstacle: &StartObstacle) -> bool {
+    match obstacle.persistence {
         Persistence::Remains => true,
         Persistence::UnlessDataIsLost => facts.local_revision().is_some() && !facts.is_held,
         Persistence::Ends => false,
-    };
-    let in_process = fault_in_process(facts, service.process).filter(|fault| {
-        if let Fault::FlagRejected { flag, .. } = fault {
-            return !REPLACED_FLAGS.contains(&flag_of_variable(flag).as_deref().unwrap_or(flag));
-        }
-        matches!(fault, Fault::CannotStart(obstacle) if remains(obstacle))
-    });
-    // Stopping the service may end another etcd, but no other program.
-    let lock_holder = service.lock_holder.filter(|(_, name)| name != "etcd");
+    }
+}
 
-    let mut blockers = Vec::from_iter(health.read_only_directory.clone().map(Fault::DiskReadOnly));
-    blockers.extend(service.obstacles.into_iter().filter(remains).map(Fault::CannotStart));
-    blockers.extend(lock_holder.map(|(pid, name)| Fault::DatabaseLocked(pid, name)));
-    blockers.extend((!expired.is_empty()).then_some(Fault::CertificatesExpired(expired)));
-    blockers.extend(in_process);
-    blockers.extend(is_cut_off.then(|| Fault::PeerUrlsBlocked(blocked.collect())));
-    blockers
+/// Returns `true` if this host cannot connect to the peer URLs of any running member.
+fn is_cut_off(facts: &RecoveryFacts) -> bool {
+    let blocked = &facts.blocked_peer_urls;
+    let mut running = facts.current_peers().filter(|peer| peer.state.is_running());
+    !blocked.is_empty()
+        && running.all(|peer| blocked.iter().any(|(name, _)| *name == peer.member.name))
+}
+
+fn blocked_urls(facts: &RecoveryFacts) -> Vec<String> {
+    facts.blocked_peer_urls.iter().map(|(_, urls)| urls.clone()).collect()
 }

@@ -6,8 +6,6 @@ use super::faults::Fault;
 use crate::platform::etcd_log::shows_lost_entries;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::recover::probe::split::Split;
-use crate::restore::members::{MemberState, Peer};
 use crate::restore::revision::was_restored_after_revision;
 
 /// Whether etcd may run on this host's data. Starting it could revive an old cluster next to a
@@ -82,10 +80,9 @@ impl StartCheck {
 
 /// Decides whether etcd may run on the data that it would use once `fault` is repaired.
 pub(crate) fn check_start(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
-    let is_declared = |peer: &Peer| {
+    let has_stopped_peer = facts.peers.iter().any(|peer| {
         !peer.state.is_running() && facts.members_declared_stopped.contains(&peer.member.id)
-    };
-    let has_stopped_peer = facts.peers.iter().any(is_declared);
+    });
     // A hold is the first step for moved data, possibly on every host.
     let is_moved = matches!(fault, Fault::DataMoved(_));
     let is_held = facts.is_held || has_stopped_peer;
@@ -107,12 +104,11 @@ pub(crate) fn check_data(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
     }
 
     let is_in_place = !matches!(fault, Fault::DataMoved(_));
-    let data = if is_in_place {
-        facts.database.as_ref().filter(|_| facts.local_revision().is_some())
-    } else {
-        facts.former_database.as_ref()
-    };
-    let Some((data, member)) = data.zip(facts.member.as_ref()) else {
+    if is_in_place && facts.local_revision().is_none() {
+        return StartCheck::NotAMember;
+    }
+    let data = if is_in_place { &facts.database } else { &facts.former_database };
+    let (Some(data), Some(member)) = (data, &facts.member) else {
         return StartCheck::NotAMember;
     };
     if data.cluster_id.is_none()
@@ -134,8 +130,12 @@ pub(crate) fn check_data(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
 
 /// Like [`check_data`], for a data directory whose member's settings are unknown.
 pub(crate) fn check_data_of_unknown_member(facts: &RecoveryFacts) -> StartCheck {
-    let data = facts.database.as_ref().filter(|_| facts.local_revision() > Some(Revision::FIRST));
-    data.map_or(StartCheck::NotAMember, |data| check_against_cluster(facts, data, true))
+    match &facts.database {
+        Some(data) if facts.local_revision() > Some(Revision::FIRST) => {
+            check_against_cluster(facts, data, true)
+        }
+        _ => StartCheck::NotAMember,
+    }
 }
 
 fn check_against_cluster(
@@ -143,8 +143,10 @@ fn check_against_cluster(
     data: &LocalDatabase,
     is_in_place: bool,
 ) -> StartCheck {
-    check_against_peers(facts, data)
-        .unwrap_or_else(|| check_against_backups(facts, data, is_in_place))
+    if let Some(objection) = check_against_peers(facts, data) {
+        return objection;
+    }
+    check_against_backups(facts, data, is_in_place)
 }
 
 /// Returns `true` if the member has acknowledged Raft entries that `data` lacks. On that data, it
@@ -158,32 +160,37 @@ fn has_lost_entries(facts: &RecoveryFacts, fault: &Fault, data: &LocalDatabase) 
     let has_joined = matches!(fault, Fault::DataMoved(_))
         && !facts.peers.is_empty()
         && !facts.serves_wrong_data();
-    let current =
-        facts.database.as_ref().filter(|it| has_joined && it.cluster_id == data.cluster_id);
-    let positions = current.and_then(|it| it.raft_position.zip(data.raft_position));
-    positions
-        .is_some_and(|((term, index), (old_term, old_index))| term >= old_term && index > old_index)
+    if has_joined
+        && let Some(current) = &facts.database
+        && current.cluster_id == data.cluster_id
+        && let Some((term, index)) = current.raft_position
+        && let Some((old_term, old_index)) = data.raft_position
+    {
+        return term >= old_term && index > old_index;
+    }
+    false
 }
 
 /// Returns the objection that a responding member raises against `data`, if any.
 fn check_against_peers(facts: &RecoveryFacts, data: &LocalDatabase) -> Option<StartCheck> {
-    facts.peers.iter().find_map(|peer| {
-        let status = peer.state.status()?;
-        let name = peer.member.name.clone();
+    for peer in &facts.peers {
+        let Some(status) = peer.state.status() else { continue };
         if Some(status.cluster_id) != data.cluster_id {
             // A host that a recovery gave up has an older cluster, which this one ignores.
             let revision = data.restorable_revision().unwrap_or_default();
-            let is_stale =
-                peer.is_former_member && was_restored_after_revision(revision, status.revision);
-            (!is_stale).then_some(StartCheck::OtherCluster(name))
-        } else if facts.lacks_backed_up_data(&peer.state) {
-            Some(StartCheck::OtherData(name))
-        } else {
-            let is_removed =
-                peer.state.status_if_serving().is_some() && facts.is_excluded_by(status);
-            is_removed.then_some(StartCheck::NotAMember)
+            if peer.is_former_member && was_restored_after_revision(revision, status.revision) {
+                continue;
+            }
+            return Some(StartCheck::OtherCluster(peer.member.name.clone()));
         }
-    })
+        if facts.lacks_backed_up_data(&peer.state) {
+            return Some(StartCheck::OtherData(peer.member.name.clone()));
+        }
+        if peer.state.status_if_serving().is_some() && facts.is_excluded_by(status) {
+            return Some(StartCheck::NotAMember);
+        }
+    }
+    None
 }
 
 /// Compares `data` with the backups. `is_in_place` means that it is in the data directory.
@@ -192,9 +199,14 @@ fn check_against_backups(
     data: &LocalDatabase,
     is_in_place: bool,
 ) -> StartCheck {
-    let revision = data.restorable_revision().max(facts.local_revision().filter(|_| is_in_place));
+    let mut revision = data.restorable_revision();
+    if is_in_place {
+        revision = revision.max(facts.local_revision());
+    }
     let revision = revision.unwrap_or_default();
-    let highest = facts.backups.highest_revision.filter(|_| facts.foreign_backups.is_none());
+
+    let highest =
+        if facts.foreign_backups.is_some() { None } else { facts.backups.highest_revision };
     let saved = facts.backup_revision();
     let is_other_cluster = facts.backups.cluster_id.is_some_and(|id| Some(id) != data.cluster_id);
     if highest.max(saved).is_some_and(|highest| was_restored_after_revision(highest, revision))
@@ -203,23 +215,18 @@ fn check_against_backups(
         return StartCheck::LaterRestore;
     }
 
-    let lacks_writes = |split: &Split| {
+    let lacks_writes = facts.backup_splits.iter().any(|split| {
         let [backups, _] = &split.sides;
         is_in_place && split.own_side().is_some() && backups.has_client_writes
-    };
+    });
     // Raft brings a member up to date if another one has the writes, and etcd does not apply the
     // end of its WAL until it has a quorum.
-    let has_writes = |state: &MemberState| {
-        state
-            .status()
-            .is_some_and(|it| Some(it.cluster_id) == data.cluster_id && Some(it.revision) >= saved)
-    };
-    let catches_up = facts.peers.iter().any(|peer| has_writes(&peer.state));
+    let mut responding = facts.peers.iter().filter_map(|peer| peer.state.status());
+    let catches_up = responding
+        .any(|status| Some(status.cluster_id) == data.cluster_id && Some(status.revision) >= saved);
     let is_running = is_in_place && facts.own_member_state.is_running();
 
-    if facts.backup_splits.iter().any(lacks_writes)
-        || saved > Some(revision) && !catches_up && !is_running
-    {
+    if lacks_writes || saved > Some(revision) && !catches_up && !is_running {
         StartCheck::Behind
     } else if saved.is_none() && facts.serving_peer().is_none() {
         StartCheck::Unverified

@@ -1,7 +1,6 @@
 //! The steps for each problem that a restore would not fix.
 
 use etcdr_schemas::Subcommand;
-use etcdr_schemas::message::SuggestedCommand;
 
 use super::Case;
 use crate::platform::file_repairs;
@@ -128,12 +127,16 @@ impl Case<'_> {
 
     fn go_to_etcd_hosts(self) -> Vec<Step> {
         let facts = self.facts;
-        let has_lost_files = !facts.host_health.restorable_files.is_empty();
-        let why = "Restore the files of this host's control plane:";
-        let mut steps =
-            Vec::from_iter(has_lost_files.then(|| self.order(why, Action::RestoreFiles)));
+        let mut steps = Vec::new();
+        if !facts.host_health.restorable_files.is_empty() {
+            let why = "Restore the files of this host's control plane:";
+            steps.push(self.order(why, Action::RestoreFiles));
+        }
 
-        let endpoints = facts.external_etcd.as_ref().map_or(&[][..], |etcd| &etcd.endpoints);
+        let endpoints = match &facts.external_etcd {
+            Some(etcd) => etcd.endpoints.as_slice(),
+            None => &[],
+        };
         let why = format!(
             "etcd runs at {}. If it does not serve, run this on one of those hosts:",
             format_abbreviated_list(endpoints)
@@ -153,13 +156,15 @@ impl Case<'_> {
 
         // The loss of the leader briefly leaves the other members without a quorum.
         let is_any_down = failed_peers(facts).any(|peer| !peer.state.is_running());
-        let may_be_electing = |state: &MemberState| {
-            is_any_down && matches!(state, MemberState::NoQuorum(_) | MemberState::NotReady)
-        };
-        failed_peers(facts)
-            .filter(|peer| !may_be_electing(&peer.state))
-            .map(|peer| self.rejoin_peer(peer, why, peer_has_writes && facts.is_rival(peer)))
-            .collect()
+        let mut steps = Vec::new();
+        for peer in failed_peers(facts) {
+            let may_be_electing = is_any_down
+                && matches!(peer.state, MemberState::NoQuorum(_) | MemberState::NotReady);
+            if !may_be_electing {
+                steps.push(self.rejoin_peer(peer, why, peer_has_writes && facts.is_rival(peer)));
+            }
+        }
+        steps
     }
 
     /// Returns the steps that join the running former members to this host's cluster.
@@ -174,21 +179,29 @@ impl Case<'_> {
 
         let why =
             format!("{stale} It may also have writes of its own. Compare the two sides there:");
-        let place = |peer: &Peer| Place::Member(peer.member.name.clone());
-        peers.map(|peer| Step::recover(place(peer), &why, self.diagnosis())).collect()
+        let places = peers.map(|peer| Place::Member(peer.member.name.clone()));
+        places.map(|place| Step::recover(place, &why, self.diagnosis())).collect()
     }
 
     /// Returns the client URL of this host's member, or the placeholder `URL` if it is unknown.
     pub(super) fn own_client_url(self) -> String {
-        let own = self.facts.stop_declarations.own_member.as_ref();
-        let listed = own.and_then(|own| own.client_urls.first());
-        let configured = self.facts.member.as_ref().map(|member| member.client_url.clone());
-        configured.or(listed.cloned()).unwrap_or_else(|| "URL".to_owned())
+        if let Some(member) = &self.facts.member {
+            return member.client_url.clone();
+        }
+        if let Some(listed) = &self.facts.stop_declarations.own_member
+            && let Some(url) = listed.client_urls.first()
+        {
+            return url.clone();
+        }
+        "URL".to_owned()
     }
 
     fn join_serving_peer(self, why: &str, rollback: bool) -> Step {
-        let serving = self.facts.serving_peer().or(self.facts.serving_peer_after_loss());
-        self.rejoin(None, serving.map_or("", |(peer, _)| peer.client_url()), why, rollback)
+        let url = match self.facts.serving_peer().or(self.facts.serving_peer_after_loss()) {
+            Some((peer, _)) => peer.client_url(),
+            None => "",
+        };
+        self.rejoin(None, url, why, rollback)
     }
 
     /// Returns the step that makes `peer` rejoin the cluster through this host's member.
@@ -218,24 +231,25 @@ impl Case<'_> {
     /// Returns the step that undeletes a recent mass deletion, or that searches for deleted objects
     /// if there was none.
     fn undelete_step(self) -> Step {
-        let (why, command) = match &self.facts.backups.recent_mass_deletion {
-            Some(deletion) => {
-                let point = self.facts.backups.name_before(deletion);
-                let undelete = Subcommand::Undelete.command().value(point);
-                let why = format!(
-                    "{} were deleted at {}. Undelete them without rolling back the cluster:",
-                    describe_deleted_objects(deletion),
-                    deletion.at.format("%F %T UTC")
-                );
-                (why, deletion.undelete_arguments().iter().fold(undelete, SuggestedCommand::value))
-            }
-            None => (
-                "You can restore deleted objects without rolling back the cluster. To find them:"
-                    .to_owned(),
-                Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]),
-            ),
+        let Self { request, facts, .. } = self;
+        let Some(deletion) = &facts.backups.recent_mass_deletion else {
+            let why =
+                "You can restore deleted objects without rolling back the cluster. To find them:";
+            let search = Subcommand::StreamHistory.args(["/", "--prefix", "--within", "1h"]);
+            return Step::here(why, request.render_command(search));
         };
-        Step::here(why, self.request.render_command(command))
+
+        let mut undelete =
+            Subcommand::Undelete.command().value(facts.backups.name_before(deletion));
+        for argument in deletion.undelete_arguments() {
+            undelete = undelete.value(argument);
+        }
+        let why = format!(
+            "{} were deleted at {}. Undelete them without rolling back the cluster:",
+            describe_deleted_objects(deletion),
+            deletion.at.format("%F %T UTC")
+        );
+        Step::here(why, request.render_command(undelete))
     }
 
     /// Returns the steps for a CORRUPT alarm, which names the member whose hash differs. That
@@ -243,22 +257,31 @@ impl Case<'_> {
     fn replace_corrupt_members(self) -> Vec<Step> {
         let facts = self.facts;
         let Some(own) = facts.own_member_state.status() else { return Vec::new() };
-        let is_corrupt =
-            |id| own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == id);
-        let (corrupt, intact): (Vec<_>, Vec<_>) =
-            own.members.iter().partition(|member| is_corrupt(member.id));
+        let (corrupt, intact): (Vec<_>, Vec<_>) = own.members.iter().partition(|member| {
+            own.alarms.iter().any(|alarm| alarm.kind == "CORRUPT" && alarm.member_id == member.id)
+        });
 
-        let url = intact.iter().find_map(|member| member.client_urls.first());
-        let Some(url) = url.filter(|_| !corrupt.is_empty() && intact.len() > corrupt.len()) else {
-            let why = "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority \
-                       of the members is intact. List the sources that you can restore from:";
-            return vec![Step::recover(Place::ThisHost, why, self.diagnosis().forced(true))];
-        };
-        let why = "This member's data differs from that of the majority, so etcd refuses writes. \
-                   Replacing the member also disarms its alarm. To replace it:";
-        let names = corrupt.iter().map(|member| member.name.as_str());
-        let peers = names.map(|name| (name != facts.member_name).then_some(name));
-        peers.map(|peer| self.rejoin(peer, url, why, false)).collect()
+        if !corrupt.is_empty()
+            && intact.len() > corrupt.len()
+            && let Some(url) = intact.iter().find_map(|member| member.client_urls.first())
+        {
+            let why = "This member's data differs from that of the majority, so etcd refuses \
+                       writes. Replacing the member also disarms its alarm. To replace it:";
+            let mut steps = Vec::new();
+            for member in corrupt {
+                let peer = if member.name == facts.member_name {
+                    None
+                } else {
+                    Some(member.name.as_str())
+                };
+                steps.push(self.rejoin(peer, url, why, false));
+            }
+            return steps;
+        }
+
+        let why = "etcd has raised a CORRUPT alarm, and etcdr cannot confirm that a majority of \
+                   the members is intact. List the sources that you can restore from:";
+        vec![Step::recover(Place::ThisHost, why, self.diagnosis().forced(true))]
     }
 
     fn compare_with_backups(self) -> Vec<Step> {
@@ -323,10 +346,11 @@ impl Case<'_> {
     /// wrong data. A restore or a join starts that program itself.
     fn start_manager(self) -> Vec<Step> {
         let Self { facts, assessment, .. } = self;
-        let obstacles = facts.service.iter().flat_map(|service| &service.obstacles);
-        let Some(obstacle) = obstacles.chain(&facts.host_health.stopped_manager).next() else {
+        let in_service = facts.service.as_ref().and_then(|service| service.obstacles.first());
+        let Some(obstacle) = in_service.or(facts.host_health.stopped_manager.as_ref()) else {
             return Vec::new();
         };
+
         let cause = Cause::new(facts, Fault::CannotStart(obstacle.clone()));
         let starts_etcd = !facts.is_held && !facts.own_member_state.is_running();
         if facts.service.is_none() || !starts_etcd {
@@ -339,7 +363,10 @@ impl Case<'_> {
             return self.fix(assessment.members);
         }
 
-        let manager = facts.member.as_ref().map_or("it", |member| member.profile.phrases.manager);
+        let manager = match &facts.member {
+            Some(member) => member.profile.phrases.manager,
+            None => "it",
+        };
         let why = format!(
             "Do not start {manager}, because etcd would start without the cluster's current data. \
              To see what a restore would do:"
@@ -349,22 +376,23 @@ impl Case<'_> {
 
     /// Returns the steps that rebuild a control-plane host whose own files are in no snapshot.
     fn rebuild_host(self) -> Vec<Step> {
-        let (facts, name) = (self.facts, &self.facts.member_name);
+        let facts = self.facts;
+        let name = &facts.member_name;
         let why = "No snapshot contains the files that are specific to this host. Restore the CAs \
                    and keys that all hosts share:";
         let mut steps = vec![self.order(why, Action::RestoreFiles)];
 
-        let serving = facts.serving_peer();
-        if serving.is_none() {
+        let rebuild = if let Some((peer, status)) = facts.serving_peer() {
+            let old_member = status.members.iter().find(|member| member.name == *name);
+            rebuild_steps(name, Some(&peer.member), old_member)
+        } else {
             steps.push(Step::text(
                 "Recover the cluster on another control-plane host first, or take over a lost \
                  host with --move-from. Never create a cluster with these CAs, because the workers \
                  would stop all of their pods.",
             ));
-        }
-        let mut members = serving.into_iter().flat_map(|(_, status)| &status.members);
-        let old_member = members.find(|member| member.name == *name);
-        let rebuild = rebuild_steps(name, serving.map(|(peer, _)| &peer.member), old_member);
+            rebuild_steps(name, None, None)
+        };
         steps.extend(rebuild.map(|instruction| Step::from_instruction(instruction, name)));
         steps
     }

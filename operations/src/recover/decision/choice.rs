@@ -43,7 +43,7 @@ impl Case<'_> {
             }
             SourceChoiceReason::EtcdReplaysMore => {
                 "A restore cannot replay the last writes in the WAL. To keep them, copy the data \
-             directory, and start etcd once with --force-new-cluster instead."
+                 directory, and start etcd once with --force-new-cluster instead."
             }
             SourceChoiceReason::LockedWal => {
                 let why = "etcd is running on a corrupt database, and its WAL may contain writes \
@@ -52,15 +52,22 @@ impl Case<'_> {
             }
         };
 
-        let empty = Some(Revision::FIRST);
-        let local = facts.database.iter().filter(|_| facts.local_restorable_revision() > empty);
-        let backups = facts.backups.offered_recovery_points().into_iter();
-        let backups = backups.filter(|point| point.revision != empty).map(|point| point.name);
-        let backups = backups.chain(facts.backups.disputed.clone());
-        let actions = local
-            .map(|data| Action::RestoreDirectory(data.directory().to_owned()))
-            .chain(backups.filter_map(|name| name.parse().ok()).map(Action::RestoreBackup));
-        let mut choices: Vec<_> = actions.map(|it| self.option("Or:", it, request.force)).collect();
+        let mut choices = Vec::new();
+        if facts.local_restorable_revision() > Some(Revision::FIRST)
+            && let Some(data) = &facts.database
+        {
+            let action = Action::RestoreDirectory(data.directory().to_owned());
+            choices.push(self.option("Or:", action, request.force));
+        }
+
+        let mut points = facts.backups.offered_recovery_points();
+        points.retain(|point| point.revision != Some(Revision::FIRST));
+        for name in points.iter().map(|point| &point.name).chain(&facts.backups.disputed) {
+            if let Ok(name) = name.parse() {
+                choices.push(self.option("Or:", Action::RestoreBackup(name), request.force));
+            }
+        }
+
         if let Some(first) = choices.first_mut() {
             first.why = format!("{reason} Choose a source. These commands only show a preview:");
         }
@@ -73,7 +80,9 @@ impl Case<'_> {
         let Some(unverified) = &facts.backups.unverified else { return Vec::new() };
         let mut choices = vec![Step::text(format!("Choose a source: {}.", unverified.cause))];
 
-        if let Some(name) = unverified.signed.as_ref().and_then(|point| point.name.parse().ok()) {
+        if let Some(point) = &unverified.signed
+            && let Ok(name) = point.name.parse()
+        {
             let mut signed = request.follow_up_with_move(Action::RestoreBackup(name));
             let key_file = unverified.key_file.display().to_string();
             signed.global_arguments.extend(["--public-key".to_owned(), key_file]);
@@ -93,21 +102,20 @@ impl Case<'_> {
     /// leases.
     pub(super) fn lease_choices(self, action: &Action, impact: &ClientImpact) -> Vec<Step> {
         let preview = self.request.follow_up_with_move(action.clone()).forced(self.request.force);
-        let option = |why: &str, choice| {
-            Step::recover(
-                Place::Option,
-                why,
-                RecoveryRequest { leases: Some(choice), ..preview.clone() },
-            )
-        };
-        let keep = format!(
+        let keep = RecoveryRequest { leases: Some(LeaseChoice::Keep), ..preview.clone() };
+        let drop = RecoveryRequest { leases: Some(LeaseChoice::Drop), ..preview };
+
+        let why_keep = format!(
             "The source may be older than the cluster's last state, and has leased keys: {}. A \
              kept lease gets its full TTL again, which can revive a lock that had expired. To keep \
              the keys, start with this preview:",
             impact.describe_leased_keys()
         );
-        let drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
-        vec![option(&keep, LeaseChoice::Keep), option(drop, LeaseChoice::Drop)]
+        let why_drop = "Or drop the keys. This frees every lock, so their holders must be stopped:";
+        vec![
+            Step::recover(Place::Option, why_keep, keep),
+            Step::recover(Place::Option, why_drop, drop),
+        ]
     }
 
     /// Returns one option for keeping the backups, and one for keeping each side that a break
@@ -140,8 +148,9 @@ impl Case<'_> {
                 other.name(),
                 describe_loss(saved)
             );
-            let is_serving =
-                facts.state_of(&other.holder).is_some_and(|it| it.status_if_serving().is_some());
+            let is_serving = facts
+                .state_of(&other.holder)
+                .is_some_and(|state| state.status_if_serving().is_some());
             if is_serving {
                 choices.push(Step::text(format!("{keep}, do nothing.")));
             } else if other.revision > Revision::FIRST {
@@ -180,11 +189,10 @@ impl Case<'_> {
             describe_loss(kept),
             place(discarded)
         );
-        [choose]
-            .into_iter()
-            .chain(joins)
-            .chain([self.restore_side(&why, discarded, true)])
-            .collect()
+        let mut steps = vec![choose];
+        steps.extend(joins);
+        steps.push(self.restore_side(&why, discarded, true));
+        steps
     }
 
     /// Returns the option that previews a restore of `side`. Another host's data directory may have
@@ -200,8 +208,10 @@ impl Case<'_> {
     }
 
     fn restore_backup(self, why: &str, name: &str, force: bool) -> Step {
-        let action = name.parse().map(Action::RestoreBackup);
-        action.map_or_else(|_| Step::text(why), |action| self.option(why, action, force))
+        match name.parse() {
+            Ok(name) => self.option(why, Action::RestoreBackup(name), force),
+            Err(_) => Step::text(why),
+        }
     }
 
     pub(super) fn option(self, why: &str, action: Action, force: bool) -> Step {

@@ -7,7 +7,7 @@ use super::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use crate::platform::manual::ManualRestore;
 use crate::recover::assessment::Problem;
 use crate::recover::assessment::start::check_data_of_unknown_member;
-use crate::recover::host::local::{LocalDatabase, WalReplay};
+use crate::recover::host::local::WalReplay;
 use crate::recover::plan::{
     RecoveryTask, RestoreSource, SourceLocation, join_options, needs_stop_declaration,
 };
@@ -27,12 +27,11 @@ impl Case<'_> {
 
         let (task, action, loss) = if let Some(checked) = &checks.source {
             let source = &checked.source;
-            let limit = source.revision.map_or(source.name(), |it| format!("revision {it}"));
-            (
-                &RecoveryTask::Restore(vec![source.clone()]),
-                source.to_action(),
-                format!("after {limit}"),
-            )
+            let loss = match source.revision {
+                Some(revision) => format!("after revision {revision}"),
+                None => format!("after {}", source.name()),
+            };
+            (&RecoveryTask::Restore(vec![source.clone()]), source.to_action(), loss)
         } else if let Some((url, options)) = task.join() {
             let join = Action::Join(url.to_owned(), JoinOptions { rollback: true, ..options });
             (task, join, "that only this host has".to_owned())
@@ -54,11 +53,15 @@ impl Case<'_> {
         let Self { request, facts, .. } = self;
         let why = match task {
             RecoveryTask::Restore(sources) => {
-                let condition = format!("{OLD_CLUSTER_RUNS} Only a replacement stops it.");
-                let condition = facts.is_archive_advancing.then(|| Step::text(condition));
-                let steps =
-                    sources.first().into_iter().flat_map(|it| self.restore_steps(it, impact));
-                return condition.into_iter().chain(steps).collect();
+                let mut steps = Vec::new();
+                if facts.is_archive_advancing {
+                    let condition = format!("{OLD_CLUSTER_RUNS} Only a replacement stops it.");
+                    steps.push(Step::text(condition));
+                }
+                if let Some(source) = sources.first() {
+                    steps.extend(self.restore_steps(source, impact));
+                }
+                return steps;
             }
             RecoveryTask::AlreadyJoined => return Vec::new(),
             RecoveryTask::JoinCluster(url, _) if !facts.is_automated() => {
@@ -91,10 +94,12 @@ impl Case<'_> {
     /// Returns the step that finishes a recovery whose etcd the operator starts.
     fn continue_after_start(self) -> Vec<Step> {
         let next = self.diagnosis().confirmed();
-        match self.facts.manual_control().filter(|_| !self.facts.is_member_active()) {
-            Some(control) => vec![Step::start_manually(control, &next)],
-            None => vec![Step::here("To continue the recovery:", next.render())],
+        if !self.facts.is_member_active()
+            && let Some(control) = self.facts.manual_control()
+        {
+            return vec![Step::start_manually(control, &next)];
         }
+        vec![Step::here("To continue the recovery:", next.render())]
     }
 
     /// Returns the request that executes `action`, with this run's move and its declarations about
@@ -132,27 +137,39 @@ impl Case<'_> {
         if impact.needs_lease_choice(request) {
             return self.lease_choices(&action, impact);
         }
-        let (Some(host), true) = (&facts.member, facts.is_automated()) else {
-            let steps = self.manual_restore_steps(source);
-            return self.suggest_start().into_iter().chain(steps).collect();
+        let host = match &facts.member {
+            Some(host) if facts.is_automated() => host,
+            _ => {
+                let mut steps = self.manual_restore_steps(source);
+                if let Some(start) = self.suggest_start() {
+                    steps.insert(0, start);
+                }
+                return steps;
+            }
         };
 
-        let is_joining = |peer: &&Peer| {
-            let is_given_up = request.give_up.contains(&peer.member.name);
-            peer.state.is_running()
-                || peer.state == MemberState::ConnectionRefused
-                    && !peer.is_former_member
-                    && !is_given_up
-        };
-        let (joining, not_joining): (Vec<_>, Vec<_>) = facts.peers.iter().partition(is_joining);
-        let is_undeclared = |peer: &&Peer| needs_stop_declaration(request, facts, peer);
-        let give_up: Vec<_> = not_joining.into_iter().filter(is_undeclared).collect();
+        let mut joining = Vec::new();
+        let mut give_up = Vec::new();
+        for peer in &facts.peers {
+            let is_host_available = peer.state == MemberState::ConnectionRefused
+                && !peer.is_former_member
+                && !request.give_up.contains(&peer.member.name);
+            if peer.state.is_running() || is_host_available {
+                joining.push(peer);
+            } else if needs_stop_declaration(request, facts, peer) {
+                give_up.push(peer);
+            }
+        }
 
+        let mut steps = Vec::new();
         let clients = impact.clients_to_stop(request);
-        let stop_clients =
-            |clients| format!("First stop {clients}. --clients-stopped declares that you have.");
-        let mut steps = Vec::from_iter(clients.map(stop_clients).map(Step::text));
-        steps.extend(self.ask_for_peer_addresses());
+        if let Some(clients) = clients {
+            let why = format!("First stop {clients}. --clients-stopped declares that you have.");
+            steps.push(Step::text(why));
+        }
+        if let Some(step) = self.ask_for_peer_addresses() {
+            steps.push(step);
+        }
 
         let join = Action::Join(host.client_url.clone(), join_options(request, facts, source));
         for name in joining.iter().map(|peer| &peer.member.name) {
@@ -169,43 +186,56 @@ impl Case<'_> {
         restore.others_stopped |= !joining.is_empty();
         restore.clients_stopped = clients.is_some();
         restore.discard_v2_keys = impact.has_v2_keys;
-        restore.leases = request.leases.filter(|_| facts.has_remote_clients());
+        restore.leases = if facts.has_remote_clients() { request.leases } else { None };
         let why = self.explain_restore(impact, &give_up, !joining.is_empty());
         steps.push(Step::recover(Place::ThisHost, why, restore));
         steps
     }
 
     fn explain_restore(self, impact: &ClientImpact, give_up: &[&Peer], has_joins: bool) -> String {
-        let caveat = self.facts.member.as_ref().and_then(|member| member.profile.phrases.caveat);
-        let names: Vec<_> =
-            give_up.iter().map(|peer| self.facts.label_of(&peer.member.name)).collect();
-        let partition = format!(
-            "An unreachable host may still be running behind a network partition. Make sure that \
-             {} cannot be running etcd.",
-            names.join(" and ")
-        );
-        let after_joins =
-            format!("Once the other hosts have stopped, restore {}:", self.facts.own_label());
+        let facts = self.facts;
+        let mut sentences = Vec::new();
+        if impact.has_v2_keys {
+            sentences.push("The cluster has v2 keys, which the restore loses.".to_owned());
+        }
+        if let Some(member) = &facts.member
+            && let Some(caveat) = member.profile.phrases.caveat
+        {
+            sentences.push(caveat.to_owned());
+        }
+        if !give_up.is_empty() {
+            let names: Vec<_> =
+                give_up.iter().map(|peer| facts.label_of(&peer.member.name)).collect();
+            sentences.push(format!(
+                "An unreachable host may still be running behind a network partition. Make sure \
+                 that {} cannot be running etcd.",
+                names.join(" and ")
+            ));
+        }
 
-        let sentences = [
-            impact.has_v2_keys.then_some("The cluster has v2 keys, which the restore loses."),
-            caveat,
-            (!names.is_empty()).then_some(&partition),
-            Some(if has_joins { &after_joins } else { "Restore:" }),
-        ];
-        sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
+        if has_joins {
+            let label = facts.own_label();
+            sentences.push(format!("Once the other hosts have stopped, restore {label}:"));
+        } else {
+            sentences.push("Restore:".to_owned());
+        }
+        sentences.join(" ")
     }
 
     /// Returns the advice to try a start first, if the data is intact but its member is unknown, so
     /// that etcdr cannot look for a cause.
     fn suggest_start(self) -> Option<Step> {
         let Self { request, facts, .. } = self;
-        let is_unasked = request.action == Action::Recover && !request.force;
-        let may_start = check_data_of_unknown_member(facts).allows_start();
+        if request.action != Action::Recover || request.force || facts.member.is_some() {
+            return None;
+        }
+        if facts.serves_wrong_data() || !check_data_of_unknown_member(facts).allows_start() {
+            return None;
+        }
+
         let why = "The data is intact. Unless the cluster has been restored elsewhere, first try \
                    to start etcd on a majority of its hosts. Continue only if that fails.";
-        (is_unasked && may_start && facts.member.is_none() && !facts.serves_wrong_data())
-            .then(|| Step::text(why))
+        Some(Step::text(why))
     }
 
     /// Returns the restore steps for a host whose etcd only the operator can control.
@@ -223,12 +253,8 @@ impl Case<'_> {
             return vec![Step::new(Place::Option, why, [command])];
         }
 
-        let is_uncorrupted = |database: &LocalDatabase| database.corruption.is_none();
-        let is_intact = facts
-            .requested_database
-            .as_ref()
-            .or(facts.database.as_ref())
-            .is_some_and(is_uncorrupted);
+        let database = facts.requested_database.as_ref().or(facts.database.as_ref());
+        let is_intact = database.is_some_and(|database| database.corruption.is_none());
         let verify = Subcommand::Verify.command();
         let restore = Subcommand::Restore.command();
 
@@ -242,11 +268,15 @@ impl Case<'_> {
                 restore.value(id).args(["--replay"]).value(wal_dir.display()),
             ),
             SourceLocation::Database { file, directory, .. } => (
-                is_intact.then(|| verify.args(["--file"]).value(file.display())),
+                if is_intact { Some(verify.args(["--file"]).value(file.display())) } else { None },
                 restore.args(["--file"]).value(directory.display()),
             ),
         };
-        let has_lost_files = !facts.host_health.restorable_files.is_empty();
+        let restore_files_command = if facts.host_health.restorable_files.is_empty() {
+            None
+        } else {
+            Some(request.follow_up(Action::RestoreFiles).confirmed().render())
+        };
 
         let restore = ManualRestore {
             host_name: &facts.member_name,
@@ -262,11 +292,12 @@ impl Case<'_> {
             },
             is_intact_data_dir: is_intact && source.is_data_dir(facts),
             is_kubernetes: facts.cluster_uid().is_some(),
-            restore_files_command: has_lost_files
-                .then(|| request.follow_up(Action::RestoreFiles).confirmed().render()),
+            restore_files_command,
             render_command: &|command| request.render_command(command),
         };
         let instructions = restore.instructions(server.as_ref()).into_iter();
-        instructions.map(|it| Step::from_instruction(it, &facts.member_name)).collect()
+        instructions
+            .map(|instruction| Step::from_instruction(instruction, &facts.member_name))
+            .collect()
     }
 }

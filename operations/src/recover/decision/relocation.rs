@@ -18,9 +18,11 @@ pub(crate) const OLD_CLUSTER_RUNS: &str = "The change archive is still advancing
 
 impl Case<'_> {
     /// Offers `steps`, which include a move that was not asked for, as one of two options.
-    pub(super) fn propose_move(self, proposal: &Proposal, steps: Vec<Step>) -> Vec<Step> {
-        let obstacle = self.facts.move_obstacle.clone();
-        let mut steps = obstacle.map_or(steps, |obstacle| vec![self.overcome(obstacle)]);
+    pub(super) fn propose_move(self, proposal: &Proposal, mut steps: Vec<Step>) -> Vec<Step> {
+        if let Some(obstacle) = &self.facts.move_obstacle {
+            steps = vec![self.overcome(obstacle.clone())];
+        }
+
         // The name and the address of a machine that runs are not available.
         let is_alive =
             self.facts.is_archive_advancing || self.facts.running_old_machine().is_some();
@@ -41,10 +43,16 @@ impl Case<'_> {
     /// this host has been renumbered and a restore would give them up.
     pub(super) fn ask_for_peer_addresses(self) -> Option<Step> {
         let Self { request, facts, .. } = self;
-        let record = facts.moving().filter(|it| !it.is_new_machine && it.from != it.to)?;
+        let record = facts.moving()?;
+        if record.is_new_machine || record.from == record.to {
+            return None;
+        }
+
         let silent = facts.current_peers().filter(|peer| peer.state == MemberState::Unreachable);
         let mut names: Vec<_> = silent.map(|peer| peer.member.name.as_str()).collect();
-        names.retain(|it| !record.peers.contains_key(*it) && !request.declares_member_stopped(it));
+        names.retain(|name| {
+            !record.peers.contains_key(*name) && !request.declares_member_stopped(name)
+        });
         if names.is_empty() {
             return None;
         }
@@ -55,7 +63,7 @@ impl Case<'_> {
         }
         let why = format!(
             "If the addresses of {} have changed too, do not give them up. Run this with their new \
-         addresses instead of the steps after it:",
+             addresses instead of the steps after it:",
             names.join(" and ")
         );
         Some(Step::new(Place::Option, why, [request.render_command(command)]))
@@ -65,14 +73,22 @@ impl Case<'_> {
     /// the members that are down.
     pub(super) fn own_join(self, join: Action, why: &str) -> Step {
         let Self { request, facts, .. } = self;
-        let own_urls = facts.member.as_ref().map_or("", |member| &member.peer_urls);
-        let listed = facts.serving_peer().map_or(&[][..], |(_, status)| &status.members);
-        let is_unlisted = !listed.iter().any(|member| has_any_peer_url(member, own_urls));
-        let lost = facts.peers.iter().filter(|peer| {
-            let is_member = listed.iter().any(|member| member.name == peer.member.name);
-            is_unlisted && is_member && !peer.is_former_member && !peer.state.is_running()
-        });
-        let give_up: Vec<_> = lost.map(|peer| peer.member.name.clone()).collect();
+        let own_urls = match &facts.member {
+            Some(member) => member.peer_urls.as_str(),
+            None => "",
+        };
+
+        let mut give_up = Vec::new();
+        if let Some((_, status)) = facts.serving_peer()
+            && !status.members.iter().any(|member| has_any_peer_url(member, own_urls))
+        {
+            for peer in facts.current_peers() {
+                let is_listed = status.members.iter().any(|member| member.name == peer.member.name);
+                if is_listed && !peer.state.is_running() {
+                    give_up.push(peer.member.name.clone());
+                }
+            }
+        }
 
         let why = if give_up.is_empty() {
             why.to_owned()
@@ -105,11 +121,11 @@ impl Case<'_> {
         let Self { request, facts, .. } = self;
         let is_alive =
             facts.is_archive_advancing || facts.peers.iter().any(|peer| peer.state.is_running());
-        let is_blank = facts.moving().map_or_else(
-            || facts.member.as_ref().is_none_or(|member| !member.profile.is_configured),
-            |record| record.is_new_machine,
-        );
-        let is_possible = facts.backups.saved_hosts.iter().any(|it| can_rehearse(&it.member))
+        let is_blank = match facts.moving() {
+            Some(record) => record.is_new_machine,
+            None => facts.member.as_ref().is_none_or(|member| !member.profile.is_configured),
+        };
+        let is_possible = facts.backups.saved_hosts.iter().any(|host| can_rehearse(&host.member))
             && facts.external_etcd.is_none()
             && facts.journal.is_none()
             && !has_production_address(facts);
@@ -147,7 +163,10 @@ impl Case<'_> {
 /// Returns the advice that precedes the commands of a move that was not asked for.
 fn introduce(proposal: &Proposal) -> Step {
     let Proposal { host, old_address, is_bare, alternatives } = proposal;
-    let old = old_address.map_or("the old address".to_owned(), |it| format!("the address {it}"));
+    let old = match old_address {
+        Some(address) => format!("the address {address}"),
+        None => "the old address".to_owned(),
+    };
     let name = if *is_bare { format!("the name {host} and ") } else { String::new() };
     let mut why = format!(
         "If this machine can get {name}{old}, do that and check again, because nothing else must \
@@ -168,11 +187,14 @@ pub(crate) fn join_of_peer(
     moved: Option<&MoveRecord>,
     why: impl Into<String>,
 ) -> Step {
-    let moved = moved.filter(|it| it.from != it.to || it.peers.contains_key(name));
-    let join = RecoveryRequest {
-        move_from: moved.map(|_| name.to_owned()),
-        address: moved.and_then(|record| record.peers.get(name)).map(|(_, address)| *address),
-        ..request.follow_up(join.clone()).confirmed()
-    };
+    let mut join = request.follow_up(join.clone()).confirmed();
+    if let Some(record) = moved {
+        if let Some((_, new_address)) = record.peers.get(name) {
+            join.move_from = Some(name.to_owned());
+            join.address = Some(*new_address);
+        } else if record.from != record.to {
+            join.move_from = Some(name.to_owned());
+        }
+    }
     Step::recover(Place::Member(name.to_owned()), why, join)
 }

@@ -33,6 +33,16 @@ enum Repair {
     Steps(Vec<Step>),
 }
 
+impl Repair {
+    const fn by_hand(advice: &'static str, command: String) -> Self {
+        Self::Start(Removal::Manual { advice, command })
+    }
+
+    fn only(step: Step) -> Self {
+        Self::Steps(vec![step])
+    }
+}
+
 impl Case<'_> {
     /// Returns the steps that fix a cause, if etcd may be started.
     pub(crate) fn fix_cause(self, Cause { fault, start }: &Cause) -> Vec<Step> {
@@ -40,7 +50,12 @@ impl Case<'_> {
         let is_settled = matches!(fault, Fault::Starting(_)) && self.facts.has_running_majority();
         let needs_others =
             start.allows_start() || matches!(start, StartCheck::Behind | StartCheck::LogBehind);
-        steps.extend(self.check_other_hosts().filter(|_| needs_others && !is_settled));
+        if needs_others
+            && !is_settled
+            && let Some(step) = self.check_other_hosts()
+        {
+            steps.push(step);
+        }
         add_condition(&mut steps, start);
         steps
     }
@@ -61,7 +76,8 @@ impl Case<'_> {
         let Cause { start, .. } = Cause::new(facts, fault);
         add_condition(&mut steps, &start);
         // A member that is only behind can catch up once the others are repaired too.
-        if let Some(objection) = start.describe_objection().filter(|_| start != StartCheck::Behind)
+        if start != StartCheck::Behind
+            && let Some(objection) = start.describe_objection()
         {
             let why =
                 format!("This member must not come back as it is: {objection}. Stop it first:");
@@ -73,10 +89,8 @@ impl Case<'_> {
     /// Returns the commands of the member's platform. They are empty if the member is unknown.
     pub(super) fn service(self) -> ServiceCommands {
         let facts = self.facts;
-        let member = facts.member.as_ref();
-        member
-            .map(|it| it.platform.commands(facts.service.as_ref(), facts.is_held))
-            .unwrap_or_default()
+        let Some(member) = &facts.member else { return ServiceCommands::default() };
+        member.platform.commands(facts.service.as_ref(), facts.is_held)
     }
 
     /// Returns the steps on this host that repair a fault and start etcd.
@@ -115,8 +129,6 @@ impl Case<'_> {
 
     fn find_repair(self, fault: &Fault) -> Repair {
         let service = self.service();
-        let by_hand = |advice, command| Repair::Start(Removal::Manual { advice, command });
-        let only = |step| Repair::Steps(vec![step]);
         match fault {
             Fault::Held | Fault::PeersDown => Repair::Elsewhere,
             Fault::Stopped => Repair::Start(Removal::Start("The data is intact. Start etcd")),
@@ -124,33 +136,35 @@ impl Case<'_> {
             Fault::NotMounted(point) => {
                 let why = "The data may be intact. Mount its disk, and check again:";
                 let mount = Step::here(why, format!("mount {}", quote_paths(&[point])));
-                only(mount.and_then(&self.diagnosis().render()))
+                Repair::only(mount.and_then(&self.diagnosis().render()))
             }
             Fault::DataMoved(directory) => Repair::Steps(self.move_back(directory)),
-            Fault::PeerUrlsBlocked(_) => only(self.check_again(BLOCKED_ADVICE).prefaced(INTACT)),
-            Fault::Starting(seconds) => {
-                only(self.check_again(format!("Wait up to {seconds} seconds, and check again:")))
+            Fault::PeerUrlsBlocked(_) => {
+                Repair::only(self.check_again(BLOCKED_ADVICE).prefaced(INTACT))
             }
+            Fault::Starting(seconds) => Repair::only(
+                self.check_again(format!("Wait up to {seconds} seconds, and check again:")),
+            ),
             Fault::Frozen(resume) => {
-                only(Step::here("Resume etcd:", resume.clone()).prefaced(INTACT))
+                Repair::only(Step::here("Resume etcd:", resume.clone()).prefaced(INTACT))
             }
             Fault::DatabaseLocked(pid, _) => {
-                by_hand("End that process. To see it:", format!("ps -fp {pid}"))
+                Repair::by_hand("End that process. To see it:", format!("ps -fp {pid}"))
             }
-            Fault::PeerCertificate(file, _) => by_hand(
+            Fault::PeerCertificate(file, _) => Repair::by_hand(
                 "Replace the certificate, or correct the clock. To see it:",
                 format!("openssl x509 -noout -text -in {}", quote_paths(&[file])),
             ),
             Fault::DiskReadOnly(directory) => {
                 let find_mount = format!("findmnt -no TARGET -T {}", quote_paths(&[directory]));
-                by_hand(
+                Repair::by_hand(
                     READ_ONLY_ADVICE,
                     format!("mount -o remount,rw \"$({find_mount} | tail -n 1)\""),
                 )
             }
             Fault::CertificatesExpired(files) => match service.renew_certificates {
                 Some((why, command)) => Repair::Explained(why, command),
-                None => by_hand(
+                None => Repair::by_hand(
                     "Renew the certificates with the tool that issued them. To list the files:",
                     format!("ls -l {}", quote_paths(files)),
                 ),
@@ -159,7 +173,7 @@ impl Case<'_> {
                 "etcd cannot write to a full disk, but its data is not affected. Free up space:",
                 format!("df -h {}", quote_paths(&[&self.facts.data_dir])),
             ),
-            Fault::FlagRejected { flag, .. } => by_hand(
+            Fault::FlagRejected { flag, .. } => Repair::by_hand(
                 "Remove or correct the setting. To find it:",
                 search_command(&service.settings_files, flag),
             ),
@@ -203,16 +217,20 @@ impl Case<'_> {
     /// its own data before it starts etcd.
     fn check_other_hosts(self) -> Option<Step> {
         let facts = self.facts;
-        let names = |applies: fn(&MemberState) -> bool| {
-            let peers = facts.current_peers().filter(|peer| applies(&peer.state));
-            peers.map(|peer| peer.member.name.as_str()).collect::<Vec<_>>().join(" and ")
-        };
-        let others = names(|_| true);
+        let mut others = Vec::new();
+        let mut unreachable = Vec::new();
+        for peer in facts.current_peers() {
+            others.push(peer.member.name.as_str());
+            if peer.state == MemberState::Unreachable {
+                unreachable.push(peer.member.name.as_str());
+            }
+        }
+        let others = others.join(" and ");
+        let unreachable = unreachable.join(" and ");
         if others.is_empty() || facts.serving_peer().is_some() {
             return None;
         }
 
-        let unreachable = names(|state| *state == MemberState::Unreachable);
         let mut why = "etcd needs a majority of its members.".to_owned();
         if !unreachable.is_empty() {
             why += &format!(" Check the power and the network of {unreachable}.");
@@ -224,7 +242,9 @@ impl Case<'_> {
 
 /// Makes the first of the steps conditional, if nothing proves that they may start etcd.
 fn add_condition(steps: &mut [Step], start: &StartCheck) {
-    if let Some(first) = steps.first_mut().filter(|_| *start == StartCheck::Unverified) {
+    if *start == StartCheck::Unverified
+        && let Some(first) = steps.first_mut()
+    {
         first.why.insert_str(0, UNVERIFIED_CONDITION);
     }
 }

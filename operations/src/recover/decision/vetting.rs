@@ -15,24 +15,34 @@ impl Case<'_> {
     /// Returns the way around the first of `steps` that this host would refuse, or `None` if there
     /// is no such step. The operator has `repaired` a fault before the steps.
     pub(super) fn vet(self, steps: &[Step], repaired: Option<&Fault>) -> Option<Vec<Step>> {
-        let (index, order, veto) = steps.iter().enumerate().find_map(|(index, step)| {
-            let order = step.request.as_deref().filter(|it| it.mode == Mode::Execute)?;
-            let order = Some(order).filter(|_| step.place == Place::ThisHost)?;
-            let is_lifted = |veto: &Veto| is_lifted(veto, repaired, steps.iter().take(index));
-            Some((index, order, self.vetoes_of(order).into_iter().find(|it| !is_lifted(it))?))
-        })?;
-        // The later steps on this host depend on the refused one.
-        let later = steps.iter().skip(index + 1).filter(|step| step.place != Place::ThisHost);
-        let earlier = steps.iter().take(index).cloned();
-        Some(earlier.chain(self.explain_veto(order, &veto)).chain(later.cloned()).collect())
+        for (index, step) in steps.iter().enumerate() {
+            let Some(order) = step.request_to_execute_here() else { continue };
+            let earlier = &steps[..index];
+            let vetoes = self.vetoes_of(order);
+            let Some(veto) = vetoes.iter().find(|veto| !is_lifted(veto, repaired, earlier)) else {
+                continue;
+            };
+
+            let mut detour = earlier.to_vec();
+            detour.extend(self.explain_veto(order, veto));
+            // The later steps on this host depend on the refused one.
+            let later = steps.iter().skip(index + 1);
+            detour.extend(later.filter(|step| step.place != Place::ThisHost).cloned());
+            return Some(detour);
+        }
+        None
     }
 
     /// Returns the repair that the requested `task` waits for, unless it is that of the cause.
     pub(super) fn lift_veto(self, task: &RecoveryTask) -> Vec<Step> {
         let Self { request, facts, assessment } = self;
-        let fault = find_vetoes(request, facts, task).into_iter().next().and_then(|it| it.fault);
-        let fault = fault.filter(|_| assessment.cause.is_none());
-        let mut steps = fault.map(|it| self.repair_without_start(&it)).unwrap_or_default();
+        if assessment.cause.is_some() {
+            return Vec::new();
+        }
+        let vetoes = find_vetoes(request, facts, task);
+        let Some(Veto { fault: Some(fault), .. }) = vetoes.first() else { return Vec::new() };
+
+        let mut steps = self.repair_without_start(fault);
         if steps.last().is_some_and(|step| step.request.is_none()) {
             let preview = RecoveryRequest { mode: Mode::Diagnose, ..request.clone() };
             steps.push(Step::recover(Place::ThisHost, "Then check again:", preview));
@@ -49,40 +59,42 @@ impl Case<'_> {
             Err(error) => return vec![Veto::new(error)],
         };
 
-        let unevaluated = task.omissions(order, facts, &[]).blockers();
-        let mut vetoes =
-            Vec::from_iter(check_no_split_brain(order, facts, &task).err().map(Veto::new));
+        let mut vetoes = Vec::new();
+        if let Err(error) = check_no_split_brain(order, facts, &task) {
+            vetoes.push(Veto::new(error));
+        }
         vetoes.extend(find_vetoes(order, facts, &task));
-        vetoes.extend(unevaluated.map(RecoverError::Unevaluated).map(Veto::new));
+        if let Some(names) = task.omissions(order, facts, &[]).blockers() {
+            vetoes.push(Veto::new(RecoverError::Unevaluated(names)));
+        }
         vetoes
     }
 
     /// Returns the reason for a veto, any repair, and the preview of the refused command.
     fn explain_veto(self, order: &RecoveryRequest, Veto { error, fault }: &Veto) -> Vec<Step> {
-        let repair = fault.as_ref().map(|it| self.repair_without_start(it)).unwrap_or_default();
-        let reason = format!("`{}` would fail now: {error}.", order.to_command());
-        let reason = if repair.is_empty() {
-            format!("{reason} {}", error.diagnosis().advice())
-        } else {
-            reason
+        let repair = match fault {
+            Some(fault) => self.repair_without_start(fault),
+            None => Vec::new(),
         };
+        let mut reason = format!("`{}` would fail now: {error}.", order.to_command());
+        if repair.is_empty() {
+            reason += &format!(" {}", error.diagnosis().advice());
+        }
 
         let preview = RecoveryRequest { mode: Mode::Diagnose, ..order.clone() };
-        let again = Step::recover(Place::ThisHost, "Then check it with this preview:", preview);
-        [Step::text(reason)].into_iter().chain(repair).chain([again]).collect()
+        let mut steps = vec![Step::text(reason)];
+        steps.extend(repair);
+        steps.push(Step::recover(Place::ThisHost, "Then check it with this preview:", preview));
+        steps
     }
 }
 
 /// Returns `true` if the repair or the `earlier` steps remove the reason for a veto.
-fn is_lifted<'s>(
-    veto: &Veto,
-    repaired: Option<&Fault>,
-    earlier: impl Iterator<Item = &'s Step> + Clone,
-) -> bool {
+fn is_lifted(veto: &Veto, repaired: Option<&Fault>, earlier: &[Step]) -> bool {
     if let Error::OthersRun(names) = &veto.error {
-        let is_stopped =
-            |name: &String| earlier.clone().any(|it| it.place == Place::Member(name.clone()));
-        return names.iter().all(is_stopped);
+        let mut hosts = names.iter().map(|name| Place::Member(name.clone()));
+        return hosts.all(|host| earlier.iter().any(|step| step.place == host));
     }
-    veto.fault.as_ref().zip(repaired).is_some_and(|(fault, other)| fault.code() == other.code())
+    let (Some(fault), Some(repaired)) = (&veto.fault, repaired) else { return false };
+    fault.code() == repaired.code()
 }

@@ -13,11 +13,18 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         is_kubernetes_restore: bool,
     ) -> Result<Done, Error> {
+        let moved_from = match self.facts.moving() {
+            Some(record) if record.from != record.to => Some(record.from),
+            _ => None,
+        };
         let recovered = Recovered {
             is_kubernetes_restore,
             peers: self.facts.peers.iter().map(|peer| &peer.member).collect(),
-            moved_from: self.facts.moving().filter(|it| it.from != it.to).map(|it| it.from),
-            reissued: self.facts.relocation.as_ref().map_or(&[], |it| &it.changes.reissued),
+            moved_from,
+            reissued: match &self.facts.relocation {
+                Some(relocation) => &relocation.changes.reissued,
+                None => &[],
+            },
             steps: &self.steps,
             on_event: self.context.on_event,
         };

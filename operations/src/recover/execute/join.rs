@@ -86,7 +86,7 @@ impl Admission for ClusterJoin<'_> {
         loop {
             let membership = query_membership(&self.connect_options(), host, cluster_id).await;
             if let Ok((others, own_member)) = &membership {
-                if others.member_with_peer_urls(own_member).is_some_and(|it| !it.learner) {
+                if others.member_with_peer_urls(own_member).is_some_and(|listed| !listed.learner) {
                     return Ok(());
                 }
                 // etcd admits one learner at a time, which may be this member or another.
@@ -97,8 +97,10 @@ impl Admission for ClusterJoin<'_> {
 
             let timeout = (stalled_since + POD_START_STOP_TIMEOUT).min(LEARNER_CATCH_UP_TIMEOUT);
             if !wait.sleep_before_retry(timeout, "the member to become a voter").await {
-                let reason = membership.err().map(|error| error.to_string());
-                let reason = reason.unwrap_or("it is not a voting member".to_owned());
+                let reason = match membership {
+                    Ok(_) => "it is not a voting member".to_owned(),
+                    Err(obstacle) => obstacle.to_string(),
+                };
                 return Err(host.platform.not_ready_error(reason));
             }
             // The platform exits whenever the cluster cannot admit it yet.
@@ -136,18 +138,22 @@ impl ClusterJoin<'_> {
         let connect = self.connect_options();
         let ids = find_members_to_remove(&connect, self.host, removable, self.on_event).await?;
         for id in &ids {
-            let remove = async || {
-                let (others, _) = query_membership(&connect, self.host, self.cluster_id).await?;
-                let is_listed = others.members().iter().any(|member| member.id == *id);
-                if is_listed { others.leave(*id).await } else { Ok(()) }
-            };
             let mut wait = PollTimer::start(self.on_event);
-            while let Err(obstacle) = remove().await {
+            while let Err(obstacle) = self.remove_if_listed(*id).await {
                 wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
                     .await?;
             }
         }
         Ok(ids.len())
+    }
+
+    async fn remove_if_listed(&self, id: MemberId) -> Result<(), Obstacle> {
+        let (others, _) =
+            query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
+        if others.members().iter().any(|member| member.id == id) {
+            others.leave(id).await?;
+        }
+        Ok(())
     }
 
     /// Adds a learner, and writes an empty WAL with its IDs. etcd then joins with unchanged
@@ -186,15 +192,16 @@ impl ClusterJoin<'_> {
     ) -> Result<Option<(ClusterId, MemberId)>, Obstacle> {
         let (others, own_member) =
             query_membership(&self.connect_options(), self.host, self.cluster_id).await?;
-        let listed =
-            others.member_with_peer_urls(&own_member).map(|it| (others.cluster_id(), it.id));
-        if listed.is_some() && listed == on_disk {
-            return Ok(listed);
+        if let Some(listed) = others.member_with_peer_urls(&own_member)
+            && on_disk == Some((others.cluster_id(), listed.id))
+        {
+            return Ok(on_disk);
         }
         match others.next(&own_member)? {
             Step::Start { cluster, member, .. } => Ok(Some((cluster, member))),
             step @ (Step::Add | Step::Remove(_)) => {
-                others.carry_out(&step, &own_member).await.map(|()| None)
+                others.carry_out(&step, &own_member).await?;
+                Ok(None)
             }
         }
     }
@@ -211,8 +218,9 @@ impl ClusterJoin<'_> {
     fn move_data_aside(&self) -> Result<(), Error> {
         let LocalMember { data_dir, wal_dir, .. } = self.host;
         let reason = "the member joined a cluster, which gives it its data";
-        let moved = move_aside(data_dir, wal_dir.as_deref(), reason, None, (self.clock)());
-        moved.map(drop).map_err(host_file_error(data_dir))
+        move_aside(data_dir, wal_dir.as_deref(), reason, None, (self.clock)())
+            .map_err(host_file_error(data_dir))?;
+        Ok(())
     }
 
     /// Performs the next step of the join. The outer error is fatal, whereas the inner [`Obstacle`]
@@ -232,8 +240,8 @@ impl ClusterJoin<'_> {
 
         // The old member has already been removed, so a started member with this host's peer URLs
         // is the new one.
-        if let Some(member) =
-            others.member_with_peer_urls(&own_member).filter(|_| own_member.lost.is_some())
+        if own_member.lost.is_some()
+            && let Some(member) = others.member_with_peer_urls(&own_member)
         {
             if self.host.platform.is_held() {
                 self.host.platform.release().await?;
@@ -248,26 +256,30 @@ impl ClusterJoin<'_> {
             return Ok(Ok(self.learner_progress().await));
         }
 
-        Ok(match others.next(&own_member) {
-            Ok(Step::Start { initial_cluster, .. }) => {
-                learner.start_joining(&initial_cluster).await?;
-                Ok(self.learner_progress().await)
-            }
-            Ok(Step::Add) if others.members().iter().any(|it| it.name == self.host.name) => {
-                let reason = format!("another machine has joined as {}", self.host.name);
-                return Err(cannot_join_error(self.cluster_url, reason));
-            }
-            Ok(step) => {
-                // If etcd is still running, it belongs to a learner that was removed. The next
-                // learner cannot use that data.
-                if !self.host.platform.is_held() {
-                    self.host.platform.hold(self.on_event).await?;
-                    self.move_data_aside()?;
-                }
-                others.carry_out(&step, &own_member).await.map(|()| JoinProgress::MembershipChanged)
-            }
-            Err(obstacle) => Err(obstacle),
-        })
+        let step = match others.next(&own_member) {
+            Ok(step) => step,
+            Err(obstacle) => return Ok(Err(obstacle)),
+        };
+        if let Step::Start { initial_cluster, .. } = &step {
+            learner.start_joining(initial_cluster).await?;
+            return Ok(Ok(self.learner_progress().await));
+        }
+        let is_name_taken = others.members().iter().any(|member| member.name == self.host.name);
+        if matches!(step, Step::Add) && is_name_taken {
+            let reason = format!("another machine has joined as {}", self.host.name);
+            return Err(cannot_join_error(self.cluster_url, reason));
+        }
+
+        // If etcd is still running, it belongs to a learner that was removed. The next learner
+        // cannot use that data.
+        if !self.host.platform.is_held() {
+            self.host.platform.hold(self.on_event).await?;
+            self.move_data_aside()?;
+        }
+        if let Err(obstacle) = others.carry_out(&step, &own_member).await {
+            return Ok(Err(obstacle));
+        }
+        Ok(Ok(JoinProgress::MembershipChanged))
     }
 
     /// Returns the learner's progress, based on whether its process is running. The member list

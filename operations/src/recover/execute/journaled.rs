@@ -68,8 +68,10 @@ impl RecoveryRun<'_> {
             JournaledStage::ConfirmPlatform => {
                 let is_kubernetes = Kind::of(journal) == Kind::Restore && !journal.is_plain_etcd;
                 let confirmed = self.confirm_platform(host, is_kubernetes).await?;
-                let advice = self.impact.api_server_advice().filter(|_| is_kubernetes);
-                Ok(confirmed.and_urgent_tasks(advice))
+                if is_kubernetes && let Some(advice) = self.impact.api_server_advice() {
+                    return Ok(confirmed.and_urgent_tasks([advice]));
+                }
+                Ok(confirmed)
             }
             JournaledStage::AnnounceMove => Ok(Box::pin(self.announce_move(host, journal)).await),
             JournaledStage::AwaitPeers => Ok(Box::pin(self.await_peers(host, journal)).await),
@@ -125,11 +127,15 @@ impl RecoveryRun<'_> {
         // Ignore errors, because the copy exists only if this host's own database was restored.
         let _ = fs::remove_file(self.host_control.copied_database());
 
-        let receipt = self.receipt.take().or_else(|| receipt_in(&host.data_dir, journal));
-        let missing = || RecoverError::Unconfirmed("the receipt of the restore is missing".into());
-        let receipt = receipt.ok_or_else(missing)?;
+        if self.receipt.is_none() {
+            self.receipt = receipt_in(&host.data_dir, journal);
+        }
+        let Some(receipt) = self.receipt.take() else {
+            let reason = "the receipt of the restore is missing".to_owned();
+            return Err(RecoverError::Unconfirmed(reason).into());
+        };
+
         host.platform.start_restored().await?;
-        let (cluster_id, hash_kv) = (receipt.plan.cluster_id, receipt.hash_kv);
         let client = match confirm::wait_until_serving(host, self.context.on_event).await? {
             Ok(client) => client,
             Err(reason) => {
@@ -141,7 +147,8 @@ impl RecoveryRun<'_> {
                 return Ok(started.and_tasks([rejected_login_task(&reason)]));
             }
         };
-        confirm::check_cluster_identity(&client, cluster_id, hash_kv.revision).await?;
+        let hash_kv = receipt.hash_kv;
+        confirm::check_cluster_identity(&client, receipt.plan.cluster_id, hash_kv.revision).await?;
 
         let is_compared = confirm::compare_hash_kv(&client, hash_kv).await?;
         self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
@@ -178,79 +185,94 @@ impl RecoveryRun<'_> {
         if let Some(database) = replayed_file.or(in_data_dir.as_deref()) {
             let copy = self.host_control.keep_database(database)?;
             // Journals written by earlier versions record the bump, but not the highest revision.
-            let highest = journal
-                .highest_revision
-                .or(revision_of(&copy).and_then(|revision| revision.checked_add(revision_gap)));
+            let mut highest = journal.highest_revision;
+            if highest.is_none()
+                && let Some(revision) = revision_of(&copy)
+            {
+                highest = revision.checked_add(revision_gap);
+            }
             journal.origin = journal_origin_for_database(copy, None, highest);
         }
 
         journal.replay = None;
         self.host_control.write_journal(journal)?;
-        let warnings = replayed.iter().flat_map(replay::wal_replay_warnings);
-        Ok(warnings.map(|notice| format!("Check your data: {}", notice.text)).collect())
+
+        let mut tasks = Vec::new();
+        if let Some(replayed) = &replayed {
+            for warning in replay::wal_replay_warnings(replayed) {
+                tasks.push(format!("Check your data: {}", warning.text));
+            }
+        }
+        Ok(tasks)
     }
 
     /// Waits for the hosts that are joining, and returns the join of each that is still missing.
     async fn await_peers(&self, host: &LocalMember, journal: &Journal) -> Done {
-        let names_from_receipt = || {
-            let join_commands = receipt_in(&host.data_dir, journal)
-                .into_iter()
-                .flat_map(|receipt| receipt.plan.join_commands);
-            join_commands.map(|join_command| join_command.member).collect()
-        };
         let mut wait = PollTimer::start(self.context.on_event);
-
-        let missing: Vec<String> = loop {
+        let mut missing = loop {
             let members = current_members(host).await;
-            let is_voter = |peer: &&Member| {
-                let is_peer =
-                    |member: &Member| is_same_host(member, peer) || member.name == peer.name;
-                members.iter().any(|member| is_peer(member) && !member.learner)
-            };
-            let missing = journal.peers.iter().filter(|peer| !is_voter(peer));
+            let missing = journal.peers.iter().filter(|peer| !is_voter_among(peer, &members));
             let missing: Vec<_> = missing.map(|peer| peer.name.clone()).collect();
 
-            let is_expected = |name: &String| !self.request.give_up.contains(name);
-            let are_joining = members.len() > 1 && missing.iter().any(is_expected);
+            let is_any_expected = missing.iter().any(|name| !self.request.give_up.contains(name));
+            let are_joining = members.len() > 1 && is_any_expected;
             let waiting_for = format!("{} to join", missing.join(" and "));
             if !are_joining || !wait.sleep_before_retry(PEER_JOIN_TIMEOUT, &waiting_for).await {
-                // Journals written by earlier versions do not list the peers.
-                break if journal.peers.is_empty() { names_from_receipt() } else { missing };
+                break missing;
             }
         };
 
+        // Journals written by earlier versions do not list the peers.
+        if journal.peers.is_empty()
+            && let Some(receipt) = receipt_in(&host.data_dir, journal)
+        {
+            missing = receipt.plan.join_commands.into_iter().map(|join| join.member).collect();
+        }
+
         let join = Action::Join(host.client_url.clone(), journal.join);
         let why = "Join the restored cluster, unless a join is already running on that host:";
-        let step = |name| join_of_peer(self.request, &join, name, journal.moved.as_ref(), why);
-        Done::leaving(missing.iter().map(String::as_str).map(step).map(FollowUp::Required))
+        let mut done = Done::default();
+        for name in &missing {
+            let step = join_of_peer(self.request, &join, name, journal.moved.as_ref(), why);
+            done.left.push(FollowUp::Required(step));
+        }
+        done
     }
 
     /// Saves a snapshot of the recovered member, and marks the journal as finished.
     async fn finish(&self, host: &LocalMember, journal: &mut Journal) -> Result<Done, Error> {
         self.borrow_agent_settings(host)?;
         let saving = save_snapshot(self.context, self.facts, &host.connect, AGENT_START_TIMEOUT);
-        let task = |text| Done::default().and_tasks([text]);
-        let saved = match Box::pin(saving).await {
+        let mut saved = match Box::pin(saving).await {
             Ok(()) => Done::with("Saved a snapshot"),
             // The installation, which is the last instruction, saves one.
             Err(_) if agent_config::awaiting_installation().is_some() => Done::default(),
             Err(reason @ Unsaved::NameInUse(_)) => {
-                task(format!("No snapshot was saved, because {reason}"))
+                Done::default().and_tasks([format!("No snapshot was saved, because {reason}")])
             }
-            Err(Unsaved::Failed(reason)) => task(format!(
+            Err(Unsaved::Failed(reason)) => Done::default().and_tasks([format!(
                 "Save a snapshot manually, because the automatic snapshot failed: {reason}"
-            )),
+            )]),
         };
 
         self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
-        Ok(saved.and_tasks(self.facts.host_health.missing_mounts_task()).running())
+        if let Some(task) = self.facts.host_health.missing_mounts_task() {
+            saved.left.push(FollowUp::Task(task));
+        }
+        Ok(saved.running())
     }
 }
 
 /// Returns the member list of this host's etcd, or an empty list if the request fails.
 async fn current_members(host: &LocalMember) -> Vec<Member> {
-    let list = async { Client::connect(&host.connect).await?.member_list(false).await };
-    list.await.unwrap_or_default()
+    let Ok(client) = Client::connect(&host.connect).await else { return Vec::new() };
+    client.member_list(false).await.unwrap_or_default()
+}
+
+fn is_voter_among(peer: &Member, members: &[Member]) -> bool {
+    members
+        .iter()
+        .any(|member| !member.learner && (is_same_host(member, peer) || member.name == peer.name))
 }
 
 fn rejected_login_task(reason: &str) -> String {

@@ -82,10 +82,12 @@ impl RecoveryRun<'_> {
             ),
         };
 
-        let repository = &self.context.settings.config.repository;
+        let config = &self.context.settings.config.repository;
+        let repository =
+            if config.is_copy() { Some(config.display_name().to_owned()) } else { None };
         Journal {
             stopped: facts.peers.iter().map(|peer| peer.member.name.clone()).collect(),
-            repository: repository.is_copy().then(|| repository.display_name().to_owned()),
+            repository,
             original: facts.original_database.clone(),
             highest_revision,
             replay,

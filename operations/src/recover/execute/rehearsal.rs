@@ -38,19 +38,20 @@ impl RecoveryRun<'_> {
 }
 
 fn inspection_command(host: &LocalMember) -> String {
-    if let Some(control_plane) = host.profile.control_plane.as_ref().filter(|it| it.has_api_server)
+    if let Some(control_plane) = &host.profile.control_plane
+        && control_plane.has_api_server
     {
         let kubeconfig = quote_paths(&[&control_plane.kubeconfig]);
         return format!("kubectl --kubeconfig {kubeconfig} get namespaces,nodes,pods -A");
     }
+
     let connect = &host.connect;
     let files = [("--cacert", &connect.cacert), ("--cert", &connect.cert), ("--key", &connect.key)];
-    let flags = files
-        .into_iter()
-        .filter_map(|(flag, path)| Some(format!(" {flag} {}", quote_paths(&[path.as_ref()?]))));
-    format!(
-        "etcdctl --endpoints {}{} get '' --from-key --keys-only --limit 20",
-        quote(&connect.endpoint),
-        flags.collect::<String>()
-    )
+    let mut command = format!("etcdctl --endpoints {}", quote(&connect.endpoint));
+    for (flag, path) in files {
+        if let Some(path) = path {
+            command += &format!(" {flag} {}", quote_paths(&[path]));
+        }
+    }
+    command + " get '' --from-key --keys-only --limit 20"
 }

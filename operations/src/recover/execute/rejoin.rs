@@ -36,7 +36,7 @@ impl RecoveryRun<'_> {
         }
 
         let url = cluster_url(journal);
-        let (expectation, omitted) = Box::pin(self.expect_cluster(host, journal.join)).await?;
+        let (expectation, mut done) = Box::pin(self.expect_cluster(host, journal.join)).await?;
         let writes = expectation.check_no_newer_local_writes(journal.join.seed_revision);
         writes.map_err(|rejection| expectation.rejection_error(rejection, url))?;
         let connect = host.connect.with_endpoint(url);
@@ -47,8 +47,10 @@ impl RecoveryRun<'_> {
         host_control.write_journal(journal)?;
         let removable = removable_members(request, facts);
         let removed = self.cluster_join(host, journal).remove_lost_members(&removable).await?;
-        let did = (removed > 0).then(|| format!("Removed {}", counted(removed, "lost member")));
-        Ok(Done { did: Vec::from_iter(did), ..omitted })
+        if removed > 0 {
+            done.did.push(format!("Removed {}", counted(removed, "lost member")));
+        }
+        Ok(done)
     }
 
     /// Removes this host's old member from the cluster, and moves its data aside.
@@ -58,7 +60,9 @@ impl RecoveryRun<'_> {
         journal: &mut Journal,
     ) -> Result<Done, Error> {
         self.cluster_join(host, journal).retire_old_member().await?;
-        if let Some((tokens, token)) = self.facts.tokens().zip(self.join_token.take()) {
+        if let Some(token) = self.join_token.take()
+            && let Some(tokens) = self.facts.tokens()
+        {
             tokens.install(&token)?;
         }
         journal.before = journal.moved_aside_from(&host.data_dir);
@@ -115,8 +119,9 @@ impl RecoveryRun<'_> {
         let facts = self.facts;
         let mut expectation = ExpectedCluster::new(facts, options, self.request.force);
         let final_revision = revision_of(&host.data_dir.join(DATABASE));
-        expectation.local_revision =
-            expectation.local_revision.map(|known| final_revision.unwrap_or(known));
+        if expectation.local_revision.is_some() && final_revision.is_some() {
+            expectation.local_revision = final_revision;
+        }
 
         let is_unexamined = facts.database.as_ref().is_some_and(|data| {
             matches!(data.wal, WalReplayState::NotExamined | WalReplayState::Locked)
@@ -130,7 +135,7 @@ impl RecoveryRun<'_> {
             data.check_integrity().await;
             replay::try_wal_replay(self.context, &mut data, facts.spare_dir.as_deref()).await;
             let is_foreign = facts.is_foreign_cluster(data.cluster_uid.as_deref());
-            expectation.wal_revision = data.restorable_revision().filter(|_| !is_foreign);
+            expectation.wal_revision = if is_foreign { None } else { data.restorable_revision() };
             let omitted = self.accept_omissions(Omissions::of_join(facts, Some(&data), options))?;
             return Ok((expectation, omitted));
         }

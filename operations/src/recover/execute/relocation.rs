@@ -54,10 +54,13 @@ impl RecoveryRun<'_> {
         }
 
         // The last journal must remain usable until the next one has been written.
-        let [first, second] =
-            ["files-1.json", "files-2.json"].map(|it| planned.layout.journal_dir.join(it));
-        let in_use = facts.journal.as_ref().and_then(|it| it.moved.as_ref()?.swap.as_ref());
-        let path = if in_use == Some(&first) { second } else { first };
+        let mut path = planned.layout.journal_dir.join("files-1.json");
+        if let Some(journal) = &facts.journal
+            && let Some(last_move) = &journal.moved
+            && last_move.swap.as_ref() == Some(&path)
+        {
+            path = planned.layout.journal_dir.join("files-2.json");
+        }
         FileSwap::plan(planned.layout, planned.saved, &changed)?.store(&path)?;
         self.prepared_move = Some(MoveRecord { swap: Some(path), ..record.clone() });
         Ok(done)
@@ -69,11 +72,16 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         moved: Option<&MoveRecord>,
     ) -> Result<Done, Error> {
-        let swap = moved.and_then(|it| it.swap.as_deref()).map(FileSwap::load).transpose()?;
+        // An unreadable record must not leave etcd stopped.
+        let swap = match moved {
+            Some(MoveRecord { swap: Some(path), .. }) => Some(FileSwap::load(path)?),
+            _ => None,
+        };
         let mut done = Done::with(host.platform.hold(self.context.on_event).await?);
 
-        let Some((record, swap)) = moved.zip(swap) else { return Ok(done) };
-        let (layout, paths) = (&host.profile.layout, swap.paths());
+        let (Some(record), Some(swap)) = (moved, swap) else { return Ok(done) };
+        let layout = &host.profile.layout;
+        let paths = swap.paths();
         let verb = if record.is_reversed {
             swap.revert(layout)?;
             "Put back"
@@ -95,15 +103,18 @@ impl RecoveryRun<'_> {
         journal: &Journal,
     ) -> Result<Done, Error> {
         let Self { context, facts, .. } = *self;
-        let kept = journal.moved.as_ref().and_then(|it| Some((it, it.kept_cluster?)));
-        let Some((record, cluster_id)) = kept.filter(|_| facts.is_cluster_serving()) else {
+        let Some(record) = &journal.moved else { return Ok(Done::default()) };
+        let Some(cluster_id) = record.kept_cluster else { return Ok(Done::default()) };
+        if !facts.is_cluster_serving() {
             return Ok(Done::default());
-        };
+        }
 
-        let (own, _credentials) = connect_options(context, facts)?;
-        let of_peer = facts.serving_peer().map(|(peer, _)| own.with_endpoint(peer.client_url()));
+        let (mut connect, _credentials) = connect_options(context, facts)?;
+        if let Some((peer, _)) = facts.serving_peer() {
+            connect = connect.with_endpoint(peer.client_url());
+        }
         let urls = if record.is_reversed { record.old_peer_urls.clone() } else { peer_urls(host) };
-        update_peer_urls(&of_peer.unwrap_or(own), &host.name, &urls, cluster_id).await?;
+        update_peer_urls(&connect, &host.name, &urls, cluster_id).await?;
 
         // The host may not have its old address again, so this can be the last chance to tell it.
         let has_api_server =
@@ -120,8 +131,10 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<Done, Error> {
-        let cluster_id = journal.moved.as_ref().and_then(|record| record.kept_cluster);
-        let cluster_id = cluster_id.ok_or(RecoverError::NoSource)?;
+        let Some(MoveRecord { kept_cluster: Some(cluster_id), .. }) = journal.moved else {
+            return Err(RecoverError::NoSource.into());
+        };
+
         host.platform.start_restored().await?;
         let client = confirm::wait_for_etcd(host, self.context.on_event).await?;
         let revision = journal.own_revision.unwrap_or_default();
@@ -143,19 +156,22 @@ impl RecoveryRun<'_> {
         let old = detect(member_search(request, context), HostView::OnDisk)?.member;
 
         // Without data, etcd would start an empty cluster.
-        let done = match old.filter(|_| facts.database.is_some() && !record.is_new_machine) {
-            Some(old) => {
-                Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
-            }
-            None if record.is_rehearsal => self.set_rehearsal_aside(host)?,
-            None if host.platform.is_held() => {
-                Done::with("Left etcd held down, because it has no data from before the move")
-            }
-            None => Done::default(),
+        let has_data = facts.database.is_some() && !record.is_new_machine;
+        let done = if has_data && let Some(old) = old {
+            Box::pin(self.start_at_old_address(&old, &record, journal.began_at)).await?
+        } else if record.is_rehearsal {
+            self.set_rehearsal_aside(host)?
+        } else if host.platform.is_held() {
+            Done::with("Left etcd held down, because it has no data from before the move")
+        } else {
+            Done::default()
         };
         self.host_control.complete_phase(journal, RecoveryPhase::Started)?;
-        // The next move replaces a record that remains.
-        let _ = record.swap.as_ref().map(fs::remove_file);
+
+        if let Some(swap) = &record.swap {
+            // The next move replaces a record that remains.
+            let _ = fs::remove_file(swap);
+        }
         Ok(done)
     }
 
@@ -188,8 +204,11 @@ impl RecoveryRun<'_> {
         let Some(MoveRecord { from, to, is_new_machine, .. }) = journal.moved else {
             return Done::default();
         };
-        let fence = format!("Keep the old machine, which had {from}, powered off");
-        let announced = self.announce(host, (from, to), journal.began_at).await;
+        let mut done = self.announce(host, (from, to), journal.began_at).await;
+        if is_new_machine {
+            let fence = format!("Keep the old machine, which had {from}, powered off");
+            done.urgent.push(FollowUp::Task(fence));
+        }
 
         let mut selection = host_files::FileSelection::of(self.context.settings);
         selection.paths.extend(host.profile.existing_host_files());
@@ -201,14 +220,13 @@ impl RecoveryRun<'_> {
             !path.starts_with(&host.profile.layout.journal_dir)
                 && contains_address(&text_of(file), from)
         });
-        let names: Vec<_> = files.keys().map(|path| path.to_string_lossy()).collect();
-        let edit = format!("Update the files that contain {from}: {}", names.join(", "));
+        if !files.is_empty() {
+            let names: Vec<_> = files.keys().map(|path| path.to_string_lossy()).collect();
+            let edit = format!("Update the files that contain {from}: {}", names.join(", "));
+            done.left.push(FollowUp::Task(edit));
+        }
 
-        let firewalls = format!("Replace {from} with {to} in firewalls and monitoring");
-        announced
-            .and_urgent_tasks(is_new_machine.then_some(fence))
-            .and_tasks((!files.is_empty()).then_some(edit))
-            .and_tasks([firewalls])
+        done.and_tasks([format!("Replace {from} with {to} in firewalls and monitoring")])
     }
 
     async fn announce(
@@ -224,11 +242,14 @@ impl RecoveryRun<'_> {
         let MoveChecklist { done, redirections, instructions, tasks } =
             host.platform.announce_move(&moved).await;
 
-        let did =
-            (!done.is_empty()).then(|| format!("Announced {}: {}", change.1, done.join(", ")));
-        let steps = instructions.into_iter().map(|it| Step::from_instruction(it, &host.name));
-        let urgent = steps.map(FollowUp::Offered).collect();
-        let announced = Done { did: Vec::from_iter(did), urgent, ..Done::default() };
+        let mut announced = Done::default();
+        if !done.is_empty() {
+            announced.did.push(format!("Announced {}: {}", change.1, done.join(", ")));
+        }
+        for instruction in instructions {
+            let step = Step::from_instruction(instruction, &host.name);
+            announced.urgent.push(FollowUp::Offered(step));
+        }
         announced.and_urgent_tasks(redirections).and_tasks(tasks)
     }
 
@@ -236,12 +257,24 @@ impl RecoveryRun<'_> {
     pub(super) fn borrow_agent_settings(&self, host: &LocalMember) -> Result<(), Error> {
         let mut hosts: Vec<_> = self.facts.backups.saved_hosts.iter().collect();
         hosts.sort_by_key(|saved| !self.request.give_up.contains(&saved.member.name));
-        let borrowed = hosts.iter().find_map(|saved| {
-            let file = saved.files.files.iter().find(|it| agent_config::is_restored_config(it))?;
-            let change = first_address(&saved.member.peer_urls).zip(first_address(&host.peer_urls));
-            Some(with_text(file, replace_addresses(&text_of(file), change.as_slice())))
-        });
-        host.profile.layout.restore_missing_files(borrowed.as_slice()).map(drop)
+
+        let mut borrowed = Vec::new();
+        for saved in hosts {
+            let mut files = saved.files.files.iter();
+            let Some(file) = files.find(|file| agent_config::is_restored_config(file)) else {
+                continue;
+            };
+            let mut changes = Vec::new();
+            if let Some(old) = first_address(&saved.member.peer_urls)
+                && let Some(new) = first_address(&host.peer_urls)
+            {
+                changes.push((old, new));
+            }
+            borrowed.push(with_text(file, replace_addresses(&text_of(file), &changes)));
+            break;
+        }
+        host.profile.layout.restore_missing_files(&borrowed)?;
+        Ok(())
     }
 }
 

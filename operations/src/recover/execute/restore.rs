@@ -58,6 +58,17 @@ pub(crate) async fn restore_in_place(
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 
     let history = if point_in_time.is_some() { RESTORED_HISTORY } else { History::All };
+    let mut selection = Selection {
+        kubernetes: !journal.is_plain_etcd,
+        history,
+        drop_expired: journal.drops_leased_keys,
+        ..Selection::default()
+    };
+    if journal.drops_leased_keys {
+        selection.taken_at = Some(journal.began_at);
+        selection.expired_at = Some(journal.began_at + MAX_LEASE_TTL);
+    }
+
     let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
     let command = "etcdr restore".to_owned();
     let token = journal.token.clone();
@@ -65,14 +76,7 @@ pub(crate) async fn restore_in_place(
         bump,
         mark_compacted: matches!(bump, Bump::By(_)),
         replace: true,
-        selection: Selection {
-            kubernetes: !journal.is_plain_etcd,
-            history,
-            drop_expired: journal.drops_leased_keys,
-            taken_at: journal.drops_leased_keys.then_some(journal.began_at),
-            expired_at: journal.drops_leased_keys.then(|| journal.began_at + MAX_LEASE_TTL),
-            ..Selection::default()
-        },
+        selection,
         ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
     };
 

@@ -69,7 +69,7 @@ async fn save_via_agent_or_directly(
 ) -> Result<Vec<Notice>, String> {
     let config = &context.settings.config;
     let mut wait = PollTimer::start(context.on_event);
-    let direct_save = || Box::pin(save_snapshot_directly(context, connect));
+
     // Readers that verify signatures would reject an unsigned snapshot.
     let can_sign =
         config.repository.signing_key.is_some() || !Box::pin(is_signed(context.settings)).await;
@@ -77,18 +77,17 @@ async fn save_via_agent_or_directly(
         if !can_sign {
             return Err("this host has no signing key".to_owned());
         }
-        return wait
-            .run_attempt("a snapshot", direct_save())
-            .await
-            .map_err(|error| error.to_string());
+        let direct_save = Box::pin(save_snapshot_directly(context, connect));
+        let saved = wait.run_attempt("a snapshot", direct_save).await;
+        return saved.map_err(|error| error.to_string());
     }
 
     let mut result = wait.run_attempt("a snapshot", (context.save_with_agent)()).await;
-    if result.is_err()
-        && can_sign
-        && let Ok(notices) = wait.run_attempt("a snapshot", direct_save()).await
-    {
-        return Ok(notices);
+    if result.is_err() && can_sign {
+        let direct_save = Box::pin(save_snapshot_directly(context, connect));
+        if let Ok(notices) = wait.run_attempt("a snapshot", direct_save).await {
+            return Ok(notices);
+        }
     }
 
     while matches!(result, Err(AgentFailure::Unreachable(_)))

@@ -42,19 +42,17 @@ pub(crate) async fn reclaim_space(
         }
     }
 
-    let archived = wait_for_archived_revision(context, facts, current_revision)
-        .await
-        .unwrap_or_else(|reason| {
+    let archived = match wait_for_archived_revision(context, facts, current_revision).await {
+        Ok(archived) => archived,
+        Err(reason) => {
             let text =
                 format!("compacting anyway, which may leave a gap in the change archive: {reason}");
             context.report_notice(&NoticeKind::RecoverArchiveIgnored.with(text));
             None
-        });
+        }
+    };
 
-    let quota_flag = facts.member.as_ref().and_then(|member| member.setting("quota-backend-bytes"));
-    let quota = quota_flag.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes > 0);
-
-    let request = reclaim::Request { connect, archived, quota };
+    let request = reclaim::Request { connect, archived, quota: configured_quota(facts) };
     let record = |step| steps.record(step);
     let work = reclaim::reclaim(&request, &context.stop, &record);
     match PollTimer::start(context.on_event)
@@ -66,6 +64,12 @@ pub(crate) async fn reclaim_space(
             Err(quota_too_small_error(quota, size, &largest_prefixes).into())
         }
     }
+}
+
+/// Returns the quota in the member's settings, or `None` if they leave it to etcd's default.
+fn configured_quota(facts: &RecoveryFacts) -> Option<u64> {
+    let setting = facts.member.as_ref()?.setting("quota-backend-bytes")?;
+    setting.parse().ok().filter(|bytes| *bytes > 0)
 }
 
 /// Waits for the change archive to catch up, and returns the last revision that it has stored.
@@ -89,11 +93,10 @@ async fn wait_for_archived_revision(
         let now = (context.clock)();
         let finder = Finder::new(&repository, &settings.config.cluster, &identities, now);
         let last_change = finder.last_change().await.map_err(|error| error.to_string())?;
-        let Some(last_change) = last_change
-            .filter(|last_change| Some(last_change.cluster_id) == facts.own_cluster_id())
-        else {
+        let Some(last_change) = last_change else { return Ok(None) };
+        if Some(last_change.cluster_id) != facts.own_cluster_id() {
             return Ok(None);
-        };
+        }
 
         let waiting_for = format!("the change archive to store revision {current_revision}");
         if last_change.revision >= current_revision {

@@ -62,14 +62,7 @@ impl Recovery {
     /// if the lock file cannot be created or locked.
     pub(crate) async fn lock(&self) -> Result<File, Error> {
         let path = self.layout.journal_dir.join("lock");
-        let open = || {
-            if let Some(manifests) = &self.layout.manifests_dir {
-                durable::create_dirs(manifests, 0o755)?;
-            }
-            durable::create_dirs(&self.layout.journal_dir, 0o700)?;
-            File::create(&path)
-        };
-        let lock = open().map_err(host_file_error(&path))?;
+        let lock = self.create_lock_file(&path).map_err(host_file_error(&path))?;
 
         let mut wait = PollTimer::start(&|_| {});
         loop {
@@ -82,6 +75,14 @@ impl Recovery {
                 return Err(Error::RecoveryRuns);
             }
         }
+    }
+
+    fn create_lock_file(&self, path: &Path) -> io::Result<File> {
+        if let Some(manifests) = &self.layout.manifests_dir {
+            durable::create_dirs(manifests, 0o755)?;
+        }
+        durable::create_dirs(&self.layout.journal_dir, 0o700)?;
+        File::create(path)
     }
 
     /// Restores the saved files that are missing on this host, and returns the number of files
@@ -101,8 +102,8 @@ impl Recovery {
     pub(crate) fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
         let target = self.copied_database();
         let mut output = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
-        let result = File::open(database).and_then(|mut input| io::copy(&mut input, &mut output));
-        result.map_err(host_file_error(database))?;
+        let mut input = File::open(database).map_err(host_file_error(database))?;
+        io::copy(&mut input, &mut output).map_err(host_file_error(database))?;
         output.commit().map_err(Error::HostWrite)?;
         Ok(target)
     }
@@ -112,7 +113,10 @@ impl Recovery {
         let target = self.copied_database();
         // If a file remains, the link fails, and the copy replaces that file.
         let _ = fs::remove_file(&target);
-        durable::link(database, &target).map(|()| target).or_else(|_| self.copy_database(database))
+        if durable::link(database, &target).is_ok() {
+            return Ok(target);
+        }
+        self.copy_database(database)
     }
 
     /// Returns the path that [`Recovery::copy_database`] writes to.

@@ -200,7 +200,7 @@ fn inode(path: &Path) -> Option<u64> {
 pub(crate) fn receipt_in(data_dir: &Path, journal: &Journal) -> Option<RestoreReceipt> {
     let [path, _] = receipt_paths(data_dir);
     let receipt: Report<RestoreReceipt> = state::read_json(&path).ok()??;
-    (receipt.body.plan.cluster_token == journal.token).then_some(receipt.body)
+    if receipt.body.plan.cluster_token == journal.token { Some(receipt.body) } else { None }
 }
 
 #[cfg(test)]

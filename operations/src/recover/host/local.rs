@@ -111,9 +111,8 @@ pub(crate) struct WalReplay {
 impl LocalDatabase {
     /// Reads the metadata of a database, without checking its pages.
     pub(crate) fn open(path: PathBuf) -> Self {
-        let default_wal_dir = path.ancestors().nth(2).map(|member| member.join("wal"));
-        let wal_dir = default_wal_dir.filter(|wal| path.ends_with("snap/db") && may_exist(wal));
         let directory_birth = directory_birth(&path);
+        let wal_dir = default_wal_dir(&path);
         let mut database = Self { wal_dir, path, directory_birth, ..Self::default() };
 
         match read_conclusively(&database.path, inspect_database, Result::is_ok) {
@@ -156,7 +155,8 @@ impl LocalDatabase {
         if self.revision.is_none()
             && let Ok(source) = inspect_database(&self.path)
         {
-            (self.revision, self.corruption) = (Some(source.facts.revision), None);
+            self.revision = Some(source.facts.revision);
+            self.corruption = None;
             self.skipped.clear();
             self.load_members_and_alarms(&source);
             self.check_integrity().await;
@@ -172,23 +172,35 @@ impl LocalDatabase {
     /// Opens the database in a member's data directory. Returns `None` if there is neither a
     /// database nor a WAL.
     pub(crate) fn from_data_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Option<Self> {
-        let path = data_dir.join(DATABASE).canonicalize();
-        let path = match path.or_else(|_| data_dir.canonicalize().map(|dir| dir.join(DATABASE))) {
-            Ok(path) => path,
-            Err(_) if may_exist(data_dir) => data_dir.join(DATABASE),
-            Err(_) => return None,
+        let path = if let Ok(path) = data_dir.join(DATABASE).canonicalize() {
+            path
+        } else if let Ok(directory) = data_dir.canonicalize() {
+            directory.join(DATABASE)
+        } else if may_exist(data_dir) {
+            data_dir.join(DATABASE)
+        } else {
+            return None;
         };
-        let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
-        let has_wal = wal::segment_names(&wal_dir).err().is_none_or(|error| error.is_io_failure())
-            || may_exist(&data_dir.join("member/wal"));
 
-        let old = old_member(data_dir, Some(&wal_dir));
-        (may_exist(&path) || has_wal).then(|| Self {
-            cluster_id: old.as_ref().and_then(|old| old.cluster_id),
-            owner: old.and_then(|old| Some(old.member?.name)),
-            wal_dir: Some(wal_dir).filter(|directory| may_exist(directory)),
-            ..Self::open(path)
-        })
+        let default_wal_dir = data_dir.join("member/wal");
+        let wal_dir = wal_dir.unwrap_or(&default_wal_dir);
+        let may_have_segments = match wal::segment_names(wal_dir) {
+            Ok(_) => true,
+            Err(error) => error.is_io_failure(),
+        };
+        let has_wal = may_have_segments || may_exist(&default_wal_dir);
+        let old = old_member(data_dir, Some(wal_dir));
+        if !may_exist(&path) && !has_wal {
+            return None;
+        }
+
+        let wal_dir = if may_exist(wal_dir) { Some(wal_dir.to_owned()) } else { None };
+        let mut database = Self { wal_dir, ..Self::open(path) };
+        if let Some(old) = old {
+            database.cluster_id = old.cluster_id;
+            database.owner = old.member.map(|member| member.name);
+        }
+        Some(database)
     }
 
     /// Checks every page of the database, and reads the Kubernetes cluster's UID. A database that
@@ -199,16 +211,22 @@ impl LocalDatabase {
         }
 
         let path = self.path.clone();
-        let check = move || read_conclusively(&path, first_corruption, |it| matches!(it, Ok(None)));
-        let checked = spawn_blocking(check).await.unwrap_or(Some(Err(EngineError::Stopped)));
-        self.is_unchecked |= checked.is_none();
-        let corruption = match checked.transpose() {
-            Ok(corruption) => corruption.flatten(),
-            Err(error) => return self.record_error(&error),
-        };
+        let check = spawn_blocking(move || {
+            read_conclusively(&path, first_corruption, |result| matches!(result, Ok(None)))
+        });
         self.has_only_corrupt_freelist =
-            corruption.as_ref().is_some_and(|(_, is_freelist)| *is_freelist);
-        self.corruption = corruption.map(|(message, _)| message);
+            match check.await.unwrap_or(Some(Err(EngineError::Stopped))) {
+                None => {
+                    self.is_unchecked = true;
+                    false
+                }
+                Some(Ok(None)) => false,
+                Some(Ok(Some((message, is_only_freelist)))) => {
+                    self.corruption = Some(message);
+                    is_only_freelist
+                }
+                Some(Err(error)) => return self.record_error(&error),
+            };
 
         if let Ok(keys) = KeySource::file(&self.path) {
             self.cluster_uid = cluster_uid(keys).await;
@@ -232,7 +250,10 @@ impl LocalDatabase {
 
     /// Returns the revision of the database, or `None` if its records are corrupt.
     pub(crate) fn intact_revision(&self) -> Option<Revision> {
-        self.revision.filter(|_| self.corruption.is_none() || self.has_only_corrupt_freelist)
+        if self.corruption.is_some() && !self.has_only_corrupt_freelist {
+            return None;
+        }
+        self.revision
     }
 
     /// Returns the summary of the WAL replay, or `None` if the WAL has not been replayed.
@@ -242,9 +263,10 @@ impl LocalDatabase {
 
     /// Returns the revision that a restore of this directory reaches, including its WAL.
     pub(crate) fn restorable_revision(&self) -> Option<Revision> {
-        self.wal_replay_summary()
-            .map(|replayed| replayed.reached_revision)
-            .or(self.intact_revision())
+        match self.wal_replay_summary() {
+            Some(replayed) => Some(replayed.reached_revision),
+            None => self.intact_revision(),
+        }
     }
 
     /// Returns `true` if the WAL can only be replayed on an empty database.
@@ -254,9 +276,12 @@ impl LocalDatabase {
 
     /// Returns the parameters for replaying the WAL, or `None` if there is no usable WAL.
     pub(crate) fn wal_replay_parameters(&self) -> Option<WalReplay> {
+        if self.wal == WalReplayState::Unusable {
+            return None;
+        }
         Some(WalReplay {
             directory: self.directory().to_owned(),
-            wal_dir: self.wal_dir.clone().filter(|_| self.wal != WalReplayState::Unusable)?,
+            wal_dir: self.wal_dir.clone()?,
             snapshot: self.wal_replay_summary().and_then(|replayed| replayed.base_snapshot),
             allow_empty_base: self.wal_needs_empty_base(),
         })
@@ -264,10 +289,13 @@ impl LocalDatabase {
 
     /// Returns the directory that selects this database when it is passed to `--from`.
     pub(crate) fn directory(&self) -> &Path {
-        let suffixes = [DATABASE, "snap/db", "db"].map(Path::new);
-        let suffix = suffixes.into_iter().find(|suffix| self.path.ends_with(suffix));
-        let depth = suffix.map_or(0, |suffix| suffix.components().count());
-        self.path.ancestors().nth(depth).unwrap_or(&self.path)
+        for suffix in [DATABASE, "snap/db", "db"].map(Path::new) {
+            if self.path.ends_with(suffix) {
+                let depth = suffix.components().count();
+                return self.path.ancestors().nth(depth).unwrap_or(&self.path);
+            }
+        }
+        &self.path
     }
 }
 
@@ -281,6 +309,15 @@ pub(crate) fn members_of(source: &RestoreSource) -> Vec<Member> {
         learner: false,
     });
     members.collect()
+}
+
+/// Returns the WAL directory that etcd keeps next to `database` by default, if it may exist.
+fn default_wal_dir(database: &Path) -> Option<PathBuf> {
+    if !database.ends_with("snap/db") {
+        return None;
+    }
+    let wal_dir = database.ancestors().nth(2)?.join("wal");
+    if may_exist(&wal_dir) { Some(wal_dir) } else { None }
 }
 
 /// Returns the creation time of the directory that contains `database`, in microseconds, if the
@@ -297,11 +334,14 @@ fn read_conclusively<T>(
     read: impl Fn(&Path) -> T,
     is_intact: impl Fn(&T) -> bool,
 ) -> Option<T> {
-    (0..MAX_READS).find_map(|_| {
+    for _ in 0..MAX_READS {
         let stamp = FileStamp::of(database);
         let result = read(database);
-        (is_intact(&result) || !stamp.has_changed()).then_some(result)
-    })
+        if is_intact(&result) || !stamp.has_changed() {
+            return Some(result);
+        }
+    }
+    None
 }
 
 fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSource> {
@@ -310,8 +350,10 @@ fn inspect_database(database: &Path) -> etcdr_restore_engine::Result<RestoreSour
 
 /// Returns `false` only if `path` is known not to exist, unlike [`Path::exists`].
 fn may_exist(path: &Path) -> bool {
-    let is_absence = |kind| matches!(kind, ErrorKind::NotFound | ErrorKind::NotADirectory);
-    !path.metadata().is_err_and(|error| is_absence(error.kind()))
+    match path.metadata() {
+        Ok(_) => true,
+        Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
+    }
 }
 
 /// Checks the structure of a database, and describes the first corruption. The flag is `true` if
@@ -346,7 +388,9 @@ pub(crate) async fn find_database_copies(
 ) -> Vec<LocalDatabase> {
     let mut paths = databases(data_dir);
     for backup in layout.upgrade_backups() {
-        paths.extend(database_in(&backup));
+        if let Some(database) = database_in(&backup) {
+            paths.push(database);
+        }
         paths.extend(
             list_paths_with_prefix(&backup, "").filter_map(|directory| database_in(&directory)),
         );

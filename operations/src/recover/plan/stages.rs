@@ -71,49 +71,57 @@ pub(crate) enum JournaledStage {
 /// Returns the stages of a plan, without those that do not apply to this host.
 pub(crate) fn list_stages(facts: &RecoveryFacts, plan: &RecoveryPlan) -> Vec<Stage> {
     use RecoveryPhase::Decided;
-    let has_move = facts.relocation.is_some();
-    let is_renumbered = facts.relocation.as_ref().is_some_and(|it| it.record.from != it.record.to);
-    let awaits_start =
-        facts.manual_control().is_some() && (plan.task.needs_stop() || !facts.is_member_active());
-    let journaled = |kind, done| {
-        let mut stages = journaled_stages(kind, done, is_renumbered);
-        if facts.is_rehearsing() && kind == Kind::Restore {
-            stages.truncate(
-                stages.iter().take_while(|it| **it != JournaledStage::ConfirmPlatform).count(),
-            );
-            stages.push(JournaledStage::FinishRehearsal);
-        }
-        Stage::Journaled(if awaits_start { until_start(stages) } else { stages })
-    };
-    let (starts_move, restores_files, last) = match &plan.task {
+    let task = &plan.task;
+    let last = match task {
         RecoveryTask::ReclaimSpace => return vec![Stage::ReclaimSpace],
         RecoveryTask::SetAside => return vec![Stage::SetAside],
         RecoveryTask::PutBack => return vec![Stage::PutBack],
-        RecoveryTask::Restore(_) => (true, true, journaled(Kind::Restore, Decided)),
-        RecoveryTask::JoinCluster(..) => (true, true, journaled(Kind::Join, Decided)),
-        RecoveryTask::MoveMember => (true, true, journaled(Kind::Move, Decided)),
-        RecoveryTask::UndoMove => (false, false, journaled(Kind::UndoMove, Decided)),
+        RecoveryTask::Restore(_) => journaled_stage(facts, task, Kind::Restore, Decided),
+        RecoveryTask::JoinCluster(..) => journaled_stage(facts, task, Kind::Join, Decided),
+        RecoveryTask::MoveMember => journaled_stage(facts, task, Kind::Move, Decided),
+        RecoveryTask::UndoMove => journaled_stage(facts, task, Kind::UndoMove, Decided),
         RecoveryTask::ResumeInterrupted(journal) => {
-            (false, true, journaled(Kind::of(journal), journal.done))
+            journaled_stage(facts, task, Kind::of(journal), journal.done)
         }
-        RecoveryTask::AlreadyJoined => (false, false, Stage::ConfirmJoined),
-        RecoveryTask::RestoreHostFiles => (false, true, Stage::StartOnRestoredFiles),
-        RecoveryTask::StopPods => (false, false, Stage::Stop),
-        RecoveryTask::StartPods => (false, true, Stage::Start),
+        RecoveryTask::AlreadyJoined => Stage::ConfirmJoined,
+        RecoveryTask::RestoreHostFiles => Stage::StartOnRestoredFiles,
+        RecoveryTask::StopPods => Stage::Stop,
+        RecoveryTask::StartPods => Stage::Start,
     };
 
-    let saves = plan.replaces_newest_data || ends_lineage(facts, &plan.task);
-    let stages = [
-        (starts_move && has_move, Stage::PrepareMove),
-        (
-            saves && facts.member.is_some() && !awaits_start && !facts.is_rehearsal(),
-            Stage::SaveCurrentData,
-        ),
-        // A move writes the missing files together with those that it changes.
-        (restores_files && !has_move && facts.backups.host_files.is_some(), Stage::RestoreFiles),
-        (facts.member.is_some(), last),
-    ];
-    stages.into_iter().filter_map(|(applies, stage)| applies.then_some(stage)).collect()
+    let mut stages = Vec::new();
+    let has_move = facts.relocation.is_some();
+    let starts_move = matches!(
+        task,
+        RecoveryTask::Restore(_) | RecoveryTask::JoinCluster(..) | RecoveryTask::MoveMember
+    );
+    if starts_move && has_move {
+        stages.push(Stage::PrepareMove);
+    }
+
+    let saves = plan.replaces_newest_data || ends_lineage(facts, task);
+    if saves && facts.member.is_some() && !awaits_start(facts, task) && !facts.is_rehearsal() {
+        stages.push(Stage::SaveCurrentData);
+    }
+
+    let restores_files = !matches!(
+        task,
+        RecoveryTask::UndoMove | RecoveryTask::AlreadyJoined | RecoveryTask::StopPods
+    );
+    // A move writes the missing files together with those that it changes.
+    if restores_files && !has_move && facts.backups.host_files.is_some() {
+        stages.push(Stage::RestoreFiles);
+    }
+
+    if facts.member.is_some() {
+        stages.push(last);
+    }
+    stages
+}
+
+/// Returns `true` if the operator must start etcd before the task can finish.
+fn awaits_start(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
+    facts.manual_control().is_some() && (task.needs_stop() || !facts.is_member_active())
 }
 
 /// The kind of recovery that a journal records.
@@ -139,8 +147,22 @@ impl Kind {
     }
 }
 
+/// Returns the part of a journaled recovery that this run executes.
+fn journaled_stage(
+    facts: &RecoveryFacts,
+    task: &RecoveryTask,
+    kind: Kind,
+    done: RecoveryPhase,
+) -> Stage {
+    let stages = remaining_stages(facts, kind, done);
+    if awaits_start(facts, task) {
+        return Stage::Journaled(until_start(stages));
+    }
+    Stage::Journaled(stages)
+}
+
 /// Returns the stages that remain once the phase `done` has been completed.
-fn journaled_stages(kind: Kind, done: RecoveryPhase, is_renumbered: bool) -> Vec<JournaledStage> {
+fn remaining_stages(facts: &RecoveryFacts, kind: Kind, done: RecoveryPhase) -> Vec<JournaledStage> {
     use JournaledStage as S;
     use RecoveryPhase::{Confirmed, Decided, Restored, Started};
     let mut stages = match (kind, done) {
@@ -153,9 +175,20 @@ fn journaled_stages(kind: Kind, done: RecoveryPhase, is_renumbered: bool) -> Vec
         (Kind::Move, Decided) => vec![S::UpdatePeerUrls, S::Hold, S::StartMoved],
         (Kind::Move, Restored) => vec![S::UpdatePeerUrls, S::StartMoved],
     };
+    if kind == Kind::Restore && facts.is_rehearsing() {
+        stages.push(S::FinishRehearsal);
+        return stages;
+    }
+
     stages.push(S::ConfirmPlatform);
-    stages.extend(is_renumbered.then_some(S::AnnounceMove));
-    stages.extend((kind == Kind::Restore).then_some(S::AwaitPeers));
+    if let Some(Relocation { record, .. }) = &facts.relocation
+        && record.from != record.to
+    {
+        stages.push(S::AnnounceMove);
+    }
+    if kind == Kind::Restore {
+        stages.push(S::AwaitPeers);
+    }
     stages.push(S::Finish);
     stages
 }
@@ -166,8 +199,12 @@ fn until_start(mut stages: Vec<JournaledStage>) -> Vec<JournaledStage> {
 
     let is_join = stages.contains(&S::Join);
     let starts = [S::StartRestored, S::Join, S::StartMoved, S::ReturnToOldAddress, S::Release];
-    stages.truncate(stages.iter().take_while(|stage| !starts.contains(stage)).count());
-    stages.extend(is_join.then_some(S::PrepareLearner));
+    if let Some(first_start) = stages.iter().position(|stage| starts.contains(stage)) {
+        stages.truncate(first_start);
+    }
+    if is_join {
+        stages.push(S::PrepareLearner);
+    }
     stages.push(S::HandOver);
     stages
 }
@@ -175,13 +212,13 @@ fn until_start(mut stages: Vec<JournaledStage>) -> Vec<JournaledStage> {
 /// Returns `true` if the task discards a running member's side of a break, and with it the writes
 /// of clients.
 fn ends_lineage(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
-    let own_sides = || facts.splits().filter_map(Split::own_side);
-    let has_writes = own_sides().any(|side| side.has_client_writes);
+    let own_sides: Vec<_> = facts.splits().filter_map(Split::own_side).collect();
+    let has_writes = own_sides.iter().any(|side| side.has_client_writes);
 
     let is_discarded = if let RecoveryTask::Restore(sources) = task {
         has_writes && !sources.iter().any(|source| source.is_data_dir(facts))
     } else if let RecoveryTask::JoinCluster(_, options) = task {
-        let is_unmeasured = own_sides().next().is_none() && facts.serves_wrong_data();
+        let is_unmeasured = own_sides.is_empty() && facts.serves_wrong_data();
         options.rollback && (has_writes || is_unmeasured)
     } else {
         false
@@ -197,29 +234,35 @@ pub(crate) fn describe_stages(
 ) -> Vec<String> {
     let Some(member) = &facts.member else { return Vec::new() };
     let phrases = &member.profile.phrases;
-    let describe = |stage| match stage {
-        Stage::PrepareMove | Stage::RestoreFiles => describe_files(facts),
-        Stage::SaveCurrentData => to_strings(&["Save a snapshot of the current data"]),
-        Stage::ReclaimSpace => to_strings(&RECLAIM_STEPS),
-        Stage::SetAside => to_strings(&[
-            "Stop the other installation, and rename the files that are in the way",
-            "Diagnose again, and continue if that needs no further decision",
-        ]),
-        Stage::PutBack => {
-            to_strings(&["Put back the files that were set aside, and start their unit"])
+
+    let mut lines = Vec::new();
+    for stage in list_stages(facts, plan) {
+        match stage {
+            Stage::PrepareMove | Stage::RestoreFiles => lines.extend(describe_files(facts)),
+            Stage::SaveCurrentData => lines.push("Save a snapshot of the current data".to_owned()),
+            Stage::ReclaimSpace => lines.extend(to_strings(&RECLAIM_STEPS)),
+            Stage::SetAside => lines.extend(to_strings(&[
+                "Stop the other installation, and rename the files that are in the way",
+                "Diagnose again, and continue if that needs no further decision",
+            ])),
+            Stage::PutBack => {
+                lines.push("Put back the files that were set aside, and start their unit".into());
+            }
+            Stage::StartOnRestoredFiles => {}
+            Stage::Stop => {
+                lines.push(phrases.hold.to_owned());
+                lines.push("Record in the repository that this host has stopped".to_owned());
+            }
+            Stage::Start => lines.push(phrases.release.to_owned()),
+            Stage::ConfirmJoined => lines.extend(to_strings(&phrases.control_plane)),
+            Stage::Journaled(stages) => {
+                for stage in stages {
+                    lines.extend(describe_journaled(request, member, &plan.task, stage));
+                }
+            }
         }
-        Stage::StartOnRestoredFiles => Vec::new(),
-        Stage::Stop => {
-            to_strings(&[phrases.hold, "Record in the repository that this host has stopped"])
-        }
-        Stage::Start => to_strings(&[phrases.release]),
-        Stage::ConfirmJoined => to_strings(&phrases.control_plane),
-        Stage::Journaled(stages) => {
-            let describe = |stage| describe_journaled(request, member, &plan.task, stage);
-            stages.into_iter().flat_map(describe).collect()
-        }
-    };
-    list_stages(facts, plan).into_iter().flat_map(describe).collect()
+    }
+    lines
 }
 
 fn describe_journaled(
@@ -247,7 +290,7 @@ fn describe_journaled(
             return request.give_up.iter().map(|name| describe_removal(name)).collect();
         }
         JournaledStage::RetireMember => {
-            let url = task.join().map_or("", |(url, _)| url);
+            let (url, _) = task.join().unwrap_or_default();
             &format!("Remove this member from the cluster at {url}, and move {directory} aside")
         }
         JournaledStage::PrepareLearner => "Add a learner, and prepare its data directory",
@@ -266,10 +309,11 @@ fn describe_journaled(
 }
 
 fn source_of(task: &RecoveryTask) -> Option<RestoreSource> {
-    if let RecoveryTask::ResumeInterrupted(journal) = task {
-        return RestoreSource::from_journal(journal).filter(|_| !journal.keeps_data());
+    match task {
+        RecoveryTask::ResumeInterrupted(journal) if journal.keeps_data() => None,
+        RecoveryTask::ResumeInterrupted(journal) => RestoreSource::from_journal(journal),
+        _ => task.sources().first().cloned(),
     }
-    task.sources().first().cloned()
 }
 
 /// Returns one line for each file that is restored, or that a move changes.
@@ -278,10 +322,12 @@ fn describe_files(facts: &RecoveryFacts) -> Vec<String> {
     let mut lines: Vec<_> = restorable.map(|file| format!("Restore {}", file.display())).collect();
     if let Some(Relocation { record: MoveRecord { host, to, .. }, changes, .. }) = &facts.relocation
     {
-        let edited = changes.edited.iter().map(|file| file.path.display());
-        lines.extend(edited.map(|path| format!("Adapt {path} to {host} at {to}")));
-        let reissued = changes.reissued.iter().map(|path| path.display());
-        lines.extend(reissued.map(|path| format!("Renew {path} and its key")));
+        for file in &changes.edited {
+            lines.push(format!("Adapt {} to {host} at {to}", file.path.display()));
+        }
+        for path in &changes.reissued {
+            lines.push(format!("Renew {} and its key", path.display()));
+        }
     }
     lines
 }

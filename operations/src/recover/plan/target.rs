@@ -59,29 +59,28 @@ pub(crate) enum JoinRejection {
 
 impl ExpectedCluster {
     pub(crate) fn new(facts: &RecoveryFacts, options: JoinOptions, force: bool) -> Self {
-        let (own, saved) = (facts.own_addresses(), facts.saved_addresses());
+        let own = facts.own_addresses();
+        let saved = facts.saved_addresses();
         let are_backups_own = own.overlap(&saved) == Overlap::Shared;
+
         // A member without data may return to its own cluster, whichever lineage that serves.
         let follows_backups = options.wait
             || options.seed_revision.is_some()
             || facts.serving_peer().is_some()
             || facts.serving_peer_after_loss().is_none();
-        let unshared_writes = facts.peer_split.as_ref().and_then(|split| {
-            let own =
-                split.own_side().filter(|own| own.has_client_writes && own.changes.is_some())?;
-            Some((own.revision, split.shared_until.unwrap_or(Revision::FIRST)))
-        });
+        let cluster_uid = if follows_backups { facts.cluster_uid() } else { None };
+
         Self {
-            unshared_writes,
+            unshared_writes: find_unshared_writes(facts),
             join_options: options,
             allow_outdated: force,
             peer_urls: facts.own_peer_urls().map(str::to_owned).collect(),
-            own_addresses: (!force).then_some(own),
+            own_addresses: if force { None } else { Some(own) },
             saved_addresses: if are_backups_own { saved } else { PeerAddresses::default() },
             is_unaffiliated: facts.is_unaffiliated(),
             data_dir: facts.data_dir.clone(),
-            cluster_uid: facts.cluster_uid().filter(|_| follows_backups).map(str::to_owned),
-            backup_revision: facts.backup_revision().filter(|_| follows_backups),
+            cluster_uid: cluster_uid.map(str::to_owned),
+            backup_revision: if follows_backups { facts.backup_revision() } else { None },
             local_revision: facts.local_revision(),
             wal_revision: facts.local_restorable_revision(),
             local_cluster_id: facts.own_cluster_id(),
@@ -125,12 +124,14 @@ impl ExpectedCluster {
         &self,
         seed: Option<Revision>,
     ) -> Result<(), JoinRejection> {
-        match self.local_revision.max(self.wal_revision).zip(seed) {
-            Some((local, seed)) if local > seed && !self.join_options.rollback => {
-                Err(JoinRejection::NewerLocalData { local, seed })
-            }
-            _ => Ok(()),
+        if let Some(seed) = seed
+            && let Some(local) = self.local_revision.max(self.wal_revision)
+            && local > seed
+            && !self.join_options.rollback
+        {
+            return Err(JoinRejection::NewerLocalData { local, seed });
         }
+        Ok(())
     }
 
     /// Checks that this host may join the serving cluster `target`, whose compact revision is
@@ -161,26 +162,33 @@ impl ExpectedCluster {
         // A restore marks its first revision as compacted, and that revision is one bump margin
         // above the highest revision known to the restore. Later compactions only make this
         // estimate of the seed revision more lenient.
-        let estimate = compacted.map(|compacted| compacted.0.saturating_sub(DEFAULT_BUMP_MARGIN));
-        let estimate = estimate.filter(|seed| *seed > 0).map_or(target.revision, Revision);
-        self.check_no_newer_local_writes(self.join_options.seed_revision.or(Some(estimate)))
+        let estimate = match compacted {
+            Some(Revision(compacted)) if compacted > DEFAULT_BUMP_MARGIN => {
+                Revision(compacted - DEFAULT_BUMP_MARGIN)
+            }
+            _ => target.revision,
+        };
+        self.check_no_newer_local_writes(Some(self.join_options.seed_revision.unwrap_or(estimate)))
     }
 
     /// Returns an error if `target` runs on other ports of this cluster's hosts. Such a cluster
     /// does not become the right one by waiting.
     pub(crate) fn check_not_a_neighbor(&self, target: &MemberStatus) -> Result<(), JoinRejection> {
         let addresses = PeerAddresses::of(&target.members);
-        match self.own_addresses.as_ref().map(|own| own.overlap(&addresses)) {
-            Some(Overlap::OtherPorts) => Err(JoinRejection::Unrelated(addresses)),
-            _ => Ok(()),
+        if let Some(own) = &self.own_addresses
+            && own.overlap(&addresses) == Overlap::OtherPorts
+        {
+            return Err(JoinRejection::Unrelated(addresses));
         }
+        Ok(())
     }
 
     /// Returns `true` if `target` is this host's cluster, or was restored from it at any address.
     fn is_related(&self, target: &MemberStatus) -> bool {
         let Some(own) = &self.own_addresses else { return true };
         let addresses = PeerAddresses::of(&target.members);
-        [own, &self.saved_addresses].iter().any(|it| it.overlap(&addresses) == Overlap::Shared)
+        own.overlap(&addresses) == Overlap::Shared
+            || self.saved_addresses.overlap(&addresses) == Overlap::Shared
             || self.cluster_uid.is_some() && self.cluster_uid == target.cluster_uid
             // Only the host that restores this cluster prints a seed revision for it.
             || self.join_options.seed_revision.is_some()
@@ -189,16 +197,20 @@ impl ExpectedCluster {
 
     /// Returns the reason why `target` is not the expected cluster, or `None` if it is.
     fn mismatch_reason(&self, target: &MemberStatus) -> Option<String> {
-        let uids = self.cluster_uid.as_ref().zip(target.cluster_uid.as_ref());
-        if uids.is_some_and(|(expected, actual)| expected != actual) {
+        if let Some(expected) = &self.cluster_uid
+            && let Some(actual) = &target.cluster_uid
+            && expected != actual
+        {
             return Some(
                 "it is a different Kubernetes cluster (the UID of kube-system differs)".into(),
             );
         }
 
         let has_same_id = self.local_cluster_id == Some(target.cluster_id);
-        let is_comparable = has_same_id && self.unshared_writes.is_none();
-        let min_revision = self.backup_revision.max(self.local_revision.filter(|_| is_comparable));
+        let mut min_revision = self.backup_revision;
+        if has_same_id && self.unshared_writes.is_none() {
+            min_revision = min_revision.max(self.local_revision);
+        }
         if let Some(min_revision) = min_revision
             && target.revision < min_revision
             && !self.allow_outdated
@@ -216,6 +228,16 @@ impl ExpectedCluster {
             // A restored cluster has a new ID, and has none of the old members.
             None => !(self.join_options.wait && (has_same_id || lists_this_host_as_voter)),
         };
-        (!is_restored).then(|| "it has not been restored yet".into())
+        if is_restored { None } else { Some("it has not been restored yet".into()) }
     }
+}
+
+/// Returns the value of [`ExpectedCluster::unshared_writes`].
+fn find_unshared_writes(facts: &RecoveryFacts) -> Option<(Revision, Revision)> {
+    let split = facts.peer_split.as_ref()?;
+    let own = split.own_side()?;
+    if !own.has_client_writes || own.changes.is_none() {
+        return None;
+    }
+    Some((own.revision, split.shared_until.unwrap_or(Revision::FIRST)))
 }

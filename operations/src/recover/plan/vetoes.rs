@@ -54,7 +54,9 @@ pub(crate) fn find_vetoes(
         vetoes.push(Veto::new(RecoverError::DuplicateManifest(copy.clone())).lifted_by(fault));
     }
     if !starts_anew {
-        vetoes.extend(settings_veto(facts, host).filter(|_| is_resumed));
+        if is_resumed && let Some(veto) = settings_veto(facts, host) {
+            vetoes.push(veto);
+        }
         return vetoes;
     }
 
@@ -65,8 +67,10 @@ pub(crate) fn find_vetoes(
             Veto::new(RecoverError::EtcdCannotServe(fault.describe())).lifted_by(Some(fault)),
         );
     }
-    if let Some((url, options)) = task.join() {
-        vetoes.extend(check_join(request, facts, host, (url, options)).err().map(Veto::new));
+    if let Some((url, options)) = task.join()
+        && let Err(error) = check_join(request, facts, host, (url, options))
+    {
+        vetoes.push(Veto::new(error));
     }
     vetoes
 }
@@ -84,24 +88,36 @@ fn find_breach_of_rehearsal(
     let is_part_of_it = *task == RecoveryTask::UndoMove
         || facts.is_rehearsing()
             && matches!(task, RecoveryTask::Restore(_) | RecoveryTask::ResumeInterrupted(_));
-    let advice = "Remove it first, with `etcdr recover --undo --yes`.";
-    (facts.is_rehearsal() && !is_part_of_it)
-        .then(|| MoveObstacle::new("this machine has a rehearsal", advice))
+    if facts.is_rehearsal() && !is_part_of_it {
+        let advice = "Remove it first, with `etcdr recover --undo --yes`.";
+        return Some(MoveObstacle::new("this machine has a rehearsal", advice));
+    }
+    None
 }
 
 /// Returns the vetoes for missing files, an impossible move, unusable settings and a full disk.
-fn host_vetoes(facts: &RecoveryFacts, host: &LocalMember) -> impl Iterator<Item = Veto> {
+fn host_vetoes(facts: &RecoveryFacts, host: &LocalMember) -> Vec<Veto> {
     let health = &facts.host_health;
-    let no_room = |free| Veto::new(Error::NoRoom { needed: MIN_FREE_BYTES, free });
-    let free = health.free_disk_bytes.filter(|_| health.is_disk_full());
-    let vetoes = [
-        health.missing_files.first().cloned().map(Error::MissingFile).map(Veto::new),
-        facts.move_obstacle.clone().map(Veto::new),
-        health.lost_address.map(RecoverError::AddressLost).map(Veto::new),
-        settings_veto(facts, host),
-        free.map(|free| no_room(free).lifted_by(Some(Fault::DiskFull))),
-    ];
-    vetoes.into_iter().flatten()
+    let mut vetoes = Vec::new();
+    if let Some(file) = health.missing_files.first() {
+        vetoes.push(Veto::new(Error::MissingFile(file.clone())));
+    }
+    if let Some(obstacle) = &facts.move_obstacle {
+        vetoes.push(Veto::new(obstacle.clone()));
+    }
+    if let Some(address) = health.lost_address {
+        vetoes.push(Veto::new(RecoverError::AddressLost(address)));
+    }
+    if let Some(veto) = settings_veto(facts, host) {
+        vetoes.push(veto);
+    }
+    if health.is_disk_full()
+        && let Some(free) = health.free_disk_bytes
+    {
+        let error = Error::NoRoom { needed: MIN_FREE_BYTES, free };
+        vetoes.push(Veto::new(error).lifted_by(Some(Fault::DiskFull)));
+    }
+    vetoes
 }
 
 /// Checks the cluster to join, as far as the member at its URL has answered already.
@@ -114,9 +130,14 @@ fn check_join(
     let expectation = ExpectedCluster::new(facts, options, request.force);
     expectation.check_request(host, url)?;
 
-    let peer = facts.peers.iter().find(|peer| peer.client_url() == url && !options.wait);
-    let Some(status) = peer.and_then(|peer| peer.state.status_if_serving()) else { return Ok(()) };
-    expectation.check_cluster(status, None).map_err(|it| expectation.rejection_error(it, url))
+    if !options.wait
+        && let Some(peer) = facts.peers.iter().find(|peer| peer.client_url() == url)
+        && let Some(status) = peer.state.status_if_serving()
+        && let Err(rejection) = expectation.check_cluster(status, None)
+    {
+        return Err(expectation.rejection_error(rejection, url));
+    }
+    Ok(())
 }
 
 fn settings_veto(facts: &RecoveryFacts, host: &LocalMember) -> Option<Veto> {
@@ -129,6 +150,8 @@ fn no_source_error(facts: &RecoveryFacts) -> RecoverError {
     if facts.foreign_backups.is_some() {
         return RecoverError::OnlyForeignBackups;
     }
-    let unreadable = facts.backups.skipped.first().map(|it| Box::new(it.entry.clone()));
-    unreadable.map_or(RecoverError::NoSource, RecoverError::NoReadableSource)
+    match facts.backups.skipped.first() {
+        Some(skipped) => RecoverError::NoReadableSource(Box::new(skipped.entry.clone())),
+        None => RecoverError::NoSource,
+    }
 }

@@ -1,5 +1,6 @@
 //! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
 
+use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::RecoverMember;
 
@@ -38,7 +39,9 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
         ));
     }
 
-    findings.extend(facts.port_holder.iter().map(|holder| capitalize(&holder.summary)));
+    if let Some(holder) = &facts.port_holder {
+        findings.push(capitalize(&holder.summary));
+    }
     findings.extend(facts.api_server_problems.iter().cloned());
 
     let directory = facts.data_dir.display();
@@ -56,11 +59,13 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
             .push(format!("Its WAL ends at term {term}, index {index} of cluster {cluster_id}"));
     }
 
-    findings.extend(describe_loss(facts));
-    findings.extend(facts.backups.other_lost_ends.iter().map(|point| {
+    if let Some(loss) = describe_loss(facts) {
+        findings.push(loss);
+    }
+    for point in &facts.backups.other_lost_ends {
         let time = point.at.format("%F %T UTC");
-        format!("The data of {time} was lost too. Its last point is {}", point.name)
-    }));
+        findings.push(format!("The data of {time} was lost too. Its last point is {}", point.name));
+    }
     findings.extend(facts.splits().flat_map(Split::describe));
     findings.extend(describe_move(facts));
     findings.extend(describe_host_problems(facts));
@@ -68,20 +73,24 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
     if facts.unfinished_journal().is_none() && facts.is_stopped_with_original_data {
         findings.push("This host was stopped for a recovery; --undo starts it again".to_owned());
     }
-    findings.extend(facts.foreign_backups.iter().map(|saved| {
-        format!(
+
+    if let Some(saved) = &facts.foreign_backups {
+        findings.push(format!(
             "The backups are ignored, because they are from a cluster with the peers {saved}. This \
              member's cluster has the peers {}",
             facts.own_addresses()
-        )
-    }));
+        ));
+    }
     if facts.are_backups_from_clone {
         findings.push("The newest backups are from a clone at other addresses".to_owned());
     }
-    findings.extend(facts.backups.live_clusters.iter().map(|cluster| {
+    for cluster in &facts.backups.live_clusters {
         let point = &cluster.last_point;
-        format!("Several live clusters share this name: {} is {}", point.name, point.what)
-    }));
+        findings.push(format!(
+            "Several live clusters share this name: {} is {}",
+            point.name, point.what
+        ));
+    }
     if may_involve_rehearsal(facts) {
         findings.push(format!("For a rehearsal on another machine, see {REHEARSAL_GUIDE}"));
     }
@@ -99,7 +108,9 @@ fn describe_move(facts: &RecoveryFacts) -> Vec<String> {
     for (name, (old, new)) in &record.peers {
         findings.push(format!("The member list has {name} at {old}, but its address is now {new}"));
     }
-    if let Some(saved) = facts.backups.host_files.as_ref().filter(|_| record.is_rehearsal) {
+    if record.is_rehearsal
+        && let Some(saved) = &facts.backups.host_files
+    {
         findings.extend(find_kms_plugins(&saved.files).iter().map(KmsPlugin::describe));
     }
     if !changes.expired.is_empty() {
@@ -146,18 +157,23 @@ fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
         return vec![format!("{subject} has not finished. {effect}")];
     };
 
+    let mut findings = vec![format!("{subject}, from {source}, is abandoned, because {reason}")];
+    if facts.is_held {
+        findings.push("It still holds etcd down on this host".to_owned());
+    }
+    if *holds_api_server {
+        findings.push("It has left the API server's manifest parked".to_owned());
+    }
+
     let silent = facts.current_peers().filter(|peer| !peer.state.is_running());
     let silent: Vec<_> = silent.map(|peer| peer.member.name.as_str()).collect();
-    let remains = [
-        facts.is_held.then(|| "It still holds etcd down on this host".to_owned()),
-        holds_api_server.then(|| "It has left the API server's manifest parked".to_owned()),
-        (!silent.is_empty()).then(|| format!(
+    if !silent.is_empty() {
+        findings.push(format!(
             "{} may still be held down or waiting to join. Their recorded stops no longer count",
             silent.join(" and ")
-        )),
-    ];
-    let abandoned = format!("{subject}, from {source}, is abandoned, because {reason}");
-    [abandoned].into_iter().chain(remains.into_iter().flatten()).collect()
+        ));
+    }
+    findings
 }
 
 /// Describes the loss of data that the backups record or a member shows, and the last recovery
@@ -169,9 +185,12 @@ fn describe_loss(facts: &RecoveryFacts) -> Option<String> {
         format!("Between {time} and {}, {}", loss.seen_at.format("%F %T UTC"), loss.kind)
     } else {
         // If the cluster serves the backed-up data, only the member is at fault.
-        let is_serving = facts.is_cluster_serving();
+        if facts.is_cluster_serving() {
+            return None;
+        }
         let mut breaks = facts.member_states().filter_map(|state| facts.break_from_backups(state));
-        format!("After {time}, {}", breaks.find(|kind| kind.is_loss() && !is_serving)?)
+        let loss = breaks.find(|kind| kind.is_loss())?;
+        format!("After {time}, {loss}")
     };
     Some(format!("{event}. The last point before that is {}", point.name))
 }
@@ -204,7 +223,9 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     let health = &facts.host_health;
     let mut findings = health.describe_files();
 
-    if let Some(free) = health.free_disk_bytes.filter(|_| health.is_disk_full()) {
+    if health.is_disk_full()
+        && let Some(free) = health.free_disk_bytes
+    {
         let directory = facts.data_dir.display();
         findings
             .push(format!("The disk that contains {directory} is full ({} KiB free)", free >> 10));
@@ -214,9 +235,9 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     }
     let is_working = facts.own_member_state.status_if_serving().is_some()
         && facts.api_server_problems.is_empty();
-    findings.extend(
-        health.stopped_manager.iter().filter(|_| !is_working).map(|it| capitalize(&it.summary)),
-    );
+    if !is_working && let Some(manager) = &health.stopped_manager {
+        findings.push(capitalize(&manager.summary));
+    }
     if let Some(problem) = &facts.unit_problem {
         findings.push(format!("etcdr cannot run the recovery on this host: {problem}"));
     } else if facts.member.is_none() && facts.external_etcd.is_none() {
@@ -231,29 +252,30 @@ fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String 
     if database.is_unchecked && database.corruption.is_none() {
         return format!("{directory} was not checked, because etcd is writing to it");
     }
-    let snapshot = database.wal_replay_summary().and_then(|replayed| replayed.base_snapshot);
-    let state = match (&database.corruption, database.restorable_revision(), snapshot) {
-        (Some(corruption), None, _) => {
-            return format!("{directory} has no usable database: {corruption}");
-        }
-        (None, ..) => "is at".to_owned(),
-        (_, _, Some(id)) => format!("has a corrupt database, but its WAL and snapshot {id} reach"),
-        _ => "has a corrupt database, but replaying its WAL reaches".to_owned(),
+    if let Some(corruption) = &database.corruption
+        && database.restorable_revision().is_none()
+    {
+        return format!("{directory} has no usable database: {corruption}");
+    }
+
+    let state = if database.corruption.is_none() {
+        "is at".to_owned()
+    } else if let Some(replayed) = database.wal_replay_summary()
+        && let Some(id) = replayed.base_snapshot
+    {
+        format!("has a corrupt database, but its WAL and snapshot {id} reach")
+    } else {
+        "has a corrupt database, but replaying its WAL reaches".to_owned()
     };
 
     let revision = database.restorable_revision().unwrap_or_default();
     if !database.skipped.is_empty() {
         return format!("{directory} {state} revision {revision}, and may have had later writes");
     }
-    let local = State::new(None, revision, None);
-    let saved = facts.backup_revision().filter(|_| facts.splits().next().is_none());
-    let distances = saved
-        .map(|saved| State::new(None, saved, None))
-        .and_then(|saved| local.revisions_since(&saved).zip(saved.revisions_since(&local)));
-    let comparison = match distances {
-        _ if facts.is_foreign_cluster(database.cluster_uid.as_deref()) => {
-            ", of another Kubernetes cluster".to_owned()
-        }
+    if facts.is_foreign_cluster(database.cluster_uid.as_deref()) {
+        return format!("{directory} {state} revision {revision}, of another Kubernetes cluster");
+    }
+    let comparison = match distance_from_backups(facts, revision) {
         None => String::new(),
         Some((0, 0)) => ", like the backups".to_owned(),
         Some((ahead, 0)) => format!(", {ahead} ahead of the backups"),
@@ -262,13 +284,31 @@ fn describe_database(facts: &RecoveryFacts, database: &LocalDatabase) -> String 
     format!("{directory} {state} revision {revision}{comparison}")
 }
 
+/// Returns how far `revision` is ahead of the backups and behind them, if the two are comparable.
+fn distance_from_backups(facts: &RecoveryFacts, revision: Revision) -> Option<(u64, u64)> {
+    if facts.splits().next().is_some() {
+        return None;
+    }
+    let local = State::new(None, revision, None);
+    let saved = State::new(None, facts.backup_revision()?, None);
+    Some((local.revisions_since(&saved)?, saved.revisions_since(&local)?))
+}
+
 /// Describes the databases on this host that `--from` accepts.
 pub(crate) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
-    let is_unlisted =
-        |data: &&LocalDatabase| facts.database_copies.iter().all(|it| it.path != data.path);
-    let former = facts.former_database.iter().filter(is_unlisted);
-    let databases = facts.database.iter().chain(former).chain(&facts.database_copies);
-    databases.map(|database| describe_database(facts, database)).collect()
+    let mut descriptions = Vec::new();
+    if let Some(own) = &facts.database {
+        descriptions.push(describe_database(facts, own));
+    }
+    if let Some(former) = &facts.former_database
+        && !facts.database_copies.iter().any(|copy| copy.path == former.path)
+    {
+        descriptions.push(describe_database(facts, former));
+    }
+    for copy in &facts.database_copies {
+        descriptions.push(describe_database(facts, copy));
+    }
+    descriptions
 }
 
 /// Describes the source of a restore, and the revisions that restoring it discards.
@@ -282,46 +322,54 @@ pub(crate) fn describe_restore_source(
         let changes = side.describe_changes();
         return format!("The source is {name}. Restoring it discards {changes} on {}", side.name());
     }
-    let Some(revision) = source.revision.filter(|_| facts.splits().next().is_none()) else {
-        return format!("The source is {name}. Restoring it discards any later writes");
+    let revision = match source.revision {
+        Some(revision) if facts.splits().next().is_none() => revision,
+        _ => return format!("The source is {name}. Restoring it discards any later writes"),
     };
-    let highest = facts.max_restorable_revision().unwrap_or_default();
 
-    let loss = match source.discarded_revision_count(facts) {
-        _ if was_restored_after_revision(highest, revision) => {
-            format!(
-                "which predates a restore, so restoring it discards all later writes up to \
-                 revision {highest}"
-            )
+    let highest = facts.max_restorable_revision().unwrap_or_default();
+    let loss = if was_restored_after_revision(highest, revision) {
+        format!(
+            "which predates a restore, so restoring it discards all later writes up to revision \
+             {highest}"
+        )
+    } else {
+        match source.discarded_revision_count(facts) {
+            0 if !omissions.is_empty() => "but newer data may exist".to_owned(),
+            0 => "the most recent data known to this host".to_owned(),
+            1 => "so restoring it discards 1 newer revision".to_owned(),
+            count => format!("so restoring it discards {count} newer revisions"),
         }
-        0 if !omissions.is_empty() => "but newer data may exist".to_owned(),
-        0 => "the most recent data known to this host".to_owned(),
-        1 => "so restoring it discards 1 newer revision".to_owned(),
-        count => format!("so restoring it discards {count} newer revisions"),
     };
     format!("The source is {name} (revision {revision}), {loss}")
 }
 
 /// Returns the report entries for this host's member and its peers.
 pub(super) fn member_reports(facts: &RecoveryFacts) -> Vec<RecoverMember> {
-    let describe = |name: &str, state: &MemberState| RecoverMember {
-        name: name.to_owned(),
-        state: state.code().to_owned(),
-        cluster_id: state.status().map(|status| status.cluster_id),
-        revision: state.status().map(|status| status.revision),
-        raft_term: state.status().map(|status| status.raft_term),
-        raft_index: state.status().map(|status| status.raft_index),
-    };
-
-    let mut own = describe(&facts.member_name, &facts.own_member_state);
-    if let Some(data) =
-        facts.database.as_ref().filter(|_| facts.own_member_state.status().is_none())
+    let mut own = member_report(&facts.member_name, &facts.own_member_state);
+    if facts.own_member_state.status().is_none()
+        && let Some(data) = &facts.database
     {
         own.cluster_id = data.cluster_id;
         own.revision = data.intact_revision();
         (own.raft_term, own.raft_index) = data.raft_position.unzip();
     }
 
-    let peers = facts.peers.iter().map(|peer| describe(&peer.member.name, &peer.state));
-    std::iter::once(own).chain(peers).collect()
+    let mut members = vec![own];
+    for peer in &facts.peers {
+        members.push(member_report(&peer.member.name, &peer.state));
+    }
+    members
+}
+
+fn member_report(name: &str, state: &MemberState) -> RecoverMember {
+    let status = state.status();
+    RecoverMember {
+        name: name.to_owned(),
+        state: state.code().to_owned(),
+        cluster_id: status.map(|status| status.cluster_id),
+        revision: status.map(|status| status.revision),
+        raft_term: status.map(|status| status.raft_term),
+        raft_index: status.map(|status| status.raft_index),
+    }
 }

@@ -10,7 +10,6 @@ use crate::support::yaml_edit::get;
 /// Returns the step that supplies the secrets of the `restored` configuration. The repository is
 /// the one that the recovery `used`.
 pub(crate) fn reinstall_step(restored: &Value, used: &Config) -> Step {
-    let has = |key: &str| !get(restored, key).is_null();
     let mut command = Subcommand::AgentInstall.args(["--repository"]).value(&used.repository.url);
     if used.cluster != Config::default().cluster {
         command = command.args(["--cluster"]).value(&used.cluster);
@@ -18,17 +17,21 @@ pub(crate) fn reinstall_step(restored: &Value, used: &Config) -> Step {
     if let Some(path) = &used.repository.cacert {
         command = command.args(["--store-cacert"]).value(path);
     }
-    if has("repository.credentials_file") {
+    if has_setting(restored, "repository.credentials_file") {
         command = command.args(["--credentials", "store.env"]);
     }
-    let recipients = get(restored, "repository.recipients").as_array().into_iter().flatten();
-    for recipient in recipients.filter_map(Value::as_str) {
-        command = command.args(["--recipient"]).value(recipient);
+    if let Some(recipients) = get(restored, "repository.recipients").as_array() {
+        for recipient in recipients.iter().filter_map(Value::as_str) {
+            command = command.args(["--recipient"]).value(recipient);
+        }
     }
-    let signing =
-        if has("repository.signing_key") { "--signing-key keys/signing.key" } else { "--unsigned" };
+    let signing = if has_setting(restored, "repository.signing_key") {
+        "--signing-key keys/signing.key"
+    } else {
+        "--unsigned"
+    };
 
-    let (needs, heartbeat) = if has("watch.heartbeat_url_file") {
+    let (needs, heartbeat) = if has_setting(restored, "watch.heartbeat_url_file") {
         (" Set HEARTBEAT_URL first.", " --heartbeat-url \"${HEARTBEAT_URL:?}\"")
     } else {
         ("", "")
@@ -38,4 +41,8 @@ pub(crate) fn reinstall_step(restored: &Value, used: &Config) -> Step {
         format!("This machine has no agent yet.{needs} Install it with its former settings:"),
         [format!("{command} {signing}{heartbeat} --yes")],
     )
+}
+
+fn has_setting(config: &Value, key: &str) -> bool {
+    !get(config, key).is_null()
 }

@@ -17,15 +17,18 @@ const UNCHANGED: &str = "Nothing was changed.";
 pub(super) fn headline(Case { facts, assessment, .. }: Case<'_>) -> String {
     let problem = describe_problem(facts, assessment.problem);
     let name = &facts.member_name;
-    match facts.proposal.as_ref().filter(|_| assessment.problem == Problem::NoSavedFiles) {
-        Some(proposal) => format!(
-            "This machine has no etcd member. The backups have the files of {}",
-            proposal.host
-        ),
-        None if facts.is_rehearsing() => format!("This machine rehearses a restore of {name}"),
-        None if assessment.problem == Problem::Rehearsal => format!("This machine {problem}"),
-        None if is_new_machine(facts) => format!("This machine, as the new {name}: {problem}"),
-        None => format!("Host {}: {problem}", facts.own_label()),
+    if assessment.problem == Problem::NoSavedFiles
+        && let Some(proposal) = &facts.proposal
+    {
+        format!("This machine has no etcd member. The backups have the files of {}", proposal.host)
+    } else if facts.is_rehearsing() {
+        format!("This machine rehearses a restore of {name}")
+    } else if assessment.problem == Problem::Rehearsal {
+        format!("This machine {problem}")
+    } else if is_new_machine(facts) {
+        format!("This machine, as the new {name}: {problem}")
+    } else {
+        format!("Host {}: {problem}", facts.own_label())
     }
 }
 
@@ -60,9 +63,10 @@ fn describe_problem(facts: &RecoveryFacts, problem: Problem) -> &str {
         Problem::NoSavedFiles => "it has no member, and the backups lack its files",
         Problem::FilesLost | Problem::FilesMissing => "host files are missing",
         Problem::OtherAuthorities => "this host's CAs or server token differ from the saved ones",
-        Problem::ManagerStopped => {
-            facts.host_health.stopped_manager.as_ref().map_or("", |it| &it.summary)
-        }
+        Problem::ManagerStopped => match &facts.host_health.stopped_manager {
+            Some(manager) => &manager.summary,
+            None => "",
+        },
         Problem::CertificatesExpired => "certificates have expired",
         Problem::DiskFull => "the disk is full",
         Problem::ApiServerDown => "etcd is healthy, but the API server is not ready",
@@ -84,29 +88,32 @@ pub(super) fn describe_risk(
     if facts.is_rehearsal() {
         return "No data is at risk: a rehearsal changes nothing in production.".to_owned();
     }
-    let discarded = source.map_or(0, |source| source.discarded_revision_count(facts));
-    let has_own_writes = facts.splits().filter_map(Split::own_side).any(|it| it.has_client_writes);
-    let dangers = [
-        (discarded > 0, format!("the restore discards {}", counted(discarded, "change"))),
-        (
-            facts.splits().any(Split::needs_choice),
-            "each side has writes that the other lacks, and only one can be kept".to_owned(),
-        ),
-        (omissions.affect_result(), "some data cannot be used, and may be the newest".to_owned()),
-        (facts.has_corrupt_alarm(), "etcd has found that the members' data differs".to_owned()),
-        (
-            facts.is_cluster_serving() && has_own_writes && facts.own_status_if_serving().is_none(),
-            "this host has writes that the serving cluster lacks".to_owned(),
-        ),
-        (
-            facts.backups.recent_mass_deletion.is_some(),
-            "only the backups still have the objects that were deleted".to_owned(),
-        ),
-    ];
-    match dangers.into_iter().find(|(applies, _)| *applies) {
-        Some((_, danger)) => format!("Data is at risk: {danger}."),
-        None => describe_newest_data(facts),
+    if let Some(source) = source {
+        let discarded = source.discarded_revision_count(facts);
+        if discarded > 0 {
+            let changes = counted(discarded, "change");
+            return format!("Data is at risk: the restore discards {changes}.");
+        }
     }
+
+    let has_own_writes =
+        facts.splits().filter_map(Split::own_side).any(|side| side.has_client_writes);
+    let is_serving_elsewhere =
+        facts.is_cluster_serving() && facts.own_status_if_serving().is_none();
+    let danger = if facts.splits().any(Split::needs_choice) {
+        "each side has writes that the other lacks, and only one can be kept"
+    } else if omissions.affect_result() {
+        "some data cannot be used, and may be the newest"
+    } else if facts.has_corrupt_alarm() {
+        "etcd has found that the members' data differs"
+    } else if has_own_writes && is_serving_elsewhere {
+        "this host has writes that the serving cluster lacks"
+    } else if facts.backups.recent_mass_deletion.is_some() {
+        "only the backups still have the objects that were deleted"
+    } else {
+        return describe_newest_data(facts);
+    };
+    format!("Data is at risk: {danger}.")
 }
 
 /// Says where the newest data is, as far as this host can see.
@@ -128,30 +135,32 @@ fn describe_newest_data(facts: &RecoveryFacts) -> String {
     }
 
     let has_silent_peers = facts.current_peers().any(|peer| peer.state.status().is_none());
-    let own = facts.local_restorable_revision().filter(|revision| {
-        !facts.serves_wrong_data()
-            && !facts.has_started_empty()
-            && Some(*revision) >= facts.backup_revision()
-    });
-    let elsewhere = facts.former_database.is_some() || facts.host_health.unmounted_disk.is_some();
-    let unless = if has_silent_peers { ", unless another host has them" } else { "" };
-    match (own, saved) {
-        (Some(revision), _) => {
-            let others = if has_silent_peers { " Other hosts may have more." } else { "" };
-            format!("No data is known to be lost: this host has revision {revision}.{others}")
-        }
-        (None, _) if elsewhere => "The data may be intact, but not where etcd looks.".to_owned(),
-        (None, Some(point)) => {
-            let time = point.at.format("%F %T UTC");
-            format!("Data is at risk: any writes after the backup of {time} are lost{unless}.")
-        }
-        (None, None) => "Data is at risk: etcdr has found none here or in the backups.".to_owned(),
+    if let Some(revision) = facts.local_restorable_revision()
+        && !facts.serves_wrong_data()
+        && !facts.has_started_empty()
+        && Some(revision) >= facts.backup_revision()
+    {
+        let others = if has_silent_peers { " Other hosts may have more." } else { "" };
+        return format!("No data is known to be lost: this host has revision {revision}.{others}");
     }
+    if facts.former_database.is_some() || facts.host_health.unmounted_disk.is_some() {
+        return "The data may be intact, but not where etcd looks.".to_owned();
+    }
+
+    let Some(point) = saved else {
+        return "Data is at risk: etcdr has found none here or in the backups.".to_owned();
+    };
+    let time = point.at.format("%F %T UTC");
+    let unless = if has_silent_peers { ", unless another host has them" } else { "" };
+    format!("Data is at risk: any writes after the backup of {time} are lost{unless}.")
 }
 
 /// Says what has become of the data after an execution that has restored `source`.
 pub(super) fn describe_result(facts: &RecoveryFacts, source: &RestoreSource) -> String {
-    let revision = source.revision.map(|it| format!(" (revision {it})")).unwrap_or_default();
+    let revision = match source.revision {
+        Some(revision) => format!(" (revision {revision})"),
+        None => String::new(),
+    };
     let loss = match source.discarded_revision_count(facts) {
         0 => String::new(),
         count => format!(", without {}", counted(count, "later change")),
@@ -163,24 +172,20 @@ pub(super) fn describe_result(facts: &RecoveryFacts, source: &RestoreSource) -> 
 pub(super) fn preview_sections(case: Case<'_>, decision: &Decision) -> Vec<BriefingSection> {
     let Case { facts, assessment, .. } = case;
     let problem = assessment.problem;
-    let only =
-        |remark: &str| vec![section(facts, Some(format!("{UNCHANGED}{remark}")), decision.steps())];
-    match decision {
-        Decision::NothingToDo(_) => {
-            only(" No recovery is needed. To roll back anyway, use --restore.")
-        }
+    let remark = match decision {
+        Decision::NothingToDo(_) => " No recovery is needed. To roll back anyway, use --restore.",
         Decision::Type { is_requested: false, .. } if is_restore_discouraged(problem) => {
-            only(" A restore is not recommended; --restore overrides this.")
+            " A restore is not recommended; --restore overrides this."
         }
-        Decision::Type { .. } | Decision::Choose(_) | Decision::Execute(_) => only(""),
-        Decision::Refuse { instead, .. } => preview_sections(case, instead),
+        Decision::Type { .. } | Decision::Choose(_) | Decision::Execute(_) => "",
+        Decision::Refuse { instead, .. } => return preview_sections(case, instead),
         Decision::FixCause { steps, is_enough: true, .. } => {
             let next = if problem.needs_restore() { "restore" } else { "next option" };
             let text = format!("{UNCHANGED} If the fix does not help, --dry-run shows the {next}.");
-            vec![section(facts, Some(text), steps)]
+            return vec![section(facts, Some(text), steps)];
         }
         Decision::FixCause { steps, otherwise, .. } if steps.is_empty() => {
-            preview_sections(case, otherwise)
+            return preview_sections(case, otherwise);
         }
         Decision::FixCause { cause, steps, otherwise, .. } => {
             let condition = if problem.needs_restore() && !facts.peers.is_empty() {
@@ -188,12 +193,14 @@ pub(super) fn preview_sections(case: Case<'_>, decision: &Decision) -> Vec<Brief
             } else {
                 "If that does not help:"
             };
-            let has_fallback = !cause.solves(problem) && !otherwise.steps().is_empty();
-            let fix = section(facts, Some(UNCHANGED.to_owned()), steps);
-            let fallback = section(facts, Some(condition.to_owned()), otherwise.steps());
-            [fix].into_iter().chain(has_fallback.then_some(fallback)).collect()
+            let mut sections = vec![section(facts, Some(UNCHANGED.to_owned()), steps)];
+            if !cause.solves(problem) && !otherwise.steps().is_empty() {
+                sections.push(section(facts, Some(condition.to_owned()), otherwise.steps()));
+            }
+            return sections;
         }
-    }
+    };
+    vec![section(facts, Some(format!("{UNCHANGED}{remark}")), decision.steps())]
 }
 
 /// Returns `false` for the problems whose own steps lead to a restore.
@@ -218,14 +225,19 @@ pub(super) fn section(
     let is_name_shared =
         is_new_machine(facts) || facts.is_rehearsal() || facts.namesake().is_some();
     let own = if is_name_shared { "this machine" } else { &facts.member_name };
-    let label = |step: &Step| RecoverInstruction {
-        host: match &step.place {
+
+    let mut section = BriefingSection { introduction, steps: Vec::new() };
+    for step in steps {
+        let host = match &step.place {
             Place::ThisHost | Place::Option => Some(own.to_owned()),
             Place::Member(name) => Some(facts.label_of(name)),
             Place::Described => None,
-        },
-        why: step.why.clone(),
-        commands: step.commands.clone(),
-    };
-    BriefingSection { introduction, steps: steps.iter().map(label).collect() }
+        };
+        section.steps.push(RecoverInstruction {
+            host,
+            why: step.why.clone(),
+            commands: step.commands.clone(),
+        });
+    }
+    section
 }
