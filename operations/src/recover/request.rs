@@ -9,35 +9,55 @@ use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
+use crate::lookup::LeftBehind;
 use crate::platform::detect::MANIFESTS;
-use crate::support::skipped::SkippedData;
 
-/// One run of `etcdr recover`. The fields are those of the public `Request` and `Options`.
+/// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
-pub(crate) struct RecoveryRequest {
-    pub(crate) action: Action,
-    pub(crate) mode: Mode,
-    pub(crate) force: bool,
-    pub(crate) give_up: Vec<String>,
-    pub(crate) others_stopped: bool,
-    pub(crate) manifests: PathBuf,
-    pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) global_arguments: Vec<String>,
-    pub(crate) login_arguments: Vec<String>,
-    pub(crate) unit: Option<String>,
-    pub(crate) ignores_units: bool,
-    pub(crate) leases: Option<LeaseChoice>,
-    pub(crate) clients_stopped: bool,
-    pub(crate) discard_v2_keys: bool,
-    pub(crate) move_from: Option<String>,
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) peer_addresses: BTreeMap<String, IpAddr>,
-    pub(crate) rehearsal: bool,
-    pub(crate) left_behind: Vec<SkippedData>,
+pub struct RecoveryRequest {
+    /// The action that the operator selected.
+    pub action: Action,
+    /// The mode, which determines whether the action is executed or only previewed.
+    pub mode: Mode,
+    /// `true` to proceed even if the diagnosis recommends a different action.
+    pub force: bool,
+    /// The names of the members that the operator declares lost (`--give-up`).
+    pub give_up: Vec<String>,
+    /// `true` if the operator declares that all other members are stopped (`--others-stopped`).
+    pub others_stopped: bool,
+    /// The absolute path of the static pod manifests directory.
+    pub manifests: PathBuf,
+    /// The etcd data directory of a host without static pods, or `None` to detect it.
+    pub data_dir: Option<PathBuf>,
+    /// The command-line arguments that select the repository and the keys. They are appended to
+    /// every suggested command.
+    pub global_arguments: Vec<String>,
+    /// The flags of the etcd login, which every suggested recovery repeats.
+    pub login_arguments: Vec<String>,
+    /// The unit that runs etcd, or `None` to detect it.
+    pub unit: Option<String>,
+    /// `true` to treat this host as one without systemd.
+    pub ignores_units: bool,
+    /// The treatment of the source's leased keys.
+    pub leases: Option<LeaseChoice>,
+    /// `true` if the operator declares that the API servers or the lease holders are stopped.
+    pub clients_stopped: bool,
+    /// `true` if the operator accepts the loss of the v2 keys.
+    pub discard_v2_keys: bool,
+    /// The member that this machine runs at another address from now on (`--move-from`).
+    pub move_from: Option<String>,
+    /// That address, or `None` if this host has only one.
+    pub address: Option<IpAddr>,
+    /// The new addresses of other members, by name.
+    pub peer_addresses: BTreeMap<String, IpAddr>,
+    /// `true` to restore a copy that runs only etcd and the API server (`--rehearsal`).
+    pub rehearsal: bool,
+    /// The newer data outside the selected repository.
+    pub left_behind: LeftBehind,
     /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is
-    /// empty if it is unknown.
-    pub(crate) manual_stop: Option<String>,
+    /// empty if it is unknown. A run replaces this value with the one that it finds on the host.
+    pub manual_stop: Option<String>,
 }
 
 /// The treatment of leased keys in a restore.
@@ -132,11 +152,16 @@ impl Action {
             Self::ReclaimSpace => recover.args(["--reclaim-space"]),
             Self::Join(url, options) => {
                 let mut command = recover.args(["--join"]).value(url);
-                command = command.args(options.wait.then_some("--wait"));
+                if options.wait {
+                    command = command.args(["--wait"]);
+                }
                 if let Some(revision) = options.seed_revision {
                     command = command.args(["--seed-revision"]).value(revision);
                 }
-                command.args(options.rollback.then_some("--rollback"))
+                if options.rollback {
+                    command = command.args(["--rollback"]);
+                }
+                command
             }
         }
     }
@@ -188,14 +213,29 @@ impl RecoveryRequest {
     /// Renders the command line that makes this request.
     pub(crate) fn render(&self) -> String {
         let mut text = self.render_command(self.to_command());
-        text.extend(self.restore_flags().flat_map(|flag| [" ", flag]));
+        match self.leases {
+            Some(LeaseChoice::Keep) => text += " --leases=keep",
+            Some(LeaseChoice::Drop) => text += " --leases=drop",
+            None => {}
+        }
+        if self.clients_stopped {
+            text += " --clients-stopped";
+        }
+        if self.discard_v2_keys {
+            text += " --discard-v2-keys";
+        }
         text
     }
 
     /// Returns the command, without the repository, the paths and the decisions about clients.
     pub(crate) fn to_command(&self) -> SuggestedCommand {
-        let mut command = self.action.command().args(self.force.then_some("--restore"));
-        command = command.args(self.rehearsal.then_some("--rehearsal"));
+        let mut command = self.action.command();
+        if self.force {
+            command = command.args(["--restore"]);
+        }
+        if self.rehearsal {
+            command = command.args(["--rehearsal"]);
+        }
         if let Some(host) = &self.move_from {
             command = command.args(["--move-from"]).value(host);
         }
@@ -208,32 +248,27 @@ impl RecoveryRequest {
         for name in &self.give_up {
             command = command.args(["--give-up"]).value(name);
         }
-        command.args(self.others_stopped.then_some("--others-stopped")).args(match self.mode {
-            Mode::Diagnose => None,
-            Mode::DryRun => Some("--dry-run"),
-            Mode::Execute => Some("--yes"),
-        })
-    }
+        if self.others_stopped {
+            command = command.args(["--others-stopped"]);
+        }
 
-    /// Returns the flags for the lease choice and the declarations about clients.
-    fn restore_flags(&self) -> impl Iterator<Item = &'static str> {
-        let leases = self.leases.map(|choice| match choice {
-            LeaseChoice::Keep => "--leases=keep",
-            LeaseChoice::Drop => "--leases=drop",
-        });
-        leases
-            .into_iter()
-            .chain(self.clients_stopped.then_some("--clients-stopped"))
-            .chain(self.discard_v2_keys.then_some("--discard-v2-keys"))
+        match self.mode {
+            Mode::Diagnose => command,
+            Mode::DryRun => command.args(["--dry-run"]),
+            Mode::Execute => command.args(["--yes"]),
+        }
     }
 
     /// Renders a command with the arguments that select the same repository and paths as this run.
-    pub(crate) fn render_command(&self, command: SuggestedCommand) -> String {
-        let is_recover = command.is(Subcommand::Recover);
-        let mut command = self.global_arguments.iter().fold(command, SuggestedCommand::value);
+    pub(crate) fn render_command(&self, mut command: SuggestedCommand) -> String {
+        for argument in &self.global_arguments {
+            command = command.value(argument);
+        }
 
-        if is_recover {
-            command = self.login_arguments.iter().fold(command, SuggestedCommand::value);
+        if command.is(Subcommand::Recover) {
+            for argument in &self.login_arguments {
+                command = command.value(argument);
+            }
             if let Some(unit) = &self.unit {
                 command = command.value(format!("--unit={unit}"));
             }
