@@ -509,6 +509,7 @@ mod order_tests {
     use etcdr_schemas::Revision;
 
     use super::*;
+    use etcdr_operations::maintenance::ProbeError;
 
     fn member(id: u64, change: impl FnOnce(&mut MemberState)) -> ObservedMember {
         let mut state = MemberState {
@@ -535,7 +536,7 @@ mod order_tests {
 
     #[test]
     fn healthy_up_to_date_followers_rank_first() {
-        let down = ObservedMember { state: Err("gone".to_owned()), ..member(1, |_| {}) };
+        let down = ObservedMember { state: Err(ProbeError::Unreachable("gone".to_owned())), ..member(1, |_| {}) };
         let members = [
             down,
             member(2, |state| state.leader = true),
@@ -555,7 +556,7 @@ mod order_tests {
 
     #[test]
     fn member_without_a_leader_ranks_after_every_member_that_may_have_one() {
-        let silent = |id| ObservedMember { state: Err("gone".to_owned()), ..member(id, |_| {}) };
+        let silent = |id| ObservedMember { state: Err(ProbeError::Unreachable("gone".to_owned())), ..member(id, |_| {}) };
         let cut_off = |id| member(id, |state| state.knows_leader = false);
         let cases = [
             ("sees nobody", [cut_off(1), silent(2), silent(3)], 2),

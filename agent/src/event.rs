@@ -10,7 +10,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_operations::reports::drills::StoredDrills;
-use etcdr_operations::save::{LineageRemarks, Stages};
+use etcdr_operations::save::Stages;
 use etcdr_operations::setup::key_pairs::KeyFault;
 use etcdr_repository::{
     Candidate, Clusters, DeletedSnapshot, ImageBytes, SnapshotStates, StoreWait,
@@ -370,7 +370,7 @@ pub struct CapturedSnapshot {
     /// The warnings raised while the snapshot was taken.
     pub notices: Vec<Notice>,
     /// Warnings and notes about the etcd clusters that are backed up under this cluster name.
-    pub lineage: LineageRemarks,
+    pub lineage: Option<Notice>,
     /// Whether the cluster had no quorum.
     pub without_quorum: bool,
     /// Whether the snapshot was saved to a secondary repository because the primary is down.

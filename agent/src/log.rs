@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcdr_repository::StoreWait;
+use etcdr_schemas::Notice;
 use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, Verdict};
 use etcdr_schemas::{MemberId, Revision, SnapshotId};
@@ -321,11 +322,13 @@ fn log_snapshot(captured: &CapturedSnapshot) {
         "snapshot saved"
     );
 
-    if let Some(note) = &captured.lineage.note {
-        info!(id = %manifest.id, note, "note on the etcd cluster");
+    let mut warnings: Vec<_> = captured.notices.iter().map(|notice| &notice.text).collect();
+    match &captured.lineage {
+        Some(notice) if notice.is_warning() => warnings.push(&notice.text),
+        Some(Notice { text: note, .. }) => info!(id = %manifest.id, note, "note on the etcd cluster"),
+        None => {}
     }
-    let warnings = captured.notices.iter().map(|notice| &notice.text);
-    for warning in warnings.chain(&captured.lineage.warning) {
+    for warning in warnings {
         warn!(id = %manifest.id, warning, "snapshot saved with a warning");
     }
 }

@@ -271,29 +271,43 @@ pub struct ObservedMember {
     /// The URLs at which the member serves clients.
     pub client_urls: Vec<String>,
     /// The state that the member reported, or the error from querying it.
-    pub state: Result<MemberState, String>,
+    pub state: Result<MemberState, ProbeError>,
 }
 
-/// The start of the error of a member that etcdr may not query.
-const NO_ACCESS_PREFIX: &str = "no access: ";
+/// The reason why a member's state is unknown.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProbeError {
+    /// etcdr's credentials or TLS settings are at fault, which says nothing about the member.
+    #[error("no access: {0}")]
+    NoAccess(String),
+    /// The member did not respond.
+    #[error("{0}")]
+    Unreachable(String),
+}
 
-impl ObservedMember {
-    /// Returns the text to store in [`Self::state`] for a failed query.
-    #[must_use]
-    pub fn describe_failure(error: &crate::Error) -> String {
+impl From<&crate::Error> for ProbeError {
+    fn from(error: &crate::Error) -> Self {
         let is_access_problem = match error {
             crate::Error::Node(error) => error.is_access_problem(),
             // The password file cannot be read.
             error => matches!(error, crate::Error::Local { .. }),
         };
-        format!("{}{error}", if is_access_problem { NO_ACCESS_PREFIX } else { "" })
+        if is_access_problem {
+            Self::NoAccess(error.to_string())
+        } else {
+            Self::Unreachable(error.to_string())
+        }
     }
+}
 
-    /// Returns the cause if the query failed because of etcdr's credentials or TLS settings, which
-    /// says nothing about the member's health.
+impl ObservedMember {
+    /// Returns the cause if the query failed because of etcdr's credentials or TLS settings.
     #[must_use]
     pub fn access_problem(&self) -> Option<&str> {
-        self.state.as_ref().err()?.strip_prefix(NO_ACCESS_PREFIX)
+        match &self.state {
+            Err(ProbeError::NoAccess(cause)) => Some(cause),
+            Ok(_) | Err(ProbeError::Unreachable(_)) => None,
+        }
     }
 
     /// Converts this entry to a [`Member`] that can be connected to. The peer URLs are left empty.
@@ -431,11 +445,11 @@ impl Members {
     pub async fn probe_others(
         &self,
         last_known: Vec<ObservedMember>,
-        local_error: &str,
+        local_error: &ProbeError,
     ) -> Vec<ObservedMember> {
         let probes = last_known.into_iter().take(MAX_QUERIED_MEMBERS).map(|previous| async move {
             if previous.own {
-                return ObservedMember { state: Err(local_error.to_owned()), ..previous };
+                return ObservedMember { state: Err(local_error.clone()), ..previous };
             }
             let state = self.query_state(&previous.member()).await;
             ObservedMember { state, ..previous }
@@ -443,12 +457,11 @@ impl Members {
         join_all(probes).await
     }
 
-    /// Queries a member's state. An error is converted to text, because it is only stored and
-    /// displayed.
-    async fn query_state(&self, member: &Member) -> Result<MemberState, String> {
+    /// Queries a member's state.
+    async fn query_state(&self, member: &Member) -> Result<MemberState, ProbeError> {
         let reached =
             save::health::probe_member(member, &self.connect_options, ETCD_QUERY_TIMEOUT).await;
-        reached.map(|reached| state_from_status(reached.status)).map_err(|error| error.to_string())
+        reached.map(|reached| state_from_status(reached.status)).map_err(|error| ProbeError::Unreachable(error.to_string()))
     }
 
     /// Connects to the given member.

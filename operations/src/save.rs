@@ -146,16 +146,16 @@ pub struct SaveOutcome {
 }
 
 impl SaveOutcome {
-    /// Returns the notices about other etcd clusters that use the same cluster name.
+    /// Returns the notice about other etcd clusters that use the same cluster name.
     #[must_use]
-    pub fn lineage(&self) -> LineageRemarks {
-        LineageRemarks::new(&self.manifest, &self.succession)
+    pub fn lineage(&self) -> Option<Notice> {
+        lineage_notice(&self.manifest, &self.succession)
     }
 
     /// Returns all warnings and notes, including those of [`Self::lineage`].
     #[must_use]
     pub fn all_notices(&self) -> Vec<Notice> {
-        [self.notices.clone(), self.lineage().notices()].concat()
+        self.notices.iter().cloned().chain(self.lineage()).collect()
     }
 }
 
@@ -542,40 +542,25 @@ impl Gate for AlwaysCommit {
 
 // Notices about etcd clusters that share a cluster name.
 
-/// Notices about the relationship of a new snapshot to earlier ones with the same cluster name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LineageRemarks {
-    /// A warning that other etcd clusters are backed up under the same name.
-    pub warning: Option<String>,
-    /// A note that the name has switched to another etcd cluster. This is expected after a restore,
-    /// and is reported only once.
-    pub note: Option<String>,
-    /// The warnings and notes as typed values with stable codes.
-    pub notices: Vec<Notice>,
-}
-
-etcdr_schemas::has_notices!(LineageRemarks { warning: Warning, note: Note });
-
-impl LineageRemarks {
-    /// Creates the notices for a snapshot that has just been committed.
-    #[must_use]
-    pub fn new(manifest: &Manifest, succession: &Succession) -> Self {
+/// Returns the notice about other etcd clusters under the name of a snapshot that has just been
+/// committed. A switch to another cluster is expected after a restore, and is reported only once.
+fn lineage_notice(manifest: &Manifest, succession: &Succession) -> Option<Notice> {
         let name = &manifest.cluster;
         let cluster_id = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
 
         match succession {
-            Succession::Same => Self::default(),
+            Succession::Same => None,
             Succession::Switched { from } => {
-                Self::default().with_notices([NoticeKind::ClusterSwitched.with(format!(
+                Some(NoticeKind::ClusterSwitched.with(format!(
                     "{name} now refers to etcd cluster {cluster_id} instead of {from}. This is \
                      expected after a restore. Otherwise, two clusters are sharing one name, and \
                      each needs its own --cluster name."
-                ))])
+                )))
             }
             Succession::Interleaved { clusters } => {
                 let other_ids = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
                 let other_ids: Vec<_> = other_ids.map(ToString::to_string).collect();
-                Self::default().with_notices([NoticeKind::ClusterInterleaved.with(message![
+                Some(NoticeKind::ClusterInterleaved.with(message![
                     format!(
                         "more than one etcd cluster is backed up under the name {name}: \
                          {cluster_id} (this one) and {}. If etcd restarted empty after losing its \
@@ -590,10 +575,9 @@ impl LineageRemarks {
                     " in its configuration. Until then, ",
                     Message::code("latest"),
                     format!(" is rejected as ambiguous, so use latest@{cluster_id}.")
-                ])])
+                ]))
             }
         }
-    }
 }
 
 // Parts of a manifest.

@@ -73,16 +73,6 @@ pub struct RemoteSaved {
     pub notices: Vec<Notice>,
 }
 
-impl HasNotices for RemoteSaved {
-    fn notices(&self) -> Vec<Notice> {
-        self.notices.clone()
-    }
-
-    fn set_notices(&mut self, notices: Vec<Notice>) {
-        self.notices = notices;
-    }
-}
-
 impl Client {
     /// Connects to the agent at `address`, which is `unix:///path` or `https://host:port`.
     ///

@@ -20,7 +20,7 @@ use super::{SharedState, heartbeat};
 use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
-use crate::maintenance::{self, Members, Probe};
+use crate::maintenance::{self, Members, Probe, ProbeError};
 use crate::schedule::Schedule;
 
 /// The interval at which the next run times are recomputed.
@@ -86,8 +86,8 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
             shared.emit_event(&Event::Alarms(alarms));
             return members;
         }
-        Ok(Err(error)) => ObservedMember::describe_failure(&error),
-        Err(_) => format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs()),
+        Ok(Err(error)) => ProbeError::from(&error),
+        Err(_) => ProbeError::Unreachable(format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs())),
     };
 
     // The local member did not respond. Probe the others at their previously known addresses.
@@ -137,7 +137,7 @@ fn publish_member_status(
 const UNKNOWN_MEMBER_ID: MemberId = MemberId(0);
 
 /// Returns a placeholder for the local member, for use while no member has ever responded.
-fn unknown_local_member(reason: String) -> ObservedMember {
+fn unknown_local_member(reason: ProbeError) -> ObservedMember {
     ObservedMember {
         id: UNKNOWN_MEMBER_ID,
         name: "unknown".to_owned(),

@@ -218,6 +218,7 @@ mod tests {
     use etcdr_schemas::MemberId;
 
     use super::*;
+    use etcdr_operations::maintenance::ProbeError;
 
     #[test]
     fn missing_agent_is_reported_only_if_several_members_have_agents() {
@@ -246,7 +247,7 @@ mod tests {
             own: id == 1,
             voter: true,
             client_urls: Vec::new(),
-            state: Err(String::new()),
+            state: Err(ProbeError::Unreachable(String::new())),
         };
         let members: Vec<_> = [(1, "a"), (2, "b"), (3, "c")].into_iter().map(member).collect();
 

@@ -336,7 +336,7 @@ fn no_reachable_member_reason(
     }
     let error = local
         .and_then(|local| local.state.as_ref().err())
-        .map_or("no status available", String::as_str);
+        .map_or("no status available".to_owned(), ToString::to_string);
     let text = match state.members.len() {
         0 | 1 => format!("the local etcd member is unreachable: {error}"),
         _ => format!("all etcd members are unreachable; local member: {error}"),

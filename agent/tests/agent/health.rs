@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause, ObservedMember};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
@@ -25,7 +26,7 @@ use crate::samples::{
 fn members_down(indexes: &[usize]) -> Event {
     let mark_if_down = |(index, member): (usize, ObservedMember)| {
         if indexes.contains(&index) {
-            ObservedMember { state: Err("connection refused".into()), ..member }
+            ObservedMember { state: Err(ProbeError::Unreachable("connection refused".into())), ..member }
         } else {
             member
         }

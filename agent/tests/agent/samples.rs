@@ -8,7 +8,7 @@ use etcdr_agent::event::{
     MemberState, ObservedMember, PruneSummary, ScheduleState, SnapshotReplication,
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
-use etcdr_operations::save::{LineageRemarks, Stages};
+use etcdr_operations::save::Stages;
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
@@ -85,7 +85,7 @@ pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str
         manifest: manifest(at, suspect),
         stages,
         notices: warnings.collect(),
-        lineage: LineageRemarks::default(),
+        lineage: None,
         without_quorum: suspect.iter().any(|text| text.starts_with("no quorum")),
         failed_over: false,
     };

@@ -1,6 +1,7 @@
 //! Tests the status reports that result from sequences of events.
 
 use chrono::TimeDelta;
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{
     ClaimOutcome, Event, FailureCause, ListedSnapshot, ObservedMember, ScheduleState,
 };
@@ -329,7 +330,7 @@ fn interleaved_clusters_raise_an_urgent_warning_until_one_remains() {
 
     // A saved snapshot that detects the other cluster raises the warning immediately.
     let Event::Captured(mut saved) = snapshot_saved(None, minutes_ago(1), &[]) else { panic!() };
-    saved.lineage.warning = Some("two clusters".to_owned());
+    saved.lineage = Some(etcdr_schemas::NoticeKind::ClusterInterleaved.with("two clusters"));
     status.apply(&Event::Captured(saved), noon());
     assert_eq!(warning_codes(&status.report(noon())), ["cluster.interleaved"]);
 }
@@ -403,7 +404,7 @@ fn readiness_follows_etcd_and_the_store() {
 
     let polled = members()
         .into_iter()
-        .map(|member| ObservedMember { state: Err("refused".into()), ..member });
+        .map(|member| ObservedMember { state: Err(ProbeError::Unreachable("refused".into())), ..member });
     status.apply(&Event::Members(polled.collect()), noon());
     let reason = "all etcd members are unreachable; local member: refused";
     assert_eq!(status.report(noon()).not_ready, [reason]);

@@ -167,7 +167,7 @@ fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberS
             return Err(Refusal::NotStarted(id));
         }
         let state = member.state.as_ref();
-        let state = state.map_err(|error| Refusal::Unreachable(id, error.clone()))?;
+        let state = state.map_err(|error| Refusal::Unreachable(id, error.to_string()))?;
         // etcd also lists its alarms among the status errors, and NOSPACE is allowed.
         let is_nospace = |error: &str| parse_alarm(error).is_some_and(|it| it.kind == "NOSPACE");
         if let Some(error) = state.errors.iter().find(|error| !is_nospace(error)) {
@@ -421,7 +421,7 @@ mod tests {
         let cases: [(Change, Refusal); 8] = [
             (|members| members[0].name.clear(), Refusal::NotStarted(MemberId(9))),
             (
-                |members| members[2].state = Err("gone".into()),
+                |members| members[2].state = Err(crate::maintenance::ProbeError::Unreachable("gone".into())),
                 Refusal::Unreachable(MemberId(5), "gone".into()),
             ),
             (

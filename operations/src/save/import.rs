@@ -18,6 +18,7 @@ use etcdr_schemas::{
 use futures_util::stream;
 use tokio::sync::mpsc;
 
+use super::Stages;
 use crate::save::SaveOutcome;
 use crate::save::ingest::{self, SnapshotUploadTarget, UploadedSnapshot};
 use crate::{Clock, Error};
@@ -96,7 +97,7 @@ pub async fn import(
     chunks: Chunks,
     clock: &Clock,
     progress: &Arc<dyn Progress>,
-) -> Result<SaveOutcome, Stages, Error> {
+) -> Result<SaveOutcome, Error> {
     // The ID contains the time at which the snapshot was taken, so that sorting and retention work
     // correctly.
     let taken_at = request.taken_at.time().map(|time| time.trunc_subsecs(0));

@@ -341,16 +341,16 @@ fn object_key_findings(path: &str, text: &str) -> Vec<String> {
 fn costly_request_findings(path: &str, text: &str) -> Vec<String> {
     // The last four compute no hash, or only on a cluster that etcdr has just started.
     const HASH_CALLERS: [&str; 7] = [
-        "backup/capture/hash_requests.rs",
+        "src/save/hash_requests.rs",
         "writing/member_hashes.rs",
         "writing/timeline_join.rs",
         "commands/demo/",
-        "readiness/doctor/",
-        "readiness/drill/",
-        "recovery/recover/",
+        "operations/src/doctor/",
+        "operations/src/drill/",
+        "operations/src/recover/",
     ];
     let rules: [(&str, &[&str], &str); 3] = [
-        (".watch_all(", &["backup/watch_gate.rs"], "WatchGate"),
+        (".watch_all(", &["save/watch_gate.rs"], "WatchGate"),
         (".hash_kv(", &HASH_CALLERS, "AgreementPolicy::permit_hash"),
         ("hash_at(", &HASH_CALLERS, "AgreementPolicy::permit_hash"),
     ];
