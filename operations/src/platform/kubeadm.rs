@@ -78,9 +78,14 @@ pub(super) fn with_staged_files(host: Host, staged: &[HostFile]) -> Host {
 }
 
 pub(super) fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
-    let named = files.iter().filter(|file| file.path.ends_with(name));
-    // etcd's configuration file may have the name of its manifest.
-    named.map(StaticPod::from_host_file).find(|pod| pod.as_ref().is_none_or(StaticPod::is_pod))?
+    for file in files.iter().filter(|file| file.path.ends_with(name)) {
+        let pod = StaticPod::from_host_file(file)?;
+        // etcd's configuration file may have the name of its manifest.
+        if pod.is_pod() {
+            return Some(pod);
+        }
+    }
+    None
 }
 
 /// Returns the files and directories that a replacement of a control-plane host needs.
@@ -95,6 +100,7 @@ pub(super) fn control_plane_files(pods: &StaticPods) -> Vec<PathBuf> {
 pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
     let connect = host.connect_options();
     let has_api_server = host.api_server.is_some();
+
     let profile = Profile {
         runner: Runner { name: "static pod".to_owned(), unit: None },
         is_configured: true,
@@ -125,6 +131,7 @@ pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
             caveat: None,
         },
     };
+
     LocalMember {
         name: host.name.clone(),
         data_dir: host.data_dir.clone(),

@@ -52,31 +52,28 @@ pub(super) async fn announce(
     kubernetes_dir: &Path,
     moved: &Moved<'_>,
 ) -> MoveChecklist {
-    let (old, new) = moved.change;
-    let by_hand = |error: BoxError| {
-        format!(
-            "Replace {old} with {new} in the ConfigMaps cluster-info and kube-proxy and in the \
-             kubelet.conf of each other Node, because etcdr could not finish that: {error}"
-        )
-    };
     let mut checklist = MoveChecklist::default();
     let api_server = match ApiServerClient::new(host, kubernetes_dir) {
         Ok(api_server) => api_server,
         Err(error) => {
-            checklist.redirections.extend(host.api_server.is_some().then(|| by_hand(error)));
+            if host.api_server.is_some() {
+                checklist.redirections.push(manual_update_task(moved.change, &error));
+            }
             return checklist;
         }
     };
 
     let mut announcement = Announcement { api_server, moved, checklist };
     if let Err(error) = announcement.update_endpoint(&host.name).await {
-        announcement.checklist.redirections.push(by_hand(error));
+        announcement.checklist.redirections.push(manual_update_task(moved.change, &error));
     }
+
     // The kubelet may reach this API server only once the endpoint leads here.
     for task in &announcement.checklist.redirections {
         (moved.on_event)(Event::Info(task));
     }
     announcement.wait_for_lease(&host.name).await;
+
     announcement.list_old_address().await;
     announcement.checklist.tasks.push(
         "Check the kubelet's --node-ip, the network plug-in, any virtual IP and local volumes. If \
@@ -84,6 +81,13 @@ pub(super) async fn announce(
             .to_owned(),
     );
     announcement.checklist
+}
+
+fn manual_update_task((old, new): AddressChange, error: &BoxError) -> String {
+    format!(
+        "Replace {old} with {new} in the ConfigMaps cluster-info and kube-proxy and in the \
+         kubelet.conf of each other Node, because etcdr could not finish that: {error}"
+    )
 }
 
 /// Replaces an endpoint that restored ConfigMaps have from before an earlier move. `moved_from` is
@@ -95,15 +99,17 @@ pub(super) async fn replace_former_endpoint(
 ) -> Result<Option<String>, BoxError> {
     let Some(pod) = &host.api_server else { return Ok(None) };
     let Some(certificate) = pod.host_path_from_flag("tls-cert-file") else { return Ok(None) };
-    let names = CertificateScope::from_pem(&fs::read(certificate)?).map(|scope| scope.names);
-    let own = pod.flag("advertise-address").and_then(first_address);
-
+    let certificate = fs::read(certificate)?;
     let [cluster_info, ..] = CONFIG_MAPS;
     let kubeconfig = read_config_map(api_server, cluster_info).await?;
-    let former = names.and_then(|names| find_former_endpoint(&kubeconfig, &names));
-    let Some((old, new)) = former.zip(own).filter(|(old, _)| Some(*old) != moved_from) else {
+
+    let Some(scope) = CertificateScope::from_pem(&certificate) else { return Ok(None) };
+    let Some(old) = find_former_endpoint(&kubeconfig, &scope.names) else { return Ok(None) };
+    if moved_from == Some(old) {
         return Ok(None);
-    };
+    }
+    let Some(new) = pod.flag("advertise-address").and_then(first_address) else { return Ok(None) };
+
     // cluster-info comes last, so that an interrupted run finds the old address again.
     let mut done = Vec::new();
     for config_map in CONFIG_MAPS.into_iter().rev() {
@@ -116,7 +122,11 @@ pub(super) async fn replace_former_endpoint(
 /// certificate has these `names`. Every API server's certificate has the current endpoint.
 fn find_former_endpoint(kubeconfig: &str, names: &[String]) -> Option<IpAddr> {
     let server = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server:"))?;
-    first_address(server).filter(|address| !names.contains(&address.to_string()))
+    let address = first_address(server)?;
+    if names.contains(&address.to_string()) {
+        return None;
+    }
+    Some(address)
 }
 
 /// Returns the value of a ConfigMap's key, which is empty if either does not exist.
@@ -168,7 +178,9 @@ impl Announcement<'_> {
         for config_map @ [_, name, _] in CONFIG_MAPS {
             let done = &mut self.checklist.done;
             let is_used = update_config_map(&self.api_server, config_map, change, done).await?;
-            is_endpoint |= is_used && name == "cluster-info";
+            if is_used && name == "cluster-info" {
+                is_endpoint = true;
+            }
         }
 
         if is_endpoint {
@@ -190,23 +202,17 @@ impl Announcement<'_> {
     async fn instruct_other_nodes(&mut self, own_node: &str) -> Result<(), BoxError> {
         let change = self.moved.change;
         let nodes = self.get(&format!("/api/v1/nodes?limit={MAX_LISTED_OBJECTS}")).await?;
-        let names = items(&nodes).filter_map(|it| it["metadata"]["name"].as_str());
-        let names: Vec<_> = names.filter(|name| *name != own_node).collect();
-        let instruction = |host: Option<&str>| RecoverInstruction {
-            host: host.map(str::to_owned),
-            why: format!(
-                "Give {} the new address within five minutes, or Kubernetes evicts its pods:",
-                host.unwrap_or("each worker and each other control-plane host")
-            ),
-            commands: vec![
-                replacement_command(change, "/etc/kubernetes/kubelet.conf"),
-                "systemctl restart kubelet".to_owned(),
-            ],
-        };
+        let names: Vec<_> = items(&nodes)
+            .filter_map(|node| node["metadata"]["name"].as_str())
+            .filter(|name| *name != own_node)
+            .collect();
+
         if names.len() <= MAX_NAMED_NODES {
-            self.checklist.instructions.extend(names.into_iter().map(Some).map(instruction));
+            for name in names {
+                self.checklist.instructions.push(kubelet_instruction(Some(name), change));
+            }
         } else {
-            self.checklist.instructions.push(instruction(None));
+            self.checklist.instructions.push(kubelet_instruction(None, change));
         }
 
         self.checklist.instructions.push(RecoverInstruction {
@@ -222,18 +228,21 @@ impl Announcement<'_> {
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
         let mut wait = PollTimer::start(self.moved.on_event);
         loop {
-            let response = self.get(&path).await;
-            let error = response.as_ref().err().map(|it| format!(" ({it})")).unwrap_or_default();
-            let lease = response.unwrap_or_default();
-            let renewed_at = lease["spec"]["renewTime"].as_str().map(str::parse::<DateTime<Utc>>);
-            if matches!(renewed_at, Some(Ok(time)) if time > self.moved.since) {
-                return self.checklist.done.push(format!("saw the Node {node} renew its lease"));
-            }
+            let cause = match self.get(&path).await {
+                Ok(lease) if is_renewed_after(&lease, self.moved.since) => {
+                    self.checklist.done.push(format!("saw the Node {node} renew its lease"));
+                    return;
+                }
+                Ok(_) => String::new(),
+                Err(error) => format!(" ({error})"),
+            };
+
             if !wait.sleep_before_retry(LEASE_TIMEOUT, "the kubelet to renew its lease").await {
-                return self.checklist.tasks.push(format!(
-                    "The Node {node} has not renewed its lease{error}. If that remains so once \
+                self.checklist.tasks.push(format!(
+                    "The Node {node} has not renewed its lease{cause}. If that remains so once \
                      the endpoint leads here, run: journalctl -u kubelet -n 50 --no-pager"
                 ));
+                return;
             }
         }
     }
@@ -242,18 +251,12 @@ impl Announcement<'_> {
         let (old, _) = self.moved.change;
         for (group, resource) in SEARCHED_RESOURCES {
             let list = self.get(&format!("{group}/{resource}?limit={MAX_LISTED_OBJECTS}")).await;
-            let is_complete = list.as_ref().is_ok_and(|it| it["metadata"]["continue"].is_null());
+            let is_complete =
+                list.as_ref().is_ok_and(|list| list["metadata"]["continue"].is_null());
             let list = list.unwrap_or_default();
 
-            let has_address = |object: &&Value| {
-                let text = format!("{} {}", object["data"], object["spec"]);
-                contains_address(&text.replace("\\n", " "), old)
-            };
-            let name = |object: &Value| {
-                let parts = ["namespace", "name"].map(|field| object["metadata"][field].as_str());
-                parts.into_iter().flatten().collect::<Vec<_>>().join("/")
-            };
-            let names: Vec<_> = items(&list).filter(has_address).map(name).collect();
+            let names: Vec<_> =
+                items(&list).filter(|object| has_address(object, old)).map(full_name).collect();
             if !names.is_empty() {
                 let task =
                     format!("Update the {resource} that contain {old}: {}", names.join(", "));
@@ -267,6 +270,39 @@ impl Announcement<'_> {
             }
         }
     }
+}
+
+/// Returns the instruction for the kubelet of `host`, or for those of all other Nodes.
+fn kubelet_instruction(host: Option<&str>, change: AddressChange) -> RecoverInstruction {
+    RecoverInstruction {
+        host: host.map(str::to_owned),
+        why: format!(
+            "Give {} the new address within five minutes, or Kubernetes evicts its pods:",
+            host.unwrap_or("each worker and each other control-plane host")
+        ),
+        commands: vec![
+            replacement_command(change, "/etc/kubernetes/kubelet.conf"),
+            "systemctl restart kubelet".to_owned(),
+        ],
+    }
+}
+
+fn is_renewed_after(lease: &Value, since: DateTime<Utc>) -> bool {
+    let Some(renewed_at) = lease["spec"]["renewTime"].as_str() else { return false };
+    renewed_at.parse::<DateTime<Utc>>().is_ok_and(|time| time > since)
+}
+
+fn has_address(object: &Value, address: IpAddr) -> bool {
+    let text = format!("{} {}", object["data"], object["spec"]);
+    contains_address(&text.replace("\\n", " "), address)
+}
+
+/// Returns the name of an object, after its namespace if it has one.
+fn full_name(object: &Value) -> String {
+    let fields = ["namespace", "name"];
+    let parts: Vec<_> =
+        fields.iter().filter_map(|field| object["metadata"][field].as_str()).collect();
+    parts.join("/")
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

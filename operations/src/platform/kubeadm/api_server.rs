@@ -36,6 +36,7 @@ impl ApiServerClient {
         let kubeconfigs = ["admin.conf", "super-admin.conf"].map(|name| kubernetes_dir.join(name));
         let from_kubeconfigs = kubeconfigs.iter().filter_map(|path| kubeconfig_identity(path));
         let identities = from_kubeconfigs.chain(kubelet_client_identity(host));
+
         let client = Self::with_identities(host, identities)?;
         if client.http_clients.is_empty() {
             return Err(format!("{} has no client certificate", kubeconfigs[0].display()).into());
@@ -75,7 +76,10 @@ impl ApiServerClient {
 
     /// Returns the reason why the API server is not ready, or `None` if it is.
     pub(crate) async fn readiness_problem(&self) -> Option<String> {
-        self.get("/readyz").await.err().map(|error| error.to_string())
+        match self.get("/readyz").await {
+            Ok(_) => None,
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     /// Sends a GET request and returns the response body.
@@ -85,7 +89,8 @@ impl ApiServerClient {
 
     /// Applies a JSON merge patch to an object.
     pub(crate) async fn patch(&self, path: &str, patch: &Value) -> Result<(), BoxError> {
-        self.send(Method::PATCH, path, Some(patch)).await.map(drop)
+        self.send(Method::PATCH, path, Some(patch)).await?;
+        Ok(())
     }
 
     /// Sends a request. If the API server rejects a client certificate, retries with the next one.
@@ -107,6 +112,7 @@ impl ApiServerClient {
             if let Some(object) = object {
                 request = request.header(CONTENT_TYPE, content_type).body(object.to_string());
             }
+
             let mut response = request.send().await.map_err(|error| root_cause(&error))?;
             let status = response.status();
             last_error = format!("{method} {path} returned {status}").into();
@@ -132,8 +138,11 @@ impl ApiServerClient {
 
 /// Returns the message of the innermost error in the source chain.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.last().unwrap_or(error).to_string()
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
 }
 
 /// Reads a certificate, a key or a kubeconfig. An oversized file is truncated, and then fails to
@@ -149,25 +158,35 @@ fn kubeconfig_identity(path: &Path) -> Option<Vec<u8>> {
     let text = String::from_utf8(read_credential_file(path).ok()?).ok()?;
     let config: Value = go_yaml::parse(&text)?;
 
-    let find_entry = |list: &str, name: &Value| {
-        let entries = config[list].as_array()?;
-        entries.iter().find(|entry| entry["name"] == *name).or(entries.first())
-    };
-    let context = find_entry("contexts", &config["current-context"])?;
-    let user = &find_entry("users", &context["context"]["user"])?["user"];
+    let context = find_entry(&config["contexts"], &config["current-context"])?;
+    let user = &find_entry(&config["users"], &context["context"]["user"])?["user"];
 
-    let read_credential = |field: &str| match user[format!("{field}-data")].as_str() {
-        Some(encoded) => STANDARD.decode(encoded).ok(),
-        None => read_credential_file(&path.with_file_name(user[field].as_str()?)).ok(),
-    };
-    Some([read_credential("client-certificate")?, read_credential("client-key")?].join(&b'\n'))
+    let certificate = read_user_credential(path, user, "client-certificate")?;
+    let key = read_user_credential(path, user, "client-key")?;
+    Some([certificate, key].join(&b'\n'))
+}
+
+/// Returns the entry with this `name` in a list of a kubeconfig, or else the first entry.
+fn find_entry<'a>(list: &'a Value, name: &Value) -> Option<&'a Value> {
+    let entries = list.as_array()?;
+    entries.iter().find(|entry| entry["name"] == *name).or(entries.first())
+}
+
+/// Reads a credential that a `kubeconfig` embeds, or else the file that it names.
+fn read_user_credential(kubeconfig: &Path, user: &Value, field: &str) -> Option<Vec<u8>> {
+    if let Some(encoded) = user[format!("{field}-data")].as_str() {
+        return STANDARD.decode(encoded).ok();
+    }
+    read_credential_file(&kubeconfig.with_file_name(user[field].as_str()?)).ok()
 }
 
 /// Returns the client certificate and key that the API server uses for kubelets, as PEM.
 fn kubelet_client_identity(host: &Host) -> Option<Vec<u8>> {
-    let read =
-        |flag| read_credential_file(&host.api_server.as_ref()?.host_path_from_flag(flag)?).ok();
-    Some([read("kubelet-client-certificate")?, read("kubelet-client-key")?].join(&b'\n'))
+    let pod = host.api_server.as_ref()?;
+    let certificate =
+        read_credential_file(&pod.host_path_from_flag("kubelet-client-certificate")?).ok()?;
+    let key = read_credential_file(&pod.host_path_from_flag("kubelet-client-key")?).ok()?;
+    Some([certificate, key].join(&b'\n'))
 }
 
 #[cfg(test)]

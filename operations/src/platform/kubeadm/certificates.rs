@@ -41,10 +41,13 @@ pub(super) struct DueCertificate {
 
 /// Returns the directory of the certificates, as the manifests name it.
 pub(super) fn pki_dir(host: &Host, pods: &StaticPods) -> PathBuf {
-    let etcd_ca = host.etcd.host_path_from_flag("trusted-ca-file");
-    let etcd_ca = etcd_ca.as_deref().filter(|path| path.ends_with("etcd/ca.crt"));
-    let named = etcd_ca.and_then(|path| path.ancestors().nth(2));
-    named.map_or_else(|| pods.kubernetes_dir().join("pki"), Path::to_owned)
+    if let Some(etcd_ca) = host.etcd.host_path_from_flag("trusted-ca-file")
+        && etcd_ca.ends_with("etcd/ca.crt")
+        && let Some(directory) = etcd_ca.ancestors().nth(2)
+    {
+        return directory.to_owned();
+    }
+    pods.kubernetes_dir().join("pki")
 }
 
 /// Returns the certificates that must be issued again.
@@ -63,8 +66,11 @@ pub(super) fn find_due(
             due.push(DueCertificate { name, authority, file, key_path, names, is_expired });
         }
     }
+
     for name in KUBECONFIGS {
-        due.extend(examine_kubeconfig(name, pods.kubernetes_dir(), planned)?);
+        if let Some(certificate) = examine_kubeconfig(name, pods.kubernetes_dir(), planned)? {
+            due.push(certificate);
+        }
     }
 
     for path in host.certificates() {
@@ -94,25 +100,19 @@ fn examine_kubeconfig(
         return Ok(None);
     };
     let user = first_user(&text_of(&config));
-    let path = |field: &str| Some(directory.join(user[field].as_str()?));
 
-    let (pem, file, key_path) = match path("client-certificate").zip(path("client-key")) {
+    let (pem, file, key_path) = if let Some(certificate) = user["client-certificate"].as_str()
+        && let Some(key) = user["client-key"].as_str()
+    {
         // A kubelet that rotates its certificate keeps it in a file of its own.
-        Some((certificate, key)) => {
-            let Some(file) = planned.read(&certificate)? else { return Ok(None) };
-            (text_of(&file), file, Some(key))
-        }
-        None => (embedded(&user, "client-certificate-data").unwrap_or_default(), config, None),
+        let Some(file) = planned.read(&directory.join(certificate))? else { return Ok(None) };
+        (text_of(&file), file, Some(directory.join(key)))
+    } else {
+        (embedded(&user, "client-certificate-data").unwrap_or_default(), config, None)
     };
-    let found = examine(pem.as_bytes(), planned);
-    Ok(found.map(|(names, is_expired)| DueCertificate {
-        name,
-        authority: "ca",
-        file,
-        key_path,
-        names,
-        is_expired,
-    }))
+
+    let Some((names, is_expired)) = examine(pem.as_bytes(), planned) else { return Ok(None) };
+    Ok(Some(DueCertificate { name, authority: "ca", file, key_path, names, is_expired }))
 }
 
 /// Returns the names of a certificate that is due, and whether it has expired.
@@ -121,7 +121,10 @@ fn examine(pem: &[u8], planned: &Move<'_>) -> Option<(Vec<String>, bool)> {
     let is_expired = expires_at < planned.now.timestamp();
     let lacks_address =
         names.contains(&planned.from.to_string()) && !names.contains(&planned.to.to_string());
-    (is_expired || lacks_address).then_some((names, is_expired))
+    if !is_expired && !lacks_address {
+        return None;
+    }
+    Some((names, is_expired))
 }
 
 /// Returns the credentials in one of kubeadm's kubeconfigs, each of which has one user.
@@ -131,5 +134,6 @@ pub(super) fn first_user(kubeconfig: &str) -> Value {
 }
 
 pub(super) fn embedded(user: &Value, field: &str) -> Option<String> {
-    String::from_utf8(STANDARD.decode(user[field].as_str()?).ok()?).ok()
+    let decoded = STANDARD.decode(user[field].as_str()?).ok()?;
+    String::from_utf8(decoded).ok()
 }

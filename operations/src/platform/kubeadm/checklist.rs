@@ -82,15 +82,20 @@ impl PostRestoreCheck {
         if list["metadata"]["continue"].as_str().is_some_and(|token| !token.is_empty()) {
             shown += &format!(" (only {MAX_CHECKED_OBJECTS_PER_KIND} were checked)");
         }
-        (!shown.is_empty()).then(|| format!("{}: {shown}", self.advice))
+
+        if shown.is_empty() {
+            return None;
+        }
+        Some(format!("{}: {shown}", self.advice))
     }
 }
 
 /// Runs all checks, and returns one sentence for each task that the operator must do.
 pub(crate) async fn run(host: &Host, api_server: &ApiServerClient) -> Vec<String> {
-    run_checks(host, api_server)
-        .await
-        .unwrap_or_else(|error| vec![manual_checklist_advice(host, &error)])
+    match run_checks(host, api_server).await {
+        Ok(tasks) => tasks,
+        Err(error) => vec![manual_checklist_advice(host, &error)],
+    }
 }
 
 /// Returns the advice to follow the checklist in the restore receipt, because the automatic checks
@@ -103,10 +108,11 @@ pub(crate) fn manual_checklist_advice(host: &Host, error: &BoxError) -> String {
 async fn run_checks(host: &Host, api_server: &ApiServerClient) -> Result<Vec<String>, BoxError> {
     let mut advice = Vec::new();
     for check in &POST_RESTORE_CHECKS {
-        let body = api_server
-            .get(&format!("{}?limit={MAX_CHECKED_OBJECTS_PER_KIND}", check.api_path))
-            .await?;
-        advice.extend(check.finding(&serde_json::from_slice(&body)?, &host.name));
+        let path = format!("{}?limit={MAX_CHECKED_OBJECTS_PER_KIND}", check.api_path);
+        let list = serde_json::from_slice(&api_server.get(&path).await?)?;
+        if let Some(finding) = check.finding(&list, &host.name) {
+            advice.push(finding);
+        }
     }
     Ok(advice)
 }

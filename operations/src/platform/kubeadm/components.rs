@@ -45,10 +45,12 @@ pub(crate) async fn restart_controllers_and_kubelet(
             restarts.add(&filter.program, previous_pids, &filter.pids());
         }
 
+        if restarts.pending.is_empty() {
+            return Ok(restarts);
+        }
+
         let waiting_for = format!("{} to restart", restarts.pending.join(", "));
-        if restarts.pending.is_empty()
-            || !wait.sleep_before_retry(RESTART_TIMEOUT, &waiting_for).await
-        {
+        if !wait.sleep_before_retry(RESTART_TIMEOUT, &waiting_for).await {
             return Ok(restarts);
         }
     }
@@ -59,8 +61,11 @@ impl ComponentRestarts {
     /// as pending otherwise.
     fn add(&mut self, program: &str, old_pids: &[i32], pids: &[i32]) {
         let has_restarted = !pids.is_empty() && pids.iter().all(|pid| !old_pids.contains(pid));
-        let list = if has_restarted { &mut self.restarted } else { &mut self.pending };
-        list.push(program.to_owned());
+        if has_restarted {
+            self.restarted.push(program.to_owned());
+        } else {
+            self.pending.push(program.to_owned());
+        }
     }
 }
 

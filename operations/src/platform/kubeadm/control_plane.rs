@@ -59,12 +59,17 @@ pub(super) async fn start(
                  role, run: kubeadm init phase mark-control-plane"
         )),
     }
-    if recovered.reissued.iter().any(|path| path.ends_with("apiserver-kubelet-client.crt")) {
-        tasks.extend(check_access_to_kubelets(host).await);
+
+    if recovered.reissued.iter().any(|path| path.ends_with("apiserver-kubelet-client.crt"))
+        && let Some(task) = check_access_to_kubelets(host).await
+    {
+        tasks.push(task);
     }
+
     if recovered.is_kubernetes_restore {
         match replace_former_endpoint(host, &api_server, recovered.moved_from).await {
-            Ok(replaced) => replaced.into_iter().for_each(|sentence| steps.record(sentence)),
+            Ok(None) => {}
+            Ok(Some(sentence)) => steps.record(sentence),
             Err(error) => tasks.push(format!(
                 "Check that the ConfigMaps cluster-info and kube-proxy have the current endpoint, \
                  because etcdr could not: {error}"
@@ -81,14 +86,18 @@ async fn check_access_to_kubelets(host: &Host) -> Option<String> {
     let access = json!({"verb": "get", "resource": "nodes", "subresource": "proxy"});
     let review = json!({"spec": {"resourceAttributes": access}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+
     let client = ApiServerClient::as_kubelet_client(host).ok()?;
     let answer = client.send(Method::POST, path, Some(&review)).await.ok()?;
     let answer: Value = serde_json::from_slice(&answer).ok()?;
+    if answer["status"]["allowed"].as_bool() != Some(false) {
+        return None;
+    }
 
     let task = "The API server's new certificate has no access to the kubelets, so `kubectl logs` \
         fails. Run: kubectl create clusterrolebinding apiserver-kubelet-client --clusterrole \
         system:kubelet-api-admin --user kube-apiserver-kubelet-client";
-    (answer["status"]["allowed"] == false).then(|| task.to_owned())
+    Some(task.to_owned())
 }
 
 /// Waits until the API server is ready and can decrypt Secrets, and returns a client for it.
@@ -122,14 +131,12 @@ pub(super) async fn api_server_problems(
     peers: &[&Member],
     on_event: EventCallback<'_>,
 ) -> Vec<String> {
-    let client = ApiServerClient::new(host, kubernetes_dir).ok();
-    let Some((own, process)) = client.zip(host.api_server_process_filter()) else {
-        return Vec::new();
-    };
+    let Ok(own) = ApiServerClient::new(host, kubernetes_dir) else { return Vec::new() };
+    let Some(process) = host.api_server_process_filter() else { return Vec::new() };
 
     let Some(mut problem) = own.readiness_problem().await else { return Vec::new() };
-    let is_ready = || async { own.readiness_problem().await.is_none() };
-    if wait_while_starting(on_event, "the API server", &process, is_ready).await.is_some() {
+    let waited = wait_while_starting(on_event, "the API server", &process, || is_ready(&own)).await;
+    if waited.is_some() {
         let Some(current) = own.readiness_problem().await else { return Vec::new() };
         problem = current;
     }
@@ -140,10 +147,15 @@ pub(super) async fn api_server_problems(
     problems
 }
 
+async fn is_ready(api_server: &ApiServerClient) -> bool {
+    api_server.readiness_problem().await.is_none()
+}
+
 async fn describe_peer(own: &ApiServerClient, peer: &Member) -> Option<String> {
     let name = &peer.name;
-    Some(match own.on_host_of(peer.client_urls.first()?)?.readiness_problem().await {
-        Some(problem) => format!("The API server on {name} is not ready: {problem}"),
-        None => format!("The API server on {name} is ready"),
-    })
+    let api_server = own.on_host_of(peer.client_urls.first()?)?;
+    match api_server.readiness_problem().await {
+        Some(problem) => Some(format!("The API server on {name} is not ready: {problem}")),
+        None => Some(format!("The API server on {name} is ready")),
+    }
 }

@@ -21,16 +21,17 @@ pub(super) fn examine_files(
     now: DateTime<Utc>,
 ) {
     check_kubeadm_host(health, host, now);
-    health.missing_files.retain(|path| saved.is_none_or(|saved| saved.content(path).is_none()));
+    if let Some(saved) = saved {
+        health.missing_files.retain(|path| saved.content(path).is_none());
+    }
 
     let is_kubelet_stopped = health.stopped_manager.is_some();
-    let is_needed = |path: &PathBuf| {
-        let is_kubelet_file = path.ends_with("kubelet.conf") || path.ends_with("config.yaml");
-        path.starts_with(manifests) || is_kubelet_file || is_kubelet_stopped && is_drop_in(path)
-    };
     let is_named_by_flag = host.missing_files().len() > health.missing_files.len();
-    health.needs_restorable_files =
-        is_named_by_flag || health.restorable_files.iter().any(is_needed);
+    health.needs_restorable_files = is_named_by_flag
+        || health
+            .restorable_files
+            .iter()
+            .any(|path| is_needed_by_kubelet(path, manifests, is_kubelet_stopped));
 
     health.shared_files = host.shared_files();
     let pods = read_static_pods(manifests);
@@ -38,14 +39,25 @@ pub(super) fn examine_files(
     health.rival_definition =
         health.duplicate_manifests.first().map(|copy| duplicate_manifest(copy, manifests));
 
-    let files = saved.iter().flat_map(|saved| &saved.files);
-    let restorable = files.filter(|file| health.restorable_files.contains(&file.path));
-    let saved_pods = restorable.filter(|file| file.path.starts_with(manifests));
-    let current_pods = pods.into_iter().map(|(_, pod)| pod);
-    health.missing_mounts = find_missing_mounts(
-        health,
-        current_pods.chain(saved_pods.filter_map(StaticPod::from_host_file)),
-    );
+    let mut pods: Vec<_> = pods.into_iter().map(|(_, pod)| pod).collect();
+    if let Some(saved) = saved {
+        for file in &saved.files {
+            if health.restorable_files.contains(&file.path)
+                && file.path.starts_with(manifests)
+                && let Some(pod) = StaticPod::from_host_file(file)
+            {
+                pods.push(pod);
+            }
+        }
+    }
+    health.missing_mounts = find_missing_mounts(health, &pods);
+}
+
+fn is_needed_by_kubelet(path: &Path, manifests: &Path, is_kubelet_stopped: bool) -> bool {
+    path.starts_with(manifests)
+        || path.ends_with("kubelet.conf")
+        || path.ends_with("config.yaml")
+        || (is_kubelet_stopped && is_drop_in(path))
 }
 
 /// Checks a kubeadm host for expired certificates, missing files and a stopped kubelet.
@@ -55,17 +67,19 @@ pub(crate) fn check_kubeadm_host(health: &mut HostHealth, host: &Host, now: Date
 
     health.missing_files = host.missing_files();
     health.missing_files.retain(|path| !health.restorable_files.contains(path));
+
     let is_running = ProcessFilter::in_host_network("kubelet").is_running();
-    health.stopped_manager = (!is_running).then(stopped_kubelet);
+    health.stopped_manager = if is_running { None } else { Some(stopped_kubelet()) };
 }
 
 /// Returns the required `hostPath` volumes of `pods` that neither exist nor can be restored.
-fn find_missing_mounts(health: &HostHealth, pods: impl Iterator<Item = StaticPod>) -> Vec<PathBuf> {
+fn find_missing_mounts(health: &HostHealth, pods: &[StaticPod]) -> Vec<PathBuf> {
     let mut missing = Vec::new();
-    for pod in pods {
-        missing.extend(pod.required_host_paths().filter(|path| {
-            !path.exists() && !health.restorable_files.iter().any(|file| file.starts_with(path))
-        }));
+    for path in pods.iter().flat_map(StaticPod::required_host_paths) {
+        let is_restorable = health.restorable_files.iter().any(|file| file.starts_with(&path));
+        if !path.exists() && !is_restorable {
+            missing.push(path);
+        }
     }
 
     missing.sort();
@@ -76,24 +90,32 @@ fn find_missing_mounts(health: &HostHealth, pods: impl Iterator<Item = StaticPod
 /// Reads the static pod manifests that the kubelet runs, which are all files whose name does not
 /// start with a dot.
 fn read_static_pods(manifests: &Path) -> Vec<(PathBuf, StaticPod)> {
-    let is_hidden = |path: &Path| {
-        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
-    };
-    let files =
-        list_paths_with_prefix(manifests, "").filter(|path| path.is_file() && !is_hidden(path));
-    files.filter_map(|path| StaticPod::read(&path).ok().flatten().map(|pod| (path, pod))).collect()
+    let mut pods = Vec::new();
+    for path in list_paths_with_prefix(manifests, "") {
+        let is_hidden =
+            path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        if path.is_file()
+            && !is_hidden
+            && let Ok(Some(pod)) = StaticPod::read(&path)
+        {
+            pods.push((path, pod));
+        }
+    }
+    pods
 }
 
 /// Returns the paths of the extra manifests that use the pod name of etcd or the API server.
 fn find_duplicate_manifests(host: &Host, pods: &[(PathBuf, StaticPod)]) -> Vec<PathBuf> {
-    let own_pods = std::iter::once(&host.etcd).chain(&host.api_server);
-    let names: Vec<_> = own_pods.filter_map(StaticPod::name).collect();
+    let names: Vec<_> = host.static_pods().filter_map(StaticPod::name).collect();
 
-    let copies = pods.iter().filter(|(path, pod)| {
+    let mut copies = Vec::new();
+    for (path, pod) in pods {
         let is_original = path.ends_with(ETCD) || path.ends_with(API_SERVER);
-        !is_original && pod.name().is_some_and(|name| names.contains(&name))
-    });
-    copies.map(|(path, _)| path.clone()).collect()
+        if !is_original && pod.name().is_some_and(|name| names.contains(&name)) {
+            copies.push(path.clone());
+        }
+    }
+    copies
 }
 
 #[cfg(test)]

@@ -51,20 +51,13 @@ impl Host {
     /// Fails if a manifest cannot be read, and with [`io::ErrorKind::InvalidData`] if etcd's data
     /// directory cannot be determined from it.
     pub fn read(directories: &[&Path]) -> io::Result<Option<Self>> {
-        let read_named = |path: &Path| {
-            StaticPod::read(path).map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => error,
-                kind => io::Error::new(kind, format!("cannot read {}: {error}", path.display())),
-            })
-        };
-        let read_manifest = |name: &str| {
-            let mut results = directories.iter().map(|directory| read_named(&directory.join(name)));
-            results.find_map(Result::transpose).transpose()
-        };
-        let Some(etcd) = read_manifest(ETCD)? else { return Ok(None) };
+        let Some(etcd) = read_manifest(directories, ETCD)? else { return Ok(None) };
+        let api_server = read_manifest(directories, API_SERVER)?;
 
-        let host = Self::new(etcd, read_manifest(API_SERVER)?);
-        host.map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+        match Self::new(etcd, api_server) {
+            Ok(host) => Ok(Some(host)),
+            Err(reason) => Err(io::Error::new(io::ErrorKind::InvalidData, reason)),
+        }
     }
 
     /// Creates a host from its static pod manifests. Fails with the reason if etcd's manifest is
@@ -74,25 +67,20 @@ impl Host {
             return Err(format!("{ETCD} uses --config-file, which overrides all other flags"));
         }
 
-        let required_flag = |name: &str| match etcd.flag(name) {
-            Some(value) if !value.contains("$(") => Ok(value.to_owned()),
-            _ => Err(format!("{ETCD} has no literal value for --{name}")),
-        };
-        let to_host_path = |path: &Path| {
-            let reason = format!("in {ETCD}, {} is not on a hostPath volume", path.display());
-            etcd.host_path(path).ok_or(reason)
-        };
+        let container_dir = PathBuf::from(required_flag(&etcd, "data-dir")?);
+        let data_dir = required_host_path(&etcd, &container_dir)?;
 
-        let container_dir = PathBuf::from(required_flag("data-dir")?);
-        let data_dir = to_host_path(&container_dir)?;
         // The WAL can also be moved by mounting a volume over its default location.
-        let wal_dir = etcd.flag("wal-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let wal_dir = to_host_path(&wal_dir.unwrap_or_else(|| container_dir.join("member/wal")))?;
+        let container_wal_dir = match etcd.flag("wal-dir") {
+            None | Some("") => container_dir.join("member/wal"),
+            Some(directory) => PathBuf::from(directory),
+        };
+        let wal_dir = required_host_path(&etcd, &container_wal_dir)?;
 
         Ok(Self {
-            name: required_flag("name")?,
-            peer_urls: required_flag("initial-advertise-peer-urls")?,
-            wal_dir: (wal_dir != data_dir.join("member/wal")).then_some(wal_dir),
+            name: required_flag(&etcd, "name")?,
+            peer_urls: required_flag(&etcd, "initial-advertise-peer-urls")?,
+            wal_dir: if wal_dir == data_dir.join("member/wal") { None } else { Some(wal_dir) },
             data_dir,
             etcd,
             api_server,
@@ -107,9 +95,10 @@ impl Host {
 
     /// Returns the client URL at which other hosts can reach this member.
     pub(crate) fn client_url(&self) -> String {
-        let advertised = self.etcd.flag("advertise-client-urls");
-        let first = advertised.and_then(|urls| urls.split(',').next());
-        first.map_or_else(|| self.connect_options().endpoint, str::to_owned)
+        match self.etcd.flag("advertise-client-urls") {
+            Some(urls) => first_url(urls).to_owned(),
+            None => self.connect_options().endpoint,
+        }
     }
 
     /// Returns the options for connecting to this member with kubeadm's health-check certificate.
@@ -118,15 +107,17 @@ impl Host {
         let urls = self.etcd.flag("listen-client-urls").unwrap_or_default();
         let urls = urls.replace("//0.0.0.0:", "//127.0.0.1:");
         let local = urls.split(',').find(|url| url.contains("//127.0.0.1:"));
-        let endpoint = local.or_else(|| urls.split(',').next()).filter(|url| !url.is_empty());
+        let endpoint = match local.unwrap_or(first_url(&urls)) {
+            "" => "https://127.0.0.1:2379",
+            url => url,
+        };
 
         let cacert = self.etcd.host_path_from_flag("trusted-ca-file");
-        let sibling = |name: &str| cacert.as_ref().map(|path| path.with_file_name(name));
         ConnectOptions {
-            cert: sibling("healthcheck-client.crt"),
-            key: sibling("healthcheck-client.key"),
-            cacert: cacert.clone(),
-            ..ConnectOptions::new(endpoint.unwrap_or("https://127.0.0.1:2379"))
+            cert: cacert.as_ref().map(|ca| ca.with_file_name("healthcheck-client.crt")),
+            key: cacert.as_ref().map(|ca| ca.with_file_name("healthcheck-client.key")),
+            cacert,
+            ..ConnectOptions::new(endpoint)
         }
     }
 
@@ -138,7 +129,7 @@ impl Host {
         parse_initial_cluster(pairs, &self.connect_options().endpoint)
     }
 
-    fn static_pods(&self) -> impl Iterator<Item = &StaticPod> {
+    pub(super) fn static_pods(&self) -> impl Iterator<Item = &StaticPod> {
         std::iter::once(&self.etcd).chain(&self.api_server)
     }
 
@@ -183,11 +174,17 @@ impl Host {
 
     /// Returns the existing files that must be identical on every control-plane host.
     pub(crate) fn shared_files(&self) -> Vec<PathBuf> {
-        let files = self.static_pods().flat_map(StaticPod::referenced_files);
-        let with_key =
-            |file: PathBuf| [is_authority(&file).then(|| file.with_extension("key")), Some(file)];
-        let files = files.filter(|file| is_shared_across_hosts(file)).flat_map(with_key).flatten();
-        files.filter(|file| file.exists()).collect::<BTreeSet<_>>().into_iter().collect()
+        let mut files = BTreeSet::new();
+        for file in self.static_pods().flat_map(StaticPod::referenced_files) {
+            if !is_shared_across_hosts(&file) {
+                continue;
+            }
+            if is_authority(&file) {
+                files.insert(file.with_extension("key"));
+            }
+            files.insert(file);
+        }
+        files.into_iter().filter(|file| file.exists()).collect()
     }
 
     /// Returns a filter that matches the etcd process that uses this data directory or this
@@ -202,7 +199,7 @@ impl Host {
                 .flat_map(|list| list.split(','))
                 .filter_map(parse_listen_address)
                 .collect(),
-            arguments: Some(self.etcd.arguments()).filter(|arguments| !arguments.is_empty()),
+            arguments: arguments_to_match(&self.etcd),
         }
     }
 
@@ -210,17 +207,56 @@ impl Host {
     /// arguments, because an API server that is shutting down no longer listens.
     pub(crate) fn api_server_process_filter(&self) -> Option<ProcessFilter> {
         let pod = self.api_server.as_ref()?;
-        let ip = pod.flag("bind-address").and_then(|text| text.parse().ok());
-        let port = pod.flag("secure-port").and_then(|text| text.parse().ok());
-        let ip = ip.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        let any_address = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+        let ip = pod.flag("bind-address").unwrap_or_default().parse().unwrap_or(any_address);
+        let port = pod.flag("secure-port").unwrap_or_default().parse().unwrap_or(6443);
 
         Some(ProcessFilter {
             program: "kube-apiserver".to_owned(),
             open_file: None,
-            listen_addresses: vec![SocketAddr::new(ip, port.unwrap_or(6443))],
-            arguments: Some(pod.arguments()).filter(|arguments| !arguments.is_empty()),
+            listen_addresses: vec![SocketAddr::new(ip, port)],
+            arguments: arguments_to_match(pod),
         })
     }
+}
+
+/// Reads the manifest `name` from the first of `directories` that contains it.
+fn read_manifest(directories: &[&Path], name: &str) -> io::Result<Option<StaticPod>> {
+    for directory in directories {
+        let path = directory.join(name);
+        match StaticPod::read(&path) {
+            Ok(None) => {}
+            Ok(Some(pod)) => return Ok(Some(pod)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+            Err(error) => {
+                let message = format!("cannot read {}: {error}", path.display());
+                return Err(io::Error::new(error.kind(), message));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn required_flag(etcd: &StaticPod, name: &str) -> Result<String, String> {
+    match etcd.flag(name) {
+        Some(value) if !value.contains("$(") => Ok(value.to_owned()),
+        _ => Err(format!("{ETCD} has no literal value for --{name}")),
+    }
+}
+
+fn required_host_path(etcd: &StaticPod, path: &Path) -> Result<PathBuf, String> {
+    etcd.host_path(path)
+        .ok_or_else(|| format!("in {ETCD}, {} is not on a hostPath volume", path.display()))
+}
+
+fn first_url(urls: &str) -> &str {
+    urls.split(',').next().unwrap_or_default()
+}
+
+/// Returns the arguments by which the pod's process can be recognized, if it has any.
+fn arguments_to_match(pod: &StaticPod) -> Option<Vec<String>> {
+    let arguments = pod.arguments();
+    if arguments.is_empty() { None } else { Some(arguments) }
 }
 
 #[cfg(test)]

@@ -53,9 +53,9 @@ impl<'a> Issuer<'a> {
             }
         }
 
+        let installed = run_program("kubeadm", &["version", "-o", "short"]).await;
         let image = host.api_server.as_ref().and_then(|pod| pod.image());
-        let version =
-            check_version(run_program("kubeadm", &["version", "-o", "short"]).await, image)?;
+        let version = check_version(installed, image)?;
         Ok(Self { host, planned, due, authorities, version })
     }
 
@@ -65,19 +65,20 @@ impl<'a> Issuer<'a> {
         if scratch.exists() {
             fs::remove_dir_all(scratch).map_err(host_file_error(scratch))?;
         }
+
         let issued = self.issue_in(scratch).await;
-        let removed = fs::remove_dir_all(scratch).map_err(host_file_error(scratch));
-        issued.and_then(|files| removed.map(|()| files))
+        let removed = fs::remove_dir_all(scratch);
+
+        let files = issued?;
+        removed.map_err(host_file_error(scratch))?;
+        Ok(files)
     }
 
     async fn issue_in(&self, scratch: &Path) -> Result<Vec<HostFile>, Error> {
-        let write = |name: &str, text: &str| {
-            outfile::replace(&scratch.join(name), text.as_bytes()).map_err(Error::HostWrite)
-        };
         for (name, text) in &self.authorities {
-            write(name, text)?;
+            write_input(&scratch.join(name), text)?;
         }
-        write("kubeadm.yaml", &self.configuration(scratch))?;
+        write_input(&scratch.join("kubeadm.yaml"), &self.configuration(scratch))?;
 
         let mut files = Vec::new();
         for due in &self.due {
@@ -89,8 +90,10 @@ impl<'a> Issuer<'a> {
             } else {
                 vec!["init", "phase", "certs", &phase, &config]
             };
-            let advice = "Fix the problem that kubeadm reports.";
-            run_program("kubeadm", &arguments).await.map_err(|it| MoveObstacle::new(it, advice))?;
+            if let Err(reason) = run_program("kubeadm", &arguments).await {
+                let advice = "Fix the problem that kubeadm reports.";
+                return Err(MoveObstacle::new(reason, advice).into());
+            }
             files.extend(self.collect(due, scratch)?);
         }
         Ok(files)
@@ -98,53 +101,54 @@ impl<'a> Issuer<'a> {
 
     /// Returns the files in which kubeadm's output takes the place of a certificate and its key.
     fn collect(&self, due: &DueCertificate, scratch: &Path) -> Result<Vec<HostFile>, Error> {
-        let read = |extension: &str| {
-            let path = scratch.join(format!("{}.{extension}", due.name));
-            read_text(&path).map_err(host_file_error(&path))
-        };
-        let unusable = || {
-            MoveObstacle::new(
-                format!("{}.conf has unexpected credentials", due.name),
-                "Renew that kubeconfig yourself.",
-            )
-        };
-
         let Some(key_path) = &due.key_path else {
-            let mut text = replace_addresses(&text_of(&due.file), &self.planned.changes);
-            let (old, new) = (first_user(&text), first_user(&read("conf")?));
-            for field in EMBEDDED_FIELDS {
-                let (old, new) =
-                    old[field].as_str().zip(new[field].as_str()).ok_or_else(unusable)?;
-                text = text.replacen(old, new, 1);
-            }
-            return Ok(vec![with_text(&due.file, text)]);
+            return Ok(vec![self.renew_kubeconfig(due, scratch)?]);
         };
 
         let (certificate, key) = if KUBECONFIGS.contains(&due.name) {
-            let user = first_user(&read("conf")?);
-            let [certificate, key] = EMBEDDED_FIELDS.map(|field| embedded(&user, field));
-            certificate.zip(key).ok_or_else(unusable)?
+            let user = first_user(&read_output(scratch, due, "conf")?);
+            let [Some(certificate), Some(key)] =
+                EMBEDDED_FIELDS.map(|field| embedded(&user, field))
+            else {
+                return Err(unexpected_credentials(due));
+            };
+            (certificate, key)
         } else {
-            (read("crt")?, read("key")?)
+            (read_output(scratch, due, "crt")?, read_output(scratch, due, "key")?)
         };
-        let new_key_file = || HostFile { path: key_path.clone(), mode: 0o600, ..due.file.clone() };
-        let key_file = self.planned.read(key_path)?.unwrap_or_else(new_key_file);
+
+        let key_file = match self.planned.read(key_path)? {
+            Some(file) => file,
+            None => HostFile { path: key_path.clone(), mode: 0o600, ..due.file.clone() },
+        };
         if key_file.path == due.file.path {
             return Ok(vec![with_text(&due.file, certificate + &key)]);
         }
         Ok(vec![with_text(&key_file, key), with_text(&due.file, certificate)])
     }
 
+    /// Returns a kubeconfig that embeds its credentials, with those that kubeadm has issued.
+    fn renew_kubeconfig(&self, due: &DueCertificate, scratch: &Path) -> Result<HostFile, Error> {
+        let mut text = replace_addresses(&text_of(&due.file), &self.planned.changes);
+        let old_user = first_user(&text);
+        let new_user = first_user(&read_output(scratch, due, "conf")?);
+
+        for field in EMBEDDED_FIELDS {
+            let (Some(old), Some(new)) = (old_user[field].as_str(), new_user[field].as_str())
+            else {
+                return Err(unexpected_credentials(due));
+            };
+            text = text.replacen(old, new, 1);
+        }
+        Ok(with_text(&due.file, text))
+    }
+
     fn configuration(&self, scratch: &Path) -> String {
-        let Move { name, from, to, .. } = *self.planned;
-        let names = |leaf: &str| -> Vec<String> {
-            let old = self.due.iter().filter(|due| due.name == leaf).flat_map(|due| &due.names);
-            old.map(|name| replace_addresses(name, &[(from, to)])).collect()
-        };
-        let api_names = names("apiserver");
-        let domain = api_names.iter().find_map(|it| it.strip_prefix("kubernetes.default.svc."));
+        let Move { name, to, .. } = *self.planned;
+        let api_names = self.names_after_move("apiserver");
+        let domain = api_names.iter().find_map(|name| name.strip_prefix("kubernetes.default.svc."));
         let subnet =
-            self.host.api_server.as_ref().and_then(|it| it.flag("service-cluster-ip-range"));
+            self.host.api_server.as_ref().and_then(|pod| pod.flag("service-cluster-ip-range"));
         let is_v1beta4 = minor_version(&self.version) >= Some(FIRST_V1BETA4_MINOR);
         let api_version =
             if is_v1beta4 { "kubeadm.k8s.io/v1beta4" } else { "kubeadm.k8s.io/v1beta3" };
@@ -164,17 +168,50 @@ impl<'a> Issuer<'a> {
             "networking": {"serviceSubnet": subnet, "dnsDomain": domain},
             "apiServer": {"certSANs": api_names},
             "etcd": {"local": {
-                "serverCertSANs": names("etcd/server"),
-                "peerCertSANs": names("etcd/peer"),
+                "serverCertSANs": self.names_after_move("etcd/server"),
+                "peerCertSANs": self.names_after_move("etcd/peer"),
             }},
         });
-        let old_key =
-            self.due.iter().find_map(|it| self.planned.read(it.key_path.as_ref()?).ok()?);
+        let old_key = self.find_old_key();
         if is_v1beta4 && let Some(key) = old_key {
             cluster["encryptionAlgorithm"] = key_algorithm(&text_of(&key)).into();
         }
         format!("---\n{init}\n---\n{cluster}\n")
     }
+
+    /// Returns the names in the certificate `leaf` if it is due, with the host's new address.
+    fn names_after_move(&self, leaf: &str) -> Vec<String> {
+        let Move { from, to, .. } = *self.planned;
+        let old_names = self.due.iter().filter(|due| due.name == leaf).flat_map(|due| &due.names);
+        old_names.map(|name| replace_addresses(name, &[(from, to)])).collect()
+    }
+
+    /// Returns the first key file of a due certificate that can be read.
+    fn find_old_key(&self) -> Option<HostFile> {
+        for due in &self.due {
+            if let Some(path) = &due.key_path
+                && let Ok(Some(key)) = self.planned.read(path)
+            {
+                return Some(key);
+            }
+        }
+        None
+    }
+}
+
+fn write_input(path: &Path, text: &str) -> Result<(), Error> {
+    outfile::replace(path, text.as_bytes()).map_err(Error::HostWrite)
+}
+
+/// Reads a file that kubeadm has written for the `due` certificate.
+fn read_output(scratch: &Path, due: &DueCertificate, extension: &str) -> Result<String, Error> {
+    let path = scratch.join(format!("{}.{extension}", due.name));
+    read_text(&path).map_err(host_file_error(&path))
+}
+
+fn unexpected_credentials(due: &DueCertificate) -> Error {
+    let reason = format!("{}.conf has unexpected credentials", due.name);
+    MoveObstacle::new(reason, "Renew that kubeconfig yourself.").into()
 }
 
 /// Reads the certificate or the key of a CA that must sign some of the `due` certificates.
@@ -198,6 +235,7 @@ fn read_authority(
             ),
         ));
     };
+
     let text = text_of(&file);
     let scope = CertificateScope::from_pem(text.as_bytes());
     if scope.is_some_and(|scope| scope.expires_at < planned.now.timestamp()) {
@@ -216,10 +254,7 @@ fn check_version(
     installed: Result<String, String>,
     image: Option<&str>,
 ) -> Result<String, MoveObstacle> {
-    let needed =
-        image.and_then(|image| minor_version(image.split('@').next()?.rsplit(':').next()?));
-    let advice =
-        needed.map_or("Install kubeadm.".to_owned(), |minor| format!("Install kubeadm 1.{minor}."));
+    let needed = image.and_then(minor_version_of_image);
     let problem = match installed.as_deref().map(str::trim) {
         Ok(version) if needed.is_none() || minor_version(version) == needed => {
             return Ok(version.to_owned());
@@ -227,7 +262,18 @@ fn check_version(
         Ok(version) => format!("{version} is not the cluster's version"),
         Err(failure) => failure.clone(),
     };
+
+    let advice = match needed {
+        Some(minor) => format!("Install kubeadm 1.{minor}."),
+        None => "Install kubeadm.".to_owned(),
+    };
     Err(MoveObstacle::new(format!("kubeadm must renew certificates, but {problem}"), advice))
+}
+
+fn minor_version_of_image(image: &str) -> Option<u32> {
+    let without_digest = image.split('@').next()?;
+    let tag = without_digest.rsplit(':').next()?;
+    minor_version(tag)
 }
 
 fn minor_version(version: &str) -> Option<u32> {

@@ -25,6 +25,7 @@ pub(crate) fn own_files(units: &UnitFiles<'_>) -> Result<Vec<(PathBuf, Naming)>,
         }
         Err(error @ UnitError::Unreadable { .. }) => return Err(error),
     };
+
     let flags: Vec<_> = parse_flags(&arguments).collect();
     let config = flags.iter().rfind(|(name, _)| name == "config");
     if config.is_some_and(|(_, path)| path == KUBELET_CONFIG) {
@@ -48,8 +49,9 @@ pub(super) fn is_drop_in(path: &Path) -> bool {
 /// Starts the kubelet with its restored drop-ins, even if it has failed without them.
 pub(super) async fn restart_with_new_definition() -> Result<(), Error> {
     for arguments in [&["daemon-reload"][..], &["restart", KUBELET_UNIT]] {
-        let failure = |reason| RecoverError::UnitFailed { unit: KUBELET_UNIT.to_owned(), reason };
-        run_program("systemctl", arguments).await.map_err(failure)?;
+        if let Err(reason) = run_program("systemctl", arguments).await {
+            return Err(RecoverError::UnitFailed { unit: KUBELET_UNIT.to_owned(), reason }.into());
+        }
     }
     Ok(())
 }

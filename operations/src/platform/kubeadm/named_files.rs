@@ -42,14 +42,15 @@ pub(crate) fn visit_container(
 ) -> Vec<PathBuf> {
     let mut paths = named_by_flags(container);
     for path in container.mentioned_paths() {
-        let is_file = container.host_path(path).is_some_and(|it| container.mounts_file(&it));
+        let is_file =
+            container.host_path(path).is_some_and(|host_path| container.mounts_file(&host_path));
         paths.push((path.to_owned(), if is_file { Naming::Flag } else { Naming::Word }));
     }
     follow(paths, |path| container.host_path(&normalize(path)), read)
 }
 
 fn named_by_flags(pod: &StaticPod) -> Vec<(PathBuf, Naming)> {
-    pod.referenced_paths().map(|it| (it.to_owned(), Naming::Flag)).collect()
+    pod.referenced_paths().map(|path| (path.to_owned(), Naming::Flag)).collect()
 }
 
 /// Like [`visit`], starting with the paths in `level`.
@@ -66,10 +67,12 @@ pub(crate) fn follow(
             if visited.len() >= MAX_FILES || !visited.insert(host_path.clone()) {
                 continue;
             }
+
             let Some(bytes) = read(&host_path, naming) else { continue };
             if bytes.starts_with(b"-----BEGIN") {
                 continue;
             }
+
             match str::from_utf8(&bytes).ok().and_then(go_yaml::parse) {
                 Some(document) => find_paths(&document, path.parent().unwrap_or(&path), &mut level),
                 None if has_yaml_extension(&path) => unparsed.push(host_path),
@@ -87,17 +90,22 @@ pub(crate) fn has_yaml_extension(path: &Path) -> bool {
 
 /// Adds the values that may be paths. The parser has bounded the depth of `value`.
 fn find_paths(value: &Value, directory: &Path, found: &mut Vec<(PathBuf, Naming)>) {
-    for item in value.as_array().into_iter().flatten() {
-        find_paths(item, directory, found);
+    if let Value::Array(items) = value {
+        for item in items {
+            find_paths(item, directory, found);
+        }
     }
-    for (field, value) in value.as_object().into_iter().flatten() {
+
+    let Value::Object(fields) = value else { return };
+    for (field, value) in fields {
         let field = field.to_lowercase();
-        match value.as_str().map(Path::new) {
-            Some(path) if PATH_FIELD_ENDINGS.iter().any(|ending| field.ends_with(ending)) => {
-                let naming = if path.is_absolute() { Naming::AbsolutePath } else { Naming::Word };
-                found.push((normalize(&directory.join(path)), naming));
-            }
-            _ => find_paths(value, directory, found),
+        if let Some(path) = value.as_str().map(Path::new)
+            && PATH_FIELD_ENDINGS.iter().any(|ending| field.ends_with(ending))
+        {
+            let naming = if path.is_absolute() { Naming::AbsolutePath } else { Naming::Word };
+            found.push((normalize(&directory.join(path)), naming));
+        } else {
+            find_paths(value, directory, found);
         }
     }
 }
@@ -106,9 +114,10 @@ fn find_paths(value: &Value, directory: &Path, found: &mut Vec<(PathBuf, Naming)
 pub(crate) fn normalize(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
-        match component {
-            Component::ParentDir => drop(normal.pop()),
-            other => normal.push(other),
+        if component == Component::ParentDir {
+            normal.pop();
+        } else {
+            normal.push(component);
         }
     }
     normal

@@ -31,22 +31,21 @@ pub(crate) async fn restore_role(
 ) -> Result<bool, BoxError> {
     let list = api_server.get(&format!("/api/v1/nodes?labelSelector={ROLE}")).await?;
     let list: Value = serde_json::from_slice(&list)?;
-    let marked = || list["items"].as_array().into_iter().flatten();
-    let is_peer = |node: &&Value| peers.iter().any(|peer| node["metadata"]["name"] == *peer.name);
-    let models: Vec<_> = marked().filter(is_peer).collect();
-    // Without a model, Nodes may not be named like members in this cluster.
-    if models.is_empty() || marked().any(|node| node["metadata"]["name"] == name) {
+    let Some(marked) = list["items"].as_array() else { return Ok(false) };
+    if marked.iter().any(|node| is_named(node, name)) {
         return Ok(false);
     }
 
-    let path = format!("/api/v1/nodes/{name}");
+    let models: Vec<_> =
+        marked.iter().filter(|node| peers.iter().any(|peer| is_named(node, &peer.name))).collect();
+    // Without a model, Nodes may not be named like members in this cluster.
+    if models.is_empty() {
+        return Ok(false);
+    }
+
     let mut wait = PollTimer::start(on_event);
     loop {
-        let attempt = async {
-            let node = serde_json::from_slice(&api_server.get(&path).await?)?;
-            api_server.patch(&path, &role_patch(&node, &models)).await
-        };
-        let Err(error) = attempt.await else { return Ok(true) };
+        let Err(error) = mark_node(api_server, name, &models).await else { return Ok(true) };
         if !wait.sleep_before_retry(REGISTRATION_TIMEOUT, "the kubelet to register its Node").await
         {
             return Err(error);
@@ -54,33 +53,64 @@ pub(crate) async fn restore_role(
     }
 }
 
+fn is_named(node: &Value, name: &str) -> bool {
+    node["metadata"]["name"] == name
+}
+
+async fn mark_node(
+    api_server: &ApiServerClient,
+    name: &str,
+    models: &[&Value],
+) -> Result<(), BoxError> {
+    let path = format!("/api/v1/nodes/{name}");
+    let node = serde_json::from_slice(&api_server.get(&path).await?)?;
+    api_server.patch(&path, &role_patch(&node, models)).await
+}
+
 /// Returns the merge patch that adds the marks on which all `models` agree. It replaces the list of
 /// taints, so it applies only to this version of `node`.
 fn role_patch(node: &Value, models: &[&Value]) -> Value {
-    let common = |read: &dyn Fn(&Value) -> Option<Value>| {
-        let first = read(models.first()?)?;
-        models.iter().all(|model| read(model).as_ref() == Some(&first)).then_some(first)
-    };
-    let taints = |node: &Value| node["spec"]["taints"].as_array().cloned().unwrap_or_default();
-    let role_taint = |node: &Value| taints(node).into_iter().find(|taint| taint["key"] == ROLE);
-    let marks = |kind: &str| -> Map<String, Value> {
-        let keys = MARKS.iter().filter(|(of, _)| *of == kind).map(|(_, key)| *key);
-        let value = |key| common(&|model| model["metadata"][kind].get(key).cloned());
-        keys.filter_map(|key| Some((key.to_owned(), value(key)?))).collect()
-    };
-
-    let mut all_taints = taints(node);
-    if role_taint(node).is_none() {
-        all_taints.extend(common(&role_taint));
+    let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    if role_taint(node).is_none()
+        && let Some(taint) = common_value(models, role_taint)
+    {
+        taints.push(taint.clone());
     }
+
     json!({
         "metadata": {
             "resourceVersion": node["metadata"]["resourceVersion"],
-            "labels": marks("labels"),
-            "annotations": marks("annotations"),
+            "labels": common_marks(models, "labels"),
+            "annotations": common_marks(models, "annotations"),
         },
-        "spec": {"taints": all_taints},
+        "spec": {"taints": taints},
     })
+}
+
+fn role_taint(node: &Value) -> Option<&Value> {
+    node["spec"]["taints"].as_array()?.iter().find(|taint| taint["key"] == ROLE)
+}
+
+/// Returns those [`MARKS`] of one `kind` on which all `models` agree.
+fn common_marks(models: &[&Value], kind: &str) -> Map<String, Value> {
+    let mut marks = Map::new();
+    for (mark_kind, key) in MARKS {
+        if mark_kind == kind
+            && let Some(value) = common_value(models, |model| model["metadata"][kind].get(key))
+        {
+            marks.insert(key.to_owned(), value.clone());
+        }
+    }
+    marks
+}
+
+/// Returns the value that `read` finds in each of the `models`, if it is the same in all.
+fn common_value<'a>(
+    models: &[&'a Value],
+    read: impl Fn(&'a Value) -> Option<&'a Value>,
+) -> Option<&'a Value> {
+    let first = read(models.first()?)?;
+    if models.iter().all(|model| read(model) == Some(first)) { Some(first) } else { None }
 }
 
 #[cfg(test)]

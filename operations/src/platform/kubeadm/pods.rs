@@ -56,12 +56,13 @@ impl StaticPods {
 
     /// Reads the manifests, whether they are parked or not. Returns `None` if etcd has none.
     pub(crate) fn host(&self) -> Result<Option<Host>, Error> {
-        Host::read(&[&self.manifests_dir, &self.recovery_dir]).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => {
-                RecoverError::UnsupportedManifest(error.to_string()).into()
+        match Host::read(&[&self.manifests_dir, &self.recovery_dir]) {
+            Ok(host) => Ok(host),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(RecoverError::UnsupportedManifest(error.to_string()).into())
             }
-            _ => host_file_error(&self.manifests_dir)(error),
-        })
+            Err(error) => Err(host_file_error(&self.manifests_dir)(error)),
+        }
     }
 
     /// Returns `true` if the manifest with this file name is parked.
@@ -87,16 +88,14 @@ impl StaticPods {
         let restart = self.restart_kubelet();
         PollTimer::start(on_event).run_attempt("the kubelet to restart", restart).await;
 
-        let mut stopped = Vec::new();
+        let mut stopped = vec!["etcd"];
         if let Some(process) = host.api_server_process_filter() {
-            stop_process(&process, API_SERVER_GRACE_PERIOD, || false, "kube-apiserver", on_event)
+            stop_process(&process, API_SERVER_GRACE_PERIOD, None, "kube-apiserver", on_event)
                 .await?;
             stopped.push("the API server");
         }
-        let is_locked = || is_in_use(&host.data_dir).unwrap_or(false);
-        stop_process(&host.etcd_process_filter(), ETCD_GRACE_PERIOD, is_locked, "etcd", on_event)
-            .await?;
-        stopped.insert(0, "etcd");
+        let etcd = host.etcd_process_filter();
+        stop_process(&etcd, ETCD_GRACE_PERIOD, Some(&host.data_dir), "etcd", on_event).await?;
 
         // A leader keeps its caches until its lease expires, and would apply them to the restored
         // cluster as soon as any API server is back. The restart after that reports any error.
@@ -115,19 +114,16 @@ impl StaticPods {
         let mut systemctl = Command::new("systemctl");
         systemctl.args(["restart", "kubelet"]).stdin(Stdio::null()).kill_on_drop(true);
         let result = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
-        if !matches!(result, Ok(Ok(output)) if output.status.success()) {
-            // Without systemd, rely on the kubelet's own supervisor to start it again.
-            let old_pids = kubelet.pids();
-            kubelet.terminate();
-            // Until it has exited, it restarts the containers that are stopped.
-            let exit = async {
-                while kubelet.pids().iter().any(|pid| old_pids.contains(pid)) {
-                    sleep(EXIT_POLL_INTERVAL).await;
-                }
-            };
-            if timeout(SYSTEMCTL_TIMEOUT, exit).await.is_err() {
-                kubelet.kill();
-            }
+        if matches!(result, Ok(Ok(output)) if output.status.success()) {
+            return;
+        }
+
+        // Without systemd, rely on the kubelet's own supervisor to start it again.
+        let old_pids = kubelet.pids();
+        kubelet.terminate();
+        // Until it has exited, it restarts the containers that are stopped.
+        if timeout(SYSTEMCTL_TIMEOUT, wait_for_exit(&kubelet, &old_pids)).await.is_err() {
+            kubelet.kill();
         }
     }
 
@@ -145,13 +141,8 @@ impl StaticPods {
         if *source == parked || edited != pod {
             let staged = self.recovery_dir.join("etcd.new.yaml");
             outfile::replace(&staged, edited.text().as_bytes()).map_err(Error::HostWrite)?;
-            let install = || {
-                let original = fs::metadata(source)?;
-                fs::set_permissions(&staged, original.permissions())?;
-                chown(&staged, Some(original.uid()), Some(original.gid()))?;
-                durable::rename(&staged, &active)
-            };
-            install().map_err(host_file_error(source))?;
+            install_with_attributes_of(source, &staged, &active)
+                .map_err(host_file_error(source))?;
         }
 
         // Keep the original manifest, so that the operator can compare it with the edited one.
@@ -173,7 +164,9 @@ impl StaticPods {
     /// `false` if this host has neither.
     pub(crate) fn restart_controllers(&self) -> Result<bool, Error> {
         let controllers = self.controller_process_filters()?;
-        controllers.iter().for_each(ProcessFilter::terminate);
+        for controller in &controllers {
+            controller.terminate();
+        }
         Ok(!controllers.is_empty())
     }
 
@@ -199,32 +192,48 @@ pub(crate) fn pod_for_existing_cluster(
     pod: &StaticPod,
     initial_cluster: &str,
 ) -> Result<StaticPod, Error> {
-    let edited = pod
+    let mut edited = pod
         .with_flag("initial-cluster", initial_cluster, "name")
-        .and_then(|pod| pod.with_flag("initial-cluster-state", "existing", "initial-cluster"));
+        .ok_or(Error::OtherManifest)?
+        .with_flag("initial-cluster-state", "existing", "initial-cluster")
+        .ok_or(Error::OtherManifest)?;
 
     // This flag may be left over from a manual recovery, and would split the cluster at the next
     // restart.
-    let edited = match pod.flag("force-new-cluster") {
-        Some(_) => edited.and_then(|pod| pod.with_flag("force-new-cluster", "false", "name")),
-        None => edited,
-    };
-    edited.ok_or(Error::OtherManifest)
+    if pod.flag("force-new-cluster").is_some() {
+        edited =
+            edited.with_flag("force-new-cluster", "false", "name").ok_or(Error::OtherManifest)?;
+    }
+    Ok(edited)
 }
 
-/// Sends SIGTERM, and waits until the process has exited and `is_busy` returns `false`. Sends
-/// SIGKILL after `grace_period`.
+/// Gives the `staged` file the mode and the owner of `original`, and renames it to `active`.
+fn install_with_attributes_of(original: &Path, staged: &Path, active: &Path) -> io::Result<()> {
+    let original = fs::metadata(original)?;
+    fs::set_permissions(staged, original.permissions())?;
+    chown(staged, Some(original.uid()), Some(original.gid()))?;
+    durable::rename(staged, active)
+}
+
+async fn wait_for_exit(process: &ProcessFilter, old_pids: &[i32]) {
+    while process.pids().iter().any(|pid| old_pids.contains(pid)) {
+        sleep(EXIT_POLL_INTERVAL).await;
+    }
+}
+
+/// Sends SIGTERM, and waits until the process has exited and any `data_dir` is no longer in use.
+/// Sends SIGKILL after `grace_period`.
 async fn stop_process(
     process: &ProcessFilter,
     grace_period: Duration,
-    is_busy: impl Fn() -> bool,
+    data_dir: Option<&Path>,
     program: &'static str,
     on_event: EventCallback<'_>,
 ) -> Result<(), Error> {
     let mut wait = PollTimer::start(on_event);
     process.terminate();
 
-    while process.is_running() || is_busy() {
+    while process.is_running() || data_dir.is_some_and(|dir| is_in_use(dir).unwrap_or(false)) {
         if wait.elapsed() > grace_period {
             process.kill();
         }

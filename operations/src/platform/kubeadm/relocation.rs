@@ -9,7 +9,7 @@ use super::pods::StaticPods;
 use super::status::{KUBELET_CONFIG, KUBELET_FLAGS};
 use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host};
 use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
-use crate::platform::systemd::units::{UnitError, UnitFiles};
+use crate::platform::systemd::units::UnitFiles;
 
 const MANIFESTS: [&str; 4] =
     [ETCD, API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];
@@ -22,10 +22,11 @@ pub(super) fn plan_move(
     let mut paths = Vec::from(MANIFESTS.map(|name| pods.manifests_dir.join(name)));
     paths.extend(KUBECONFIGS.map(|name| pods.kubernetes_dir().join(format!("{name}.conf"))));
     paths.extend([KUBELET_CONFIG, KUBELET_FLAGS].map(PathBuf::from));
+
     let units = UnitFiles { saved: planned.saved, ..UnitFiles::on_disk(planned.name) };
-    let unreadable =
-        |error: UnitError| MoveObstacle::new(error.to_string(), "Make the file readable.");
-    for (path, _) in kubelet::own_files(&units).map_err(unreadable)? {
+    let kubelet_files = kubelet::own_files(&units)
+        .map_err(|error| MoveObstacle::new(error.to_string(), "Make the file readable."))?;
+    for (path, _) in kubelet_files {
         if path.is_absolute() && !paths.contains(&path) {
             paths.push(path);
         }
@@ -37,7 +38,9 @@ pub(super) fn plan_move(
         let mut edited = planned.readdress(&file).unwrap_or_else(|| file.clone());
         if planned.is_new_machine && path == Path::new(KUBELET_FLAGS) {
             let named = with_text(&edited, with_node_name(&text_of(&edited), planned.name));
-            changes.node_name = (named != edited).then(|| planned.name.to_owned());
+            if named != edited {
+                changes.node_name = Some(planned.name.to_owned());
+            }
             edited = named;
         }
         if edited != file {

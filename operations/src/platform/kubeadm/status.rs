@@ -37,11 +37,14 @@ const IMAGE_ERRORS: [&str; 4] =
 
 /// Reads the state of a static pod in `manifests` from the kubelet's log and its own.
 pub(super) async fn of_pod(host: &Host, manifests: &Path) -> ServiceStatus {
-    let process = host.etcd_process_filter().youngest();
-    let mut status = match process.and_then(|(pid, _)| ProcessStatus::of(pid)) {
-        Some(process) => ServiceStatus::of_process(process),
-        None => of_absent_pod(host, manifests).await,
+    let mut status = if let Some((pid, _)) = host.etcd_process_filter().youngest()
+        && let Some(process) = ProcessStatus::of(pid)
+    {
+        ServiceStatus::of_process(process)
+    } else {
+        of_absent_pod(host, manifests).await
     };
+
     if let Some(runtime) = find_stopped_runtime(manifests).await {
         let units = query("systemctl", &["show", "--property=Wants,Requires", "kubelet"]).await;
         status.obstacles.push(stopped_runtime(runtime, units.contains(runtime)));
@@ -51,7 +54,6 @@ pub(super) async fn of_pod(host: &Host, manifests: &Path) -> ServiceStatus {
 
 async fn of_absent_pod(host: &Host, manifests: &Path) -> ServiceStatus {
     let log = newest_pod_log(Path::new(POD_LOGS_DIR), &format!("kube-system_etcd-{}_", host.name));
-    let age_of = |path: &Path| path.metadata().ok()?.modified().ok()?.elapsed().ok();
     let ages = PodAges {
         kubelet: ProcessFilter::in_host_network("kubelet").youngest().map(|(_, age)| age),
         manifest: age_of(&manifests.join(ETCD)),
@@ -66,10 +68,24 @@ async fn of_absent_pod(host: &Host, manifests: &Path) -> ServiceStatus {
         }
         None => None,
     };
-    let from_etcd = || if ages.is_log_current() { last_error_in_pod_log(&log?) } else { None };
-    let process =
-        from_kubelet.or_else(|| from_etcd().map(ProcessState::Failed)).unwrap_or_default();
+
+    let process = if let Some(state) = from_kubelet {
+        state
+    } else if ages.is_log_current()
+        && let Some(log) = &log
+        && let Some(error) = last_error_in_pod_log(log)
+    {
+        ProcessState::Failed(error)
+    } else {
+        ProcessState::default()
+    };
     ServiceStatus { process, time_to_start: ages.time_to_start(), ..ServiceStatus::default() }
+}
+
+/// Returns the time since a file was last modified.
+fn age_of(path: &Path) -> Option<Duration> {
+    let modified = path.metadata().ok()?.modified().ok()?;
+    modified.elapsed().ok()
 }
 
 /// The times since the kubelet started, and since etcd's manifest and its log last changed.
@@ -84,67 +100,111 @@ impl PodAges {
     /// Returns the age up to which an error of the kubelet still applies. The kubelet repeats such
     /// an error about every 15 seconds, and one from before etcd's last output has been overcome.
     fn of_kubelet_errors(self) -> Duration {
-        let events = [self.kubelet, self.manifest, self.log];
-        events.into_iter().flatten().fold(Duration::from_secs(60), Duration::min)
+        let limit = Duration::from_secs(60);
+        let since_restart = self.kubelet.unwrap_or(limit);
+        let since_edit = self.manifest.unwrap_or(limit);
+        let since_output = self.log.unwrap_or(limit);
+        limit.min(since_restart).min(since_edit).min(since_output)
     }
 
     /// Returns `true` unless the operator may have fixed the error in etcd's log since.
     fn is_log_current(self) -> bool {
-        let edit = self.manifest.filter(|age| *age < MANIFEST_CHANGE_TIME);
-        [self.kubelet, edit].into_iter().flatten().all(|fix| self.log <= Some(fix))
+        let Some(log) = self.log else { return true };
+        let is_restarted_since = self.kubelet.is_some_and(|age| age < log);
+        let is_edited_since =
+            self.manifest.is_some_and(|age| age < MANIFEST_CHANGE_TIME && age < log);
+        !is_restarted_since && !is_edited_since
     }
 
     fn time_to_start(self) -> Option<Duration> {
-        let remaining = |age: Option<Duration>, limit: Duration| {
-            limit.checked_sub(age.filter(|age| self.log.is_none_or(|log| log > *age))?)
-        };
-        remaining(self.kubelet, KUBELET_START_TIME)
-            .max(remaining(self.manifest, MANIFEST_CHANGE_TIME))
+        let after_restart = self.remaining_wait(self.kubelet, KUBELET_START_TIME);
+        let after_edit = self.remaining_wait(self.manifest, MANIFEST_CHANGE_TIME);
+        after_restart.max(after_edit)
+    }
+
+    /// Returns what is left of `limit` after an event of this `age`, unless etcd has logged since.
+    fn remaining_wait(self, age: Option<Duration>, limit: Duration) -> Option<Duration> {
+        let age = age?;
+        if self.log.is_some_and(|log| log <= age) {
+            return None;
+        }
+        limit.checked_sub(age)
     }
 }
 
 /// Returns the kubelet's last error about the etcd pod of `node`, unless etcd itself is crashing.
 fn kubelet_error(log: &str, node: &str, image: &str, manifests: &Path) -> Option<ProcessState> {
-    let pod = format!(" pod=\"kube-system/etcd-{node}\"");
-    let mut errors = log.lines().rev().filter(|line| line.contains("Error syncing pod"));
-    let error = errors.find_map(|line| line.split_once(&pod)?.0.split_once(" err="))?.1;
-    let error = error.replace('\\', "");
+    let error = last_sync_error(log, node)?.replace('\\', "");
 
     if IMAGE_ERRORS.iter().any(|reason| error.contains(reason)) {
         // An error about another image predates the last change of the manifest.
-        let is_current = error.contains(&format!("{image}\""));
-        return is_current.then(|| ProcessState::Obstructed(unavailable_image(image, manifests)));
+        if !error.contains(&format!("{image}\"")) {
+            return None;
+        }
+        return Some(ProcessState::Obstructed(unavailable_image(image, manifests)));
     }
-    let text = format!("kubelet: {}", abbreviate(error.trim_matches('"')));
-    (!error.contains("CrashLoopBackOff")).then_some(ProcessState::Failed(text))
+    if error.contains("CrashLoopBackOff") {
+        return None;
+    }
+    Some(ProcessState::Failed(format!("kubelet: {}", abbreviate(error.trim_matches('"')))))
+}
+
+fn last_sync_error<'a>(log: &'a str, node: &str) -> Option<&'a str> {
+    let pod = format!(" pod=\"kube-system/etcd-{node}\"");
+    for line in log.lines().rev() {
+        if line.contains("Error syncing pod")
+            && let Some((before_pod, _)) = line.split_once(&pod)
+            && let Some((_, error)) = before_pod.split_once(" err=")
+        {
+            return Some(error);
+        }
+    }
+    None
 }
 
 /// Returns the unit of the container runtime, if the kubelet that runs `manifests` can reach none.
 async fn find_stopped_runtime(manifests: &Path) -> Option<&'static str> {
-    let read = |path| read_text(Path::new(path)).unwrap_or_default();
-    let socket = runtime_socket(&read(KUBELET_CONFIG), &read(KUBELET_FLAGS), manifests)?;
+    let config = read_text(Path::new(KUBELET_CONFIG)).unwrap_or_default();
+    let flags = read_text(Path::new(KUBELET_FLAGS)).unwrap_or_default();
+    let socket = runtime_socket(&config, &flags, manifests)?;
 
     // A flag in another file may select another runtime, so any that responds counts.
-    for socket in RUNTIMES.map(|(_, socket)| socket).into_iter().chain([socket.as_str()]) {
-        let error =
-            response_timeout(QUERY_TIMEOUT, UnixStream::connect(socket)).await.ok()?.err()?;
-        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused).then_some(())?;
+    for (_, known_socket) in RUNTIMES {
+        if may_have_listener(known_socket).await {
+            return None;
+        }
     }
+    if may_have_listener(&socket).await {
+        return None;
+    }
+
     let mut units = RUNTIMES.into_iter().map(|(unit, _)| unit);
     units.rfind(|unit| socket.contains(unit))
+}
+
+/// Returns `false` only if the socket does not exist or refuses a connection.
+async fn may_have_listener(socket: &str) -> bool {
+    let connection = response_timeout(QUERY_TIMEOUT, UnixStream::connect(socket)).await;
+    let Ok(Err(error)) = connection else { return true };
+    !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
 }
 
 /// Returns the socket of the container runtime, or `None` if the kubelet with this configuration
 /// and these flags does not run `manifests`.
 fn runtime_socket(config: &str, flags: &str, manifests: &Path) -> Option<String> {
     let config: Value = go_yaml::parse(config)?;
-    (Path::new(config["staticPodPath"].as_str()?) == manifests).then_some(())?;
+    if Path::new(config["staticPodPath"].as_str()?) != manifests {
+        return None;
+    }
 
     let mut words = flags.split(['"', ' ', '\n']);
     let flag = words.find_map(|word| word.strip_prefix("--container-runtime-endpoint="));
-    let endpoint = flag.or(config["containerRuntimeEndpoint"].as_str()).filter(|it| !it.is_empty());
     let [(_, default), ..] = RUNTIMES;
-    Some(endpoint.unwrap_or(default).trim_start_matches("unix://").to_owned())
+    let endpoint = match flag.or(config["containerRuntimeEndpoint"].as_str()) {
+        None | Some("") => default,
+        Some(endpoint) => endpoint,
+    };
+    Some(endpoint.trim_start_matches("unix://").to_owned())
 }
 
 #[cfg(test)]

@@ -52,8 +52,11 @@ impl StaticPod {
         };
         let text = io::read_to_string(file.take(MAX_MANIFEST_BYTES))?;
 
-        let invalid = format!("{} is not valid YAML or JSON", path.display());
-        Self::parse(&text).map(Some).ok_or(io::Error::new(io::ErrorKind::InvalidData, invalid))
+        let Some(pod) = Self::parse(&text) else {
+            let message = format!("{} is not valid YAML or JSON", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        };
+        Ok(Some(pod))
     }
 
     /// Parses a manifest that was saved with a snapshot.
@@ -71,13 +74,19 @@ impl StaticPod {
 
     /// Returns a view for each container that mounts a volume, with it as the main container.
     pub(crate) fn containers_with_mounts(&self) -> impl Iterator<Item = Self> {
-        let pointers = ["containers", "initContainers"].into_iter().flat_map(|list| {
-            let containers = array_items(&self.parsed_manifest["spec"][list]).enumerate();
-            let containers = containers.filter(|(_, it)| it["volumeMounts"][0].is_object());
-            containers.map(move |(index, _)| format!("/spec/{list}/{index}"))
-        });
-        let view = |pointer| Self::of_container(&self.text, self.parsed_manifest.clone(), pointer);
-        pointers.take(MAX_CONTAINERS).map(view)
+        let mut pointers = Vec::new();
+        for list in ["containers", "initContainers"] {
+            for (index, container) in array_items(&self.parsed_manifest["spec"][list]).enumerate() {
+                if container["volumeMounts"][0].is_object() {
+                    pointers.push(format!("/spec/{list}/{index}"));
+                }
+            }
+        }
+        pointers.truncate(MAX_CONTAINERS);
+
+        pointers
+            .into_iter()
+            .map(|pointer| Self::of_container(&self.text, self.parsed_manifest.clone(), pointer))
     }
 
     fn of_container(text: &str, document: Value, pointer: String) -> Self {
@@ -89,10 +98,14 @@ impl StaticPod {
         let words: Vec<_> = container_command_line(container)
             .map(|word| expand_variables(word, &variables))
             .collect();
-        let from_environment = variables.iter().filter_map(|(name, value)| {
-            Some((flag_of_variable(name)?, expand_variables(value, &variables)))
-        });
-        let flags = from_environment.chain(parse_flags(&words)).collect();
+
+        let mut flags = Vec::new();
+        for (name, value) in &variables {
+            if let Some(flag) = flag_of_variable(name) {
+                flags.push((flag, expand_variables(value, &variables)));
+            }
+        }
+        flags.extend(parse_flags(&words));
 
         Self {
             text: text.to_owned(),
@@ -134,23 +147,31 @@ impl StaticPod {
 
     /// Returns the image of the main container.
     pub(crate) fn image(&self) -> Option<&str> {
-        self.parsed_manifest.pointer(&self.container_json_pointer)?["image"].as_str()
+        self.main_container()["image"].as_str()
+    }
+
+    fn main_container(&self) -> &Value {
+        self.parsed_manifest.pointer(&self.container_json_pointer).unwrap_or(&Value::Null)
     }
 
     /// Maps a path in the container to the host. Returns `None` unless the path is on a `hostPath`
     /// volume. A container without any mounts is assumed to share the host's file system.
     pub(crate) fn host_path(&self, path: &Path) -> Option<PathBuf> {
-        let container =
-            self.parsed_manifest.pointer(&self.container_json_pointer).unwrap_or(&Value::Null);
-        let mounts = &container["volumeMounts"];
+        let mounts = &self.main_container()["volumeMounts"];
         if array_items(mounts).next().is_none() {
-            return path.is_absolute().then(|| path.to_owned());
+            return if path.is_absolute() { Some(path.to_owned()) } else { None };
         }
 
-        let containing = array_items(mounts).filter_map(|mount| {
-            Some((mount, path.strip_prefix(mount["mountPath"].as_str()?).ok()?))
-        });
-        let (mount, rest) = containing.min_by_key(|(_, rest)| rest.components().count())?;
+        let mut containing = Vec::new();
+        for mount in array_items(mounts) {
+            if let Some(mount_path) = mount["mountPath"].as_str()
+                && let Ok(rest) = path.strip_prefix(mount_path)
+            {
+                containing.push((mount, rest));
+            }
+        }
+        let (mount, rest) =
+            containing.into_iter().min_by_key(|(_, rest)| rest.components().count())?;
         if mount.get("subPathExpr").is_some() {
             return None;
         }
@@ -170,24 +191,33 @@ impl StaticPod {
     /// Returns the paths in the container of the keys, certificates and configuration files that
     /// the flags may name.
     pub(crate) fn referenced_paths(&self) -> impl Iterator<Item = &Path> {
-        let others = self.flags.iter().filter(|(name, _)| file_flags::may_name_file(name));
-        self.required_paths().into_iter().chain(others.map(|(_, it)| it.as_str())).map(Path::new)
+        let mut paths = self.required_paths();
+        for (name, value) in &self.flags {
+            if file_flags::may_name_file(name) {
+                paths.push(value);
+            }
+        }
+        paths.into_iter().map(Path::new)
     }
 
     /// Returns every absolute path in the container's arguments, variables and mount points, except
     /// those of its logs.
     pub(crate) fn mentioned_paths(&self) -> Vec<&Path> {
-        let container =
-            self.parsed_manifest.pointer(&self.container_json_pointer).unwrap_or(&Value::Null);
-        let fields =
-            |list, field| array_items(&container[list]).filter_map(move |it| it[field].as_str());
-        let is_log =
-            |text: &str| self.flags.iter().any(|(name, it)| it == text && name.contains("log"));
+        let container = self.main_container();
+        let variables = array_items(&container["env"]);
+        let mounts = array_items(&container["volumeMounts"]);
 
-        let words = self.command_line.iter().chain(self.flags.iter().map(|(_, value)| value));
-        let texts = words.map(String::as_str).chain(fields("env", "value"));
-        let texts = texts.chain(fields("volumeMounts", "mountPath"));
-        texts.filter(|text| text.starts_with('/') && !is_log(text)).map(Path::new).collect()
+        let mut texts: Vec<_> = self.command_line.iter().map(String::as_str).collect();
+        texts.extend(self.flags.iter().map(|(_, value)| value.as_str()));
+        texts.extend(variables.filter_map(|variable| variable["value"].as_str()));
+        texts.extend(mounts.filter_map(|mount| mount["mountPath"].as_str()));
+
+        texts.retain(|text| text.starts_with('/') && !self.is_log_path(text));
+        texts.into_iter().map(Path::new).collect()
+    }
+
+    fn is_log_path(&self, path: &str) -> bool {
+        self.flags.iter().any(|(name, value)| value == path && name.contains("log"))
     }
 
     /// Returns `true` if the pod cannot start unless `host_path` is a regular file.
@@ -207,20 +237,27 @@ impl StaticPod {
     /// init container may create any file.
     pub(crate) fn required_files(&self) -> impl Iterator<Item = PathBuf> {
         let has_init = array_items(&self.parsed_manifest["spec"]["initContainers"]).count() > 0;
-        let paths = self.required_paths().into_iter().filter(move |_| !has_init);
-        paths.filter_map(|path| self.host_path(Path::new(path)))
+        let paths = if has_init { Vec::new() } else { self.required_paths() };
+        paths.into_iter().filter_map(|path| self.host_path(Path::new(path)))
     }
 
     fn required_paths(&self) -> Vec<&str> {
-        file_flags::required_files(self.flags.iter().map(|(name, it)| (&**name, &**it)))
+        let flags = self.flags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        file_flags::required_files(flags)
     }
 
     /// Returns the `hostPath` volumes that the kubelet does not create if they are missing.
     pub(crate) fn required_host_paths(&self) -> impl Iterator<Item = PathBuf> {
-        self.volumes().map(|volume| &volume["hostPath"]).filter_map(|volume| {
-            let is_created = volume["type"].as_str().is_some_and(|kind| kind.ends_with("OrCreate"));
-            volume["path"].as_str().filter(|_| !is_created).map(PathBuf::from)
-        })
+        let mut paths = Vec::new();
+        for volume in self.volumes() {
+            let kind = volume["hostPath"]["type"].as_str().unwrap_or_default();
+            if !kind.ends_with("OrCreate")
+                && let Some(path) = volume["hostPath"]["path"].as_str()
+            {
+                paths.push(PathBuf::from(path));
+            }
+        }
+        paths.into_iter()
     }
 
     /// Returns the paths of all `hostPath` volumes.
@@ -248,9 +285,12 @@ impl StaticPod {
 
     /// Returns the edited `text` if it means `document`, and otherwise `document` as JSON.
     fn from_edit(text: &str, document: &Value) -> Option<Self> {
-        Self::parse(text)
-            .filter(|edited| edited.parsed_manifest == *document)
-            .or_else(|| Self::parse(&serde_json::to_string_pretty(document).ok()?))
+        if let Some(edited) = Self::parse(text)
+            && edited.parsed_manifest == *document
+        {
+            return Some(edited);
+        }
+        Self::parse(&serde_json::to_string_pretty(document).ok()?)
     }
 
     /// Returns a copy of this manifest without the flags whose names are `unwanted`.
@@ -269,11 +309,17 @@ impl StaticPod {
             }
         }
 
-        let lines = self.text.split_inclusive('\n').filter(|line| {
-            let flag = line.trim().strip_prefix("- ").and_then(split_flag);
-            flag.is_none_or(|(name, _)| !unwanted(&name.replace('_', "-")))
-        });
-        Self::from_edit(&lines.collect::<String>(), &document)
+        let mut text = String::new();
+        for line in self.text.split_inclusive('\n') {
+            if let Some(word) = line.trim().strip_prefix("- ")
+                && let Some((name, _)) = split_flag(word)
+                && unwanted(&name.replace('_', "-"))
+            {
+                continue;
+            }
+            text.push_str(line);
+        }
+        Self::from_edit(&text, &document)
     }
 }
 
@@ -289,17 +335,17 @@ fn main_container_pointer(document: &Value) -> String {
         return String::new();
     }
 
-    let containers = || array_items(&document["spec"]["containers"]);
-    let is_program =
-        |word: &str| CONTROL_PLANE_PROGRAMS.contains(&word.rsplit('/').next().unwrap_or(word));
-    let index = containers()
-        .position(|container| container["name"].as_str().is_some_and(is_program))
-        .or_else(|| {
-            containers().position(|container| {
-                container_command_line(container).next().is_some_and(is_program)
-            })
-        });
-    format!("/spec/containers/{}", index.unwrap_or(0))
+    let containers = &document["spec"]["containers"];
+    let by_name = array_items(containers)
+        .position(|container| container["name"].as_str().is_some_and(is_control_plane_program));
+    let by_command = array_items(containers).position(|container| {
+        container_command_line(container).next().is_some_and(is_control_plane_program)
+    });
+    format!("/spec/containers/{}", by_name.or(by_command).unwrap_or(0))
+}
+
+fn is_control_plane_program(path: &str) -> bool {
+    CONTROL_PLANE_PROGRAMS.contains(&path.rsplit('/').next().unwrap_or(path))
 }
 
 /// Returns a container's command, followed by its arguments.
@@ -314,12 +360,16 @@ fn expand_variables(word: &str, variables: &[(&str, &str)]) -> String {
     let mut expanded = parts.next().unwrap_or_default().to_owned();
 
     for part in parts {
-        let replacement = part.split_once(')').and_then(|(name, rest)| {
-            Some([variables.iter().rfind(|(variable, _)| *variable == name)?.1, rest])
-        });
-        expanded.extend(
-            replacement.filter(|_| expanded.len() < MAX_EXPANDED_ARG_BYTES).unwrap_or(["$(", part]),
-        );
+        if expanded.len() < MAX_EXPANDED_ARG_BYTES
+            && let Some((name, rest)) = part.split_once(')')
+            && let Some((_, value)) = variables.iter().rfind(|(variable, _)| *variable == name)
+        {
+            expanded.push_str(value);
+            expanded.push_str(rest);
+        } else {
+            expanded.push_str("$(");
+            expanded.push_str(part);
+        }
     }
     expanded
 }
@@ -328,8 +378,9 @@ fn expand_variables(word: &str, variables: &[(&str, &str)]) -> String {
 /// environment and on its command line.
 fn set_flag(container: &mut Value, name: &str, new_value: &str, after: &str) -> Option<()> {
     let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-    let mut entries = container.get_mut("env").and_then(Value::as_array_mut).into_iter().flatten();
-    if let Some(entry) = entries.find(|entry| entry["name"] == *variable) {
+    if let Some(Value::Array(entries)) = container.get_mut("env")
+        && let Some(entry) = entries.iter_mut().find(|entry| entry["name"] == *variable)
+    {
         *entry = serde_json::json!({"name": variable, "value": new_value});
         return Some(());
     }
@@ -352,25 +403,34 @@ fn set_flag(container: &mut Value, name: &str, new_value: &str, after: &str) -> 
             is_set = true;
         }
     }
-    if !is_set {
-        let index = lists.iter().position(|words| !flag_occurrences(words, after).is_empty());
-        let words = lists.get_mut(index.unwrap_or(0))?;
-        let position = flag_occurrences(words, after).last().map_or(words.len(), |range| range.end);
-        words.insert(position, word);
+    if is_set {
+        return Some(());
+    }
+
+    let index = lists.iter().position(|words| !flag_occurrences(words, after).is_empty());
+    let words = lists.get_mut(index.unwrap_or(0))?;
+    match flag_occurrences(words, after).last() {
+        Some(range) => words.insert(range.end, word),
+        None => words.push(word),
     }
     Some(())
 }
 
 /// Returns the range of words that each occurrence of a flag occupies.
 fn flag_occurrences(words: &[Value], name: &str) -> Vec<Range<usize>> {
-    let word = |index: usize| words.get(index).and_then(Value::as_str);
-    let occurrence = |index: usize| {
-        let (_, value) = split_flag(word(index)?).filter(|(flag, _)| *flag == name)?;
-        let takes_next =
-            value.is_none() && word(index + 1).is_some_and(|next| !next.starts_with('-'));
-        Some(index..index + 1 + usize::from(takes_next))
-    };
-    (0..words.len()).filter_map(occurrence).collect()
+    let mut ranges = Vec::new();
+    for (index, word) in words.iter().enumerate() {
+        let Some((flag, value)) = word.as_str().and_then(split_flag) else { continue };
+        if flag != name {
+            continue;
+        }
+
+        let next = words.get(index + 1).and_then(Value::as_str);
+        let takes_next = value.is_none() && next.is_some_and(|next| !next.starts_with('-'));
+        let length = if takes_next { 2 } else { 1 };
+        ranges.push(index..index + length);
+    }
+    ranges
 }
 
 /// Sets a flag by editing the manifest's text. Replaces the value on the line of the flag `anchor`,
