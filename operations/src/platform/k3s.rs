@@ -75,8 +75,10 @@ pub(super) fn find_member(
 ) -> Result<Option<LocalMember>, UnitProblem> {
     let server = match view {
         HostView::OnDisk => search::find_on_disk(units, host_name)?,
-        HostView::Saved(files) => search::find_server(units, &UnitFiles::saved(host_name, files))?
-            .filter(|server| server.has_member),
+        HostView::Saved(files) => {
+            let server = search::find_server(units, &UnitFiles::saved(host_name, files))?;
+            server.filter(|server| server.has_member)
+        }
         HostView::Restored { saved, staged, has_backups, .. } => {
             let server = search::find_restored(units, host_name, saved, staged)?;
             // Only backups of etcd suggest that a SQLite server is a replacement machine.
@@ -87,15 +89,27 @@ pub(super) fn find_member(
 }
 
 fn connect_options(server: &Server) -> ConnectOptions {
-    let mut connect = ConnectOptions::new(&server.local_url);
-    [connect.cacert, connect.cert, connect.key] = ["server-ca.crt", "client.crt", "client.key"]
-        .map(|file| Some(server.path("tls/etcd").join(file)));
-    connect
+    let directory = server.path("tls/etcd");
+    ConnectOptions {
+        cacert: Some(directory.join("server-ca.crt")),
+        cert: Some(directory.join("client.crt")),
+        key: Some(directory.join("client.key")),
+        ..ConnectOptions::new(&server.local_url)
+    }
+}
+
+/// Deletes the key from which servers without an API server read the addresses of the others. A
+/// reset clears that key too, and k3s rewrites it.
+async fn delete_api_addresses(server: &Server) -> Result<(), etcdr_node::Error> {
+    let client = Client::connect(&connect_options(server)).await?;
+    client.writer().delete_range(API_ADDRESSES_KEY, "").await?;
+    Ok(())
 }
 
 fn member(server: Server) -> LocalMember {
     let Server { unit, settings, commands, .. } = &server;
-    let (etcd, name) = (&unit.settings, commands.distribution);
+    let etcd = &unit.settings;
+    let name = commands.distribution;
     let connect = connect_options(&server);
 
     let control = UnitControl::new(unit.clone());
@@ -104,6 +118,7 @@ fn member(server: Server) -> LocalMember {
         configured: server.token.clone().map(|token| (token, unit.definition_files.clone())),
         kept_dir: control.journal_dir().join("tokens"),
     };
+
     let kubeconfig = format!("/etc/rancher/{name}/{name}.yaml").into();
     let profile = Profile {
         runner: Runner { name: unit.name.clone(), unit: Some(unit.name.clone()) },
@@ -125,7 +140,7 @@ fn member(server: Server) -> LocalMember {
         }),
         tokens: Some(tokens.clone()),
         copies_database: true,
-        manual_commands: (!server.is_automated()).then(|| commands.clone()),
+        manual_commands: if server.is_automated() { None } else { Some(commands.clone()) },
         manual_control: None,
         phrases: Phrases {
             hold: "Stop k3s, and hold it down with a drop-in. Its pods keep running",
@@ -137,6 +152,7 @@ fn member(server: Server) -> LocalMember {
             caveat: Some(CAVEAT),
         },
     };
+
     LocalMember {
         name: etcd.name().to_owned(),
         data_dir: etcd.data_dir(),
@@ -283,12 +299,16 @@ impl Platform for K3s {
                 self.tokens.install(&token)?;
             }
             first_start::prepare_files(server, &self.control.journal_dir())?;
+
             // The flag makes the server replace the Secret with its Node's password.
             write_synced(&server.path("db/reset-flag"), "", 0o600)?;
         }
+
         // A configured server would supply its own CAs and keys.
-        let command = server.settings.get("server").map(|_| first_start::command(server, ""));
-        self.control.start(command.as_ref()).await
+        if server.settings.get("server").is_some() {
+            return self.control.start(Some(&first_start::command(server, ""))).await;
+        }
+        self.control.start(None).await
     }
 
     async fn join(&self, cluster: &dyn Admission) -> Result<(), Error> {
@@ -317,9 +337,15 @@ impl Platform for K3s {
         if state != "active" {
             return Err(self.not_ready_error(format!("its unit is {state}")));
         }
+
         self.control.remove_join_settings().await?;
         recovered.steps.record("k3s is ready");
-        Ok(Vec::from_iter(recovered.is_kubernetes_restore.then(|| AGENT_ADVICE.to_owned())))
+
+        let mut tasks = Vec::new();
+        if recovered.is_kubernetes_restore {
+            tasks.push(AGENT_ADVICE.to_owned());
+        }
+        Ok(tasks)
     }
 
     fn plan_move(&self, planned: &Move<'_>) -> Result<FileChanges, MoveObstacle> {
@@ -348,14 +374,11 @@ impl Platform for K3s {
         let edit = replacement_command(moved.change, "/etc/systemd/system/k3s-agent.service.env");
         let step = instruction_without_host(why, [edit, "systemctl restart k3s-agent".to_owned()]);
 
-        // Servers without an API server read this key. A reset clears it, and k3s rewrites it.
-        let delete = async {
-            let client = Client::connect(&connect_options(&self.server)).await?;
-            client.writer().delete_range(API_ADDRESSES_KEY, "").await
-        };
-        let failure = delete.await.err();
-        let tasks = failure.map(|error| format!("Delete the key {API_ADDRESSES_KEY}: {error}"));
-        let tasks = Vec::from_iter(tasks);
+        let mut tasks = Vec::new();
+        if let Err(error) = delete_api_addresses(&self.server).await {
+            tasks.push(format!("Delete the key {API_ADDRESSES_KEY}: {error}"));
+        }
+
         MoveChecklist {
             redirections: vec![task],
             instructions: vec![step],

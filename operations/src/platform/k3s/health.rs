@@ -22,7 +22,8 @@ pub(super) fn examine_files(
     // The server writes its other files again, and takes its CAs from the data.
     let mut needed = server.unit.definition_files.clone();
     needed.extend(["token", NAME_FILE].map(|name| server.path(name)));
-    health.needs_restorable_files = needed.iter().any(|it| health.restorable_files.contains(it));
+    health.needs_restorable_files =
+        needed.iter().any(|path| health.restorable_files.contains(path));
     health.mismatched_ca_files.clear();
 
     let certificate = server.path("tls/etcd/client.crt");
@@ -31,7 +32,10 @@ pub(super) fn examine_files(
     }
 
     let other = installation::find(server, saved);
-    health.default_settings = other.iter().flat_map(|other| other.paths.clone()).collect();
+    health.default_settings = match &other {
+        Some(other) => other.paths.clone(),
+        None => Vec::new(),
+    };
     health.other_installation = other;
 }
 
@@ -53,19 +57,25 @@ pub(super) fn find_problem(server: &Server, health: &HostHealth) -> Option<Strin
 
 /// Adds the failures that only these servers have to the `status` of the unit.
 pub(super) fn explain(status: &mut ServiceStatus, server: &Server, tokens: &TokenStore) {
-    for obstacle in status.obstacles.iter_mut().filter(|it| it.code == "program_missing") {
-        if let Removal::Manual { advice, .. } = &mut obstacle.removal {
+    for obstacle in &mut status.obstacles {
+        if obstacle.code == "program_missing"
+            && let Removal::Manual { advice, .. } = &mut obstacle.removal
+        {
             *advice = "Install the version that this server ran, and do not start it. To check:";
         }
     }
+
     // A server keeps running after its member has been removed.
     if server.path(TOMBSTONE).exists() {
         let reason = "the member was removed from its cluster, and has left a tombstone";
         status.process = ProcessState::Failed(reason.to_owned());
     }
+
     if let ProcessState::Failed(error) = &mut status.process {
         *error = tokens.redact(error);
-        status.obstacles.extend(find_obstacle(error, server, tokens));
+        if let Some(obstacle) = find_obstacle(error, server, tokens) {
+            status.obstacles.push(obstacle);
+        }
     }
 }
 
@@ -96,6 +106,7 @@ fn find_obstacle(error: &str, server: &Server, tokens: &TokenStore) -> Option<St
     } else {
         return None;
     };
+
     let summary = format!("{} fails to run: {error}", server.commands.distribution);
     let removal = Removal::Manual { advice, command };
     Some(StartObstacle { code, summary, removal, persistence: Persistence::UnlessDataIsLost })

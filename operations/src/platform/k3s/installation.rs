@@ -1,7 +1,7 @@
 //! Recognizes a reinstalled server: on SQLite, with other CAs, or with fewer settings.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use chrono::{DateTime, Utc};
 
@@ -23,14 +23,38 @@ const NEEDED_SETTINGS: [&str; 5] =
 /// Returns `true` if the server has CAs and a member's name that the saved host did not have. A
 /// rotation of the CAs keeps the name, and a join keeps the CAs.
 pub(super) fn has_other_authorities(server: &Server, saved: &SavedFiles) -> bool {
-    let versions = |name| saved.content(&server.path(name)).zip(fs::read(server.path(name)).ok());
-    // Of another host's files, only the token is available. It starts with a hash of the CA.
-    let ca_hash = |token: &[u8]| token.strip_prefix(b"K10")?.get(..64).map(<[u8]>::to_vec);
-    let hashes = versions("token").and_then(|(old, new)| ca_hash(old).zip(ca_hash(&new)));
+    let has_other_ca =
+        token_has_other_ca(server, saved) || differs_from_saved(&server.path(ETCD_CA), saved);
+    if !server.is_automated() || !has_other_ca {
+        return false;
+    }
 
-    let has_other_ca = versions(ETCD_CA).is_some_and(|(old, new)| old != new)
-        || hashes.is_some_and(|(old, new)| old != new);
-    server.is_automated() && has_other_ca && versions(NAME_FILE).is_none_or(|(old, new)| old != new)
+    match read_versions(&server.path(NAME_FILE), saved) {
+        Some((old_name, new_name)) => old_name != new_name,
+        None => true,
+    }
+}
+
+/// Of another host's files, only the token is available. It starts with a hash of the CA.
+fn token_has_other_ca(server: &Server, saved: &SavedFiles) -> bool {
+    let Some((old, new)) = read_versions(&server.path("token"), saved) else { return false };
+    match (ca_hash(old), ca_hash(&new)) {
+        (Some(old_hash), Some(new_hash)) => old_hash != new_hash,
+        _ => false,
+    }
+}
+
+fn ca_hash(token: &[u8]) -> Option<&[u8]> {
+    token.strip_prefix(b"K10")?.get(..64)
+}
+
+fn differs_from_saved(path: &Path, saved: &SavedFiles) -> bool {
+    read_versions(path, saved).is_some_and(|(old, new)| old != new)
+}
+
+/// Returns the saved and the current content of a file, if both exist.
+fn read_versions<'a>(path: &Path, saved: &'a SavedFiles) -> Option<(&'a [u8], Vec<u8>)> {
+    Some((saved.content(path)?, fs::read(path).ok()?))
 }
 
 /// Returns the installation on this host, if it is in the way of the `saved` one.
@@ -39,7 +63,10 @@ pub(super) fn find(server: &Server, saved: Option<&SavedFiles>) -> Option<OtherI
     let has_run_etcd = server.has_wal() || server.path(GENERATED_CONFIG).exists();
     let is_clustered =
         server.settings.is_enabled("cluster-init") || server.settings.get("server").is_some();
-    let missing = saved.map(|saved| missing_settings(server, saved)).unwrap_or_default();
+    let missing = match saved {
+        Some(saved) => missing_settings(server, saved),
+        None => Vec::new(),
+    };
 
     let (what, state): (_, &[&str]) = if server.uses_sqlite() {
         (format!("a cluster of its own on SQLite{}", age(&server.path("tls"))), &SQLITE_STATE)
@@ -54,36 +81,43 @@ pub(super) fn find(server: &Server, saved: Option<&SavedFiles>) -> Option<OtherI
 
     let mut paths = server.unit.definition_files.clone();
     paths.push(NODE_PASSWORD.into());
-    paths.retain(|path| {
-        let versions = saved.and_then(|saved| saved.content(path)).zip(fs::read(path).ok());
-        versions.is_some_and(|(saved, current)| saved != current)
-    });
+    paths.retain(|path| saved.is_some_and(|saved| differs_from_saved(path, saved)));
     paths.extend(state.iter().map(|name| server.path(name)).filter(|path| path.exists()));
+    if paths.is_empty() {
+        return None;
+    }
 
     let mut description = format!("{} has {what}", server.unit.name);
     if !missing.is_empty() {
         description += &format!(". It lacks the saved settings {}", missing.join(", "));
     }
-    let unit_drop_ins = server.unit.drop_in_path("any").parent().map(PathBuf::from);
+
     let mut later_paths = vec![server.path("db/etcd"), server.commands.drop_in_dir()];
-    later_paths.extend(unit_drop_ins);
-    let unit = server.unit.name.clone();
-    (!paths.is_empty()).then_some(OtherInstallation { description, unit, paths, later_paths })
+    if let Some(unit_drop_ins) = server.unit.drop_in_path("any").parent() {
+        later_paths.push(unit_drop_ins.to_owned());
+    }
+    Some(OtherInstallation { description, unit: server.unit.name.clone(), paths, later_paths })
 }
 
 /// Returns the needed settings that the saved server had, and that this one has not or otherwise.
 fn missing_settings(server: &Server, saved: &SavedFiles) -> Vec<&'static str> {
     let files = UnitFiles::saved("", &saved.files);
     let Ok(Some(earlier)) = Server::read(&server.unit.name, &files) else { return Vec::new() };
-    let is_missing = |name: &&str| {
-        earlier.settings.get(name).is_some_and(|value| server.settings.get(name) != Some(value))
-    };
-    NEEDED_SETTINGS.into_iter().filter(is_missing).collect()
+
+    let mut missing = Vec::new();
+    for name in NEEDED_SETTINGS {
+        if let Some(value) = earlier.settings.get(name)
+            && server.settings.get(name) != Some(value)
+        {
+            missing.push(name);
+        }
+    }
+    missing
 }
 
 /// Describes the age of an installation by a file that only its first start writes.
 fn age(path: &Path) -> String {
-    let time = path.metadata().and_then(|it| it.created().or_else(|_| it.modified()));
-    let describe = |time: DateTime<Utc>| format!(", created at {}", time.format("%F %T UTC"));
-    time.map(DateTime::from).map(describe).unwrap_or_default()
+    let Ok(metadata) = path.metadata() else { return String::new() };
+    let Ok(time) = metadata.created().or(metadata.modified()) else { return String::new() };
+    format!(", created at {}", DateTime::<Utc>::from(time).format("%F %T UTC"))
 }

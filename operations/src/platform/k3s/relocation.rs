@@ -26,41 +26,57 @@ pub(super) fn plan_move(server: &Server, planned: &Move<'_>) -> Result<FileChang
             text = text_of(edited.as_ref().unwrap_or(&file));
         }
         if [&drop_in, &generated].contains(&path) || planned.layout.lacks(&file) {
-            changes.edited.extend(edited);
+            if let Some(edited) = edited {
+                changes.edited.push(edited);
+            }
         } else if contains_address(&text_of(&file), from) {
             own_files.push(path);
         }
     }
 
     let mut addresses = ADDRESS_SETTINGS.iter().filter_map(|name| server.settings.get(name));
-    if from != to && !own_files.is_empty() && addresses.any(|it| contains_address(it, from)) {
+    let has_old_address = addresses.any(|address| contains_address(address, from));
+    if from != to && !own_files.is_empty() && has_old_address {
         let reason = format!("the server's settings still have {from}");
         let advice = format!("etcdr does not edit your files. Change that to {to}:");
-        let (old, files) = (from.to_string().replace('.', r"\."), quote_paths(&own_files));
+        let old = from.to_string().replace('.', r"\.");
+        let files = quote_paths(&own_files);
         let command = format!(r"sed -i --follow-symlinks 's/\b{old}\b/{to}/g' {files}");
         return Err(MoveObstacle::new(reason, advice).with_command(command));
     }
 
     // Without these settings, the server would choose another Node name or address.
-    let is_unset = |name| server.settings.get(name).is_none();
     let mut added = String::new();
-    if planned.is_new_machine && is_unset("node-name") {
-        let node = planned.name.rsplit_once('-').map_or(planned.name, |(node, _)| node);
-        // The member's name may or may not have the Node's suffix.
-        let id =
-            planned.read(NODE_ID.as_ref())?.filter(|_| server.settings.is_enabled("with-node-id"));
-        let suffix = id.map(|file| format!("-{}", text_of(&file).trim())).unwrap_or_default();
-        let node = format!("{}{suffix}", node.strip_suffix(&suffix).unwrap_or(node));
+    if planned.is_new_machine && server.settings.get("node-name").is_none() {
+        let node = node_name(server, planned)?;
         added += &format!("node-name: {}\nwith-node-id: false\n", Value::from(node.as_str()));
         changes.node_name = Some(node);
     }
-    if from != to && is_unset("node-ip") && default_address() != Some(to) {
+    if from != to && server.settings.get("node-ip").is_none() && default_address() != Some(to) {
         added += &format!("node-ip: \"{to}\"\n");
     }
+
     if !added.is_empty() {
         let content = FileContent::Bytes((text + &added).into());
         let file = HostFile { path: drop_in, mode: 0o644, uid: 0, gid: 0, content };
         overlay(&mut changes.edited, &[file]);
     }
     Ok(changes)
+}
+
+/// Derives the name of the Node from that of the member.
+fn node_name(server: &Server, planned: &Move<'_>) -> Result<String, MoveObstacle> {
+    let node = match planned.name.rsplit_once('-') {
+        Some((node, _)) => node,
+        None => planned.name,
+    };
+
+    let Some(id_file) = planned.read(NODE_ID.as_ref())? else { return Ok(node.to_owned()) };
+    if !server.settings.is_enabled("with-node-id") {
+        return Ok(node.to_owned());
+    }
+
+    // The member's name may or may not have the Node's suffix.
+    let suffix = format!("-{}", text_of(&id_file).trim());
+    Ok(format!("{}{suffix}", node.strip_suffix(&suffix).unwrap_or(node)))
 }

@@ -19,7 +19,9 @@ pub(super) fn find_server(
         Some(name) => [format!("{}.service", name.trim_end_matches(".service"))].into(),
         None => &files.service_names("k3s") | &files.service_names("rke2"),
     };
-    let (mut servers, mut problem) = (Vec::new(), None);
+
+    let mut servers = Vec::new();
+    let mut problem = None;
     for unit in names {
         match Server::read(&unit, files) {
             Ok(Some(server)) if let Some(reason) = server.other_datastore() => {
@@ -39,9 +41,15 @@ pub(super) fn find_server(
         servers.retain(|server| server.has_member);
     }
     if servers.len() > 1 {
-        return Err(UnitProblem::Ambiguous(servers.into_iter().map(|it| it.unit.name).collect()));
+        let names = servers.into_iter().map(|server| server.unit.name).collect();
+        return Err(UnitProblem::Ambiguous(names));
     }
-    servers.pop().map(Ok).or(problem.map(Err)).transpose()
+    if servers.is_empty()
+        && let Some(problem) = problem
+    {
+        return Err(problem);
+    }
+    Ok(servers.pop())
 }
 
 /// Returns the server that runs a member on this host.
@@ -80,6 +88,10 @@ pub(super) fn find_restored(
     {
         saved.files.retain(|file| !earlier.is_defined_by(file) || staged.contains(file));
     }
-    let saved = saved.as_ref().map_or(&[][..], |saved| &saved.files);
+
+    let saved: &[HostFile] = match saved {
+        Some(saved) => &saved.files,
+        None => &[],
+    };
     find_server(search, &UnitFiles { saved, staged, ..on_disk })
 }

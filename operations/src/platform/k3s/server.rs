@@ -56,16 +56,19 @@ impl Server {
             unit: name.to_owned(),
             config_file: settings.config_file.clone(),
             unit_flags: settings.printable_flags(),
-            port: port.and_then(|port| port.parse().ok()).unwrap_or(defaults.port),
+            port: port.unwrap_or_default().parse().unwrap_or(defaults.port),
             ..defaults
         };
 
-        let token_file = settings.path("token-file").filter(|it| *it != commands.path("token"));
-        let token = match &token_file {
-            Some(path) => files.read(path)?,
-            None => settings.get("token").map(str::to_owned),
+        service.definition_files.extend(settings.files.iter().cloned());
+        let token_text = match settings.path("token-file") {
+            Some(path) if path != commands.path("token") => {
+                let text = files.read(&path)?;
+                service.definition_files.push(path);
+                text
+            }
+            _ => settings.get("token").map(str::to_owned),
         };
-        service.definition_files.extend(settings.files.iter().cloned().chain(token_file));
 
         let name = files.read(&commands.path(NAME_FILE))?.filter(|name| !name.trim().is_empty());
         let has_member = name.is_some();
@@ -73,7 +76,7 @@ impl Server {
         Ok(Some(Self {
             local_url: etcd.get("listen-client-urls").unwrap_or_default().to_owned(),
             unit: Unit::new(service, etcd)?,
-            token: token.and_then(|text| Token::parse(text.as_bytes())),
+            token: token_text.and_then(|text| Token::parse(text.as_bytes())),
             settings,
             commands,
             has_member,
@@ -104,22 +107,29 @@ impl Server {
         if self.settings.get("datastore-endpoint").is_some() {
             return Some("it uses an external datastore");
         }
-        self.settings.is_enabled("disable-etcd").then_some("it sets disable-etcd")
+        if self.settings.is_enabled("disable-etcd") {
+            return Some("it sets disable-etcd");
+        }
+        None
     }
 
     /// Returns the paths that a replacement machine needs. The chart lists those that always exist.
     pub(super) fn host_files(&self) -> Vec<PathBuf> {
         let directory = Path::new("/etc/rancher").join(self.commands.distribution);
         let mut others = vec![self.commands.config_file.clone(), self.commands.drop_in_dir()];
-        others.extend(
-            ["token-file", "agent-token-file"].iter().filter_map(|it| self.settings.path(it)),
-        );
+        for setting in ["token-file", "agent-token-file"] {
+            if let Some(path) = self.settings.path(setting) {
+                others.push(path);
+            }
+        }
         others.retain(|path| !path.starts_with(&directory) && *path != self.path("token"));
 
         let own = ["token", "tls", "cred", NAME_FILE, GENERATED_CONFIG].map(|name| self.path(name));
         let mut paths = Vec::from(own);
         paths.extend([directory, NODE_PASSWORD.into(), NODE_ID.into()]);
-        paths.extend(self.unit.definition_files.first().cloned());
+        if let Some(unit_file) = self.unit.definition_files.first() {
+            paths.push(unit_file.clone());
+        }
         paths.extend(others);
         paths
     }
@@ -144,37 +154,47 @@ fn etcd_settings(
     let addresses = generated.client_urls().into_iter().filter_map(|url| first_address(&url));
     let (loopback, others): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_loopback);
 
-    let mut address = settings.get("node-ip").and_then(first_address).or(others.first().copied());
-    if files.reads_disk {
-        address = address.or_else(default_address);
+    let configured = settings.get("node-ip").and_then(first_address);
+    let mut address = configured.or(others.first().copied());
+    if address.is_none() && files.reads_disk {
+        address = default_address();
     }
-    let url = |address, port| format!("https://{}", SocketAddr::new(address, port));
     let loopback = loopback.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
 
     // The server takes the name from its file, and expects the Node's name with a suffix.
-    let name = name.unwrap_or_else(|| {
-        let node = settings.get("node-name").unwrap_or(files.host_name).to_lowercase();
-        format!("{node}-{:.8}", Sha256Digest::of(node.as_bytes()).to_string())
-    });
-    let path = |name| commands.path(name).display().to_string();
+    let name = match name {
+        Some(name) => name,
+        None => {
+            let node = settings.get("node-name").unwrap_or(files.host_name).to_lowercase();
+            format!("{node}-{:.8}", Sha256Digest::of(node.as_bytes()).to_string())
+        }
+    };
+
     let mut values = vec![
         ("name", name.trim().to_owned()),
-        ("data-dir", path("db/etcd")),
-        ("trusted-ca-file", path("tls/etcd/server-ca.crt")),
-        ("listen-client-urls", url(loopback, 2379)),
+        ("data-dir", commands.path("db/etcd").display().to_string()),
+        ("trusted-ca-file", commands.path("tls/etcd/server-ca.crt").display().to_string()),
+        ("listen-client-urls", https_url(loopback, 2379)),
         ("force-new-cluster", settings.is_enabled("cluster-reset").to_string()),
     ];
     if let Some(address) = address {
-        values.push(("advertise-client-urls", url(address, 2379)));
-        values.push(("initial-advertise-peer-urls", url(address, 2380)));
+        values.push(("advertise-client-urls", https_url(address, 2379)));
+        values.push(("initial-advertise-peer-urls", https_url(address, 2380)));
         // A reset, which is how RKE2 is recovered, adopts a new address on its own.
         if commands.distribution == "k3s" {
-            values.push(("listen-peer-urls", url(address, 2380)));
+            values.push(("listen-peer-urls", https_url(address, 2380)));
         }
     }
     for name in LASTING_SETTINGS {
-        values.extend(generated.get(name).map(|value| (name, value.to_owned())));
+        if let Some(value) = generated.get(name) {
+            values.push((name, value.to_owned()));
+        }
     }
+
     let flags = values.into_iter().map(|(name, value)| (name.to_owned(), value));
     Ok(ProcessSettings::from_flags(flags.collect()))
+}
+
+fn https_url(address: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(address, port))
 }

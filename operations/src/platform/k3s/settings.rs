@@ -55,8 +55,11 @@ impl ServerSettings {
         let mut values = BTreeMap::new();
         for (variable, name) in VARIABLES {
             let variable = format!("{}_{variable}", distribution.to_uppercase());
-            values.extend(service.environment.get(&variable).map(|it| (name.into(), it.clone())));
+            if let Some(value) = service.environment.get(&variable) {
+                values.insert(name.to_owned(), value.clone());
+            }
         }
+
         let flags = group_flags(service.arguments.get(1..).unwrap_or_default());
         let given: BTreeMap<_, _> =
             flags.iter().map(|(name, words)| (name.clone(), flag_value(words).into())).collect();
@@ -65,19 +68,25 @@ impl ServerSettings {
         let default = format!("/etc/rancher/{distribution}/config.yaml");
         let config_file = values.get("config").or(given.get("config")).unwrap_or(&default);
         let config_file = service.working_dir.join(config_file);
+
+        let mut paths = vec![config_file.clone()];
         let directory = PathBuf::from(format!("{}.d", config_file.display()));
-        let drop_ins = files.list(&directory).into_iter().map(|name| directory.join(name));
-        let drop_ins =
-            drop_ins.filter(|it| it.extension().is_some_and(|it| it == "yaml" || it == "yml"));
+        for name in files.list(&directory) {
+            let path = directory.join(name);
+            if path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml") {
+                paths.push(path);
+            }
+        }
 
         let mut found = Vec::new();
-        for path in [config_file.clone()].into_iter().chain(drop_ins) {
+        for path in paths {
             if let Some(text) = files.read(&path)? {
                 merge_file(&mut values, &path, &text)?;
                 found.push(path);
             }
         }
         values.extend(given);
+
         let working_dir = service.working_dir.clone();
         Ok(Self { values, flags, working_dir, config_file, files: found })
     }
@@ -111,8 +120,10 @@ impl ServerSettings {
             name == "server" || SECRET_FLAGS.iter().any(|end| name.ends_with(end))
         });
         for name in ["config", "data-dir", "node-name"] {
-            if self.argument(name).is_none() {
-                flags.extend(self.get(name).map(|value| format!("--{name}={value}")));
+            if self.argument(name).is_none()
+                && let Some(value) = self.get(name)
+            {
+                flags.push(format!("--{name}={value}"));
             }
         }
         flags
@@ -123,20 +134,33 @@ fn group_flags(arguments: &[String]) -> Vec<(String, Vec<String>)> {
     let mut flags = Vec::new();
     let mut words = arguments.iter().peekable();
     while let Some(word) = words.next() {
-        let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
-        let name = SHORT_FLAGS.iter().find(|it| it.0 == name).map_or(name, |(_, long)| long);
+        let name = long_flag_name(word);
         let needs_value = name.ends_with("-arg") || name.ends_with("token");
-        let value =
-            words.next_if(|it| !word.contains('=') && (needs_value || !it.starts_with('-')));
-        flags.push((name.to_owned(), [word].into_iter().chain(value).cloned().collect()));
+
+        let mut group = vec![word.clone()];
+        if !word.contains('=')
+            && let Some(value) = words.next_if(|next| needs_value || !next.starts_with('-'))
+        {
+            group.push(value.clone());
+        }
+        flags.push((name.to_owned(), group));
     }
     flags
+}
+
+fn long_flag_name(word: &str) -> &str {
+    let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
+    match SHORT_FLAGS.iter().find(|(short, _)| *short == name) {
+        Some((_, long)) => long,
+        None => name,
+    }
 }
 
 fn flag_value(words: &[String]) -> &str {
     match words {
         [_, value] => value,
-        _ => words.first().and_then(|it| it.split_once('=')).map_or("true", |(_, value)| value),
+        [word, ..] if let Some((_, value)) = word.split_once('=') => value,
+        _ => "true",
     }
 }
 
@@ -151,6 +175,7 @@ fn merge_file(
         Some(Value::Null) => return Ok(()),
         _ => return Err(format!("{} is not a valid YAML mapping", path.display())),
     };
+
     for (key, value) in document {
         let name = key.trim_end_matches('+');
         let text = match values.get(name) {
