@@ -3,6 +3,7 @@
 pub(super) mod control;
 pub(super) mod health;
 pub(crate) mod obstacles;
+mod properties;
 mod relocation;
 pub(super) mod search;
 pub(super) mod status;
@@ -51,8 +52,15 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
 
     let connect = connect_with_own_certificate(settings, configured, endpoint);
 
+    let mut host_files = Vec::new();
+    if let Some(unit_file) = unit.definition_files.first() {
+        host_files.push(unit_file.clone());
+    }
+    if let Some((certificate, key)) = &unit.etcdctl_certificate {
+        host_files.extend([certificate.clone(), key.clone()]);
+    }
+
     let control = UnitControl::new(unit.clone());
-    let client_files = unit.etcdctl_certificate.clone().into_iter().flat_map(<[PathBuf; 2]>::from);
     let profile = Profile {
         runner: Runner { name: unit.name.clone(), unit: Some(unit.name.clone()) },
         is_configured: settings.has_peer_urls(),
@@ -64,7 +72,7 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
         },
         client_urls: urls,
         client_certificate: unit.etcdctl_certificate.clone(),
-        host_files: unit.definition_files.iter().take(1).cloned().chain(client_files).collect(),
+        host_files,
         control_plane: None,
         tokens: None,
         copies_database: false,
@@ -78,6 +86,7 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
             caveat: None,
         },
     };
+
     LocalMember {
         name: settings.name().to_owned(),
         data_dir: settings.data_dir(),
@@ -93,10 +102,15 @@ pub(super) fn member(unit: Unit, configured: &ConnectOptions) -> LocalMember {
 /// Returns the loopback URL of an etcd that listens on all addresses, if its `advertised` URL has
 /// an address that this host lacks. TLS rules it out, because the certificate may not match.
 fn loopback_url(advertised: &str, listen_urls: &[String]) -> Option<String> {
-    first_address(advertised).filter(|address| lacks_address(*address))?;
+    if !lacks_address(first_address(advertised)?) {
+        return None;
+    }
+
     let (_, port) = advertised.rsplit_once(':')?;
-    let is_open = listen_urls.contains(&format!("http://0.0.0.0:{port}"));
-    is_open.then(|| format!("http://127.0.0.1:{port}"))
+    if !listen_urls.contains(&format!("http://0.0.0.0:{port}")) {
+        return None;
+    }
+    Some(format!("http://127.0.0.1:{port}"))
 }
 
 #[async_trait]
@@ -132,8 +146,8 @@ impl Platform for Systemd {
 
     /// A unit that failed to start, or that a package started, leaves such a database.
     fn leaves_empty_database(&self, has_wal: bool, health: &HostHealth) -> bool {
-        let is_restorable = |file| health.restorable_files.contains(file);
-        !has_wal || self.unit.definition_files.iter().any(is_restorable)
+        !has_wal
+            || self.unit.definition_files.iter().any(|file| health.restorable_files.contains(file))
     }
 
     async fn inspect(&self) -> ServiceStatus {

@@ -94,22 +94,11 @@ impl UnitControl {
 
     pub(crate) async fn stop(&self, on_event: EventCallback<'_>) -> Result<(), Error> {
         self.hold().await?;
-        // Without a quorum, etcd can hang in its shutdown, and systemd would wait for 90 s or more.
-        let stop = async {
-            if let Ok(stopped) = timeout(ETCD_GRACE_PERIOD, self.systemctl(&["stop"])).await {
-                return stopped;
-            }
-            // The other processes of such a unit, as of k3s, run the host's containers.
-            let spares_others = self.show("KillMode").await? == "process";
-            let target = if spares_others { "--kill-who=main" } else { "--kill-who=all" };
-            // This fails if etcd has just exited.
-            let _ = self.systemctl(&["kill", "--signal=KILL", target]).await;
-            self.systemctl(&["stop"]).await
-        };
+
         // A new machine gets the unit's file only once it is held.
         let is_absent = self.show("LoadState").await? == "not-found" && !self.is_running().await;
         if !is_absent {
-            PollTimer::start(on_event).run_attempt("etcd to exit", stop).await?;
+            PollTimer::start(on_event).run_attempt("etcd to exit", self.stop_or_kill()).await?;
         }
 
         let data_dir = self.unit.settings.data_dir();
@@ -118,6 +107,20 @@ impl UnitControl {
             return Err(self.failure(format!("it is stopped, but {directory} is still in use")));
         }
         Ok(())
+    }
+
+    /// Without a quorum, etcd can hang in its shutdown, and systemd would wait for 90 s or more.
+    async fn stop_or_kill(&self) -> Result<String, Error> {
+        if let Ok(stopped) = timeout(ETCD_GRACE_PERIOD, self.systemctl(&["stop"])).await {
+            return stopped;
+        }
+
+        // The other processes of such a unit, as of k3s, run the host's containers.
+        let spares_others = self.show("KillMode").await? == "process";
+        let target = if spares_others { "--kill-who=main" } else { "--kill-who=all" };
+        // This fails if etcd has just exited.
+        let _ = self.systemctl(&["kill", "--signal=KILL", target]).await;
+        self.systemctl(&["stop"]).await
     }
 
     /// Starts etcd on its data, or once with the `first_command`. The hold ends before the
@@ -163,7 +166,8 @@ impl UnitControl {
         self.starts.fetch_add(1, Ordering::Relaxed);
         // This fails for a unit that systemd has unloaded, which has no failure to reset.
         let _ = self.systemctl(&["reset-failed"]).await;
-        self.systemctl(&["start", "--no-block"]).await.map(drop)
+        self.systemctl(&["start", "--no-block"]).await?;
+        Ok(())
     }
 
     pub(crate) async fn keep_running(&self) -> Result<(), Error> {
@@ -171,7 +175,7 @@ impl UnitControl {
         let restarts: u32 = self.show("NRestarts").await?.parse().unwrap_or(0);
         let starts = self.starts.load(Ordering::Relaxed);
 
-        if is_down && starts >= MAX_STARTS || starts > 0 && restarts >= MAX_STARTS {
+        if (is_down && starts >= MAX_STARTS) || (starts > 0 && restarts >= MAX_STARTS) {
             return Err(self.failure("etcd exits whenever it is started".to_owned()));
         }
         if is_down {
@@ -193,13 +197,18 @@ impl UnitControl {
     }
 
     pub(crate) async fn reload(&self) -> Result<(), Error> {
-        self.run("systemctl", &["daemon-reload"]).await.map(drop)
+        self.run("systemctl", &["daemon-reload"]).await?;
+        Ok(())
     }
 
     /// Creates etcd's directories if they are missing, and gives them to the unit's user.
     pub(crate) async fn prepare_directories(&self) -> Result<(), Error> {
-        let settings = &self.unit.settings;
-        for directory in [settings.data_dir()].iter().chain(&settings.path("wal-dir")) {
+        let mut directories = vec![self.unit.settings.data_dir()];
+        if let Some(wal_dir) = self.unit.settings.path("wal-dir") {
+            directories.push(wal_dir);
+        }
+
+        for directory in &directories {
             create_dirs(directory, 0o700).map_err(host_file_error(directory))?;
             let real = directory.canonicalize().map_err(host_file_error(directory))?;
             self.give_to_user(&real).await?;
@@ -219,7 +228,8 @@ impl UnitControl {
 
     pub(crate) async fn show(&self, property: &str) -> Result<String, Error> {
         let line = self.systemctl(&["show", "--property", property]).await?;
-        Ok(line.split_once('=').map_or("", |(_, value)| value.trim()).to_owned())
+        let (_, value) = line.split_once('=').unwrap_or_default();
+        Ok(value.trim().to_owned())
     }
 
     async fn systemctl(&self, arguments: &[&str]) -> Result<String, Error> {
@@ -239,7 +249,8 @@ pub(crate) fn write_synced(path: &Path, text: &str, mode: u32) -> Result<(), Err
     create_dirs(path.parent().unwrap_or(path), 0o755).map_err(host_file_error(path))?;
     let mut file = OutFile::in_place_of(path).map_err(Error::HostWrite)?;
     io::Write::write_all(&mut file, text.as_bytes()).map_err(host_file_error(path))?;
-    file.set_mode(mode).and_then(|()| file.commit()).map_err(Error::HostWrite)
+    file.set_mode(mode).map_err(Error::HostWrite)?;
+    file.commit().map_err(Error::HostWrite)
 }
 
 pub(crate) fn remove_synced(path: &Path) -> Result<(), Error> {

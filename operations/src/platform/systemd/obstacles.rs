@@ -1,17 +1,18 @@
 //! Asks systemd why it does not get as far as running etcd.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use etcdr_schemas::message::quote;
 
+use super::properties::Properties;
 use crate::platform::instructions::quote_paths;
 use crate::platform::program::run_program;
-use crate::platform::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle, query};
+use crate::platform::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle};
 use crate::platform::systemd::units::Unit;
 use crate::support::response_timeout::response_timeout;
 
-const PROPERTIES: &str = "--property=LoadState,ActiveState,Result,Requires,Requisite,BindsTo,\
+const PROPERTIES: &str = "LoadState,ActiveState,Result,Requires,Requisite,BindsTo,\
     ExecMainStatus,ExecStartPre,ConditionResult,ConditionTimestampMonotonic";
 const MAX_DEPENDENCIES: usize = 64;
 
@@ -27,37 +28,6 @@ const SETUP_STEPS: [(u8, &str); 8] = [
     (226, "set up its mounts"),
     (238, "set up its state directory"),
 ];
-
-/// The output of `systemctl show` for one unit.
-struct Properties(String);
-
-impl Properties {
-    async fn read(unit: &str) -> Self {
-        Self(query("systemctl", &["show", PROPERTIES, "--", unit]).await)
-    }
-
-    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('='))
-    }
-
-    fn get(&self, name: &str) -> &str {
-        self.all(name).next().unwrap_or_default()
-    }
-
-    /// Returns the units without which this one does not start, and whether it starts each itself.
-    fn dependencies(&self) -> Vec<(String, bool)> {
-        let mut units = Vec::new();
-        for kind in ["Requires", "BindsTo", "Requisite"] {
-            for word in self.get(kind).split_whitespace() {
-                // systemctl quotes a name with an escape sequence, as many mount units have.
-                let name = word.trim_matches('"').replace(r"\\", r"\");
-                let is_started = kind != "Requisite" && !name.ends_with(".device");
-                units.push((name, is_started));
-            }
-        }
-        units
-    }
-}
 
 pub(crate) fn masked_unit(unit: &str) -> StartObstacle {
     let command = format!("systemctl unmask {0} && systemctl unmask --runtime {0}", quote(unit));
@@ -85,11 +55,13 @@ pub(crate) fn missing_user(user: &str, data_dir: &Path) -> StartObstacle {
 
 /// Returns what would keep systemd from running the unit's program at the next start.
 pub(super) async fn find_start_obstacle(unit: &Unit) -> Option<StartObstacle> {
-    let shown = Properties::read(&unit.name).await;
+    let shown = Properties::read(&unit.name, PROPERTIES).await;
+
     // The program may be on a mount that has failed.
     if let Some(obstacle) = find_failed_dependency(&shown).await {
         return Some(obstacle);
     }
+
     if unit.program_file().is_none() {
         return Some(StartObstacle {
             code: "program_missing",
@@ -101,7 +73,11 @@ pub(super) async fn find_start_obstacle(unit: &Unit) -> Option<StartObstacle> {
             persistence: Persistence::Remains,
         });
     }
-    find_unmet_condition(unit, &shown).await.or_else(|| failed_setup(&unit.name, &shown))
+
+    if let Some(obstacle) = find_unmet_condition(unit, &shown).await {
+        return Some(obstacle);
+    }
+    failed_setup(&unit.name, &shown)
 }
 
 async fn find_failed_dependency(shown: &Properties) -> Option<StartObstacle> {
@@ -111,7 +87,8 @@ async fn find_failed_dependency(shown: &Properties) -> Option<StartObstacle> {
         if seen.len() >= MAX_DEPENDENCIES || !seen.insert(name.clone()) {
             continue;
         }
-        let dependency = Properties::read(&name).await;
+
+        let dependency = Properties::read(&name, PROPERTIES).await;
         if let Some(problem) = dependency_problem(&dependency, is_started) {
             return Some(StartObstacle {
                 code: "dependency_failed",
@@ -148,27 +125,32 @@ fn dependency_problem(shown: &Properties, is_started: bool) -> Option<&'static s
 async fn find_unmet_condition(unit: &Unit, shown: &Properties) -> Option<StartObstacle> {
     let mut provided = unit.files();
     provided.extend([unit.settings.data_dir(), unit.settings.wal_dir()]);
-    let is_provided = |condition: &str| {
-        !condition.contains("IsMountPoint=")
-            && provided.iter().any(|path| condition.contains(&*path.to_string_lossy()))
-    };
     let mut conditions: Vec<_> = unit.start_conditions.iter().map(String::as_str).collect();
-    // One of the triggering conditions, which start with `|`, is enough.
-    let is_triggered = conditions.iter().any(|it| it.contains("=|") && is_provided(it));
-    conditions.retain(|it| !(is_provided(it) || is_triggered && it.contains("=|")));
+
+    // One of the triggering conditions is enough.
+    if conditions.iter().any(|condition| is_triggering(condition) && is_about(condition, &provided))
+    {
+        conditions.retain(|condition| !is_triggering(condition));
+    }
+    conditions.retain(|condition| !is_about(condition, &provided));
     if conditions.is_empty() {
         return None;
     }
 
     let arguments = [&["condition"], &conditions[..]].concat();
     let evaluation = response_timeout(QUERY_TIMEOUT, run_program("systemd-analyze", &arguments));
-    let failure = evaluation.await.ok()?.err()?;
+    let Ok(Err(failure)) = evaluation.await else { return None };
+
     let is_current = failure.contains(" failed.");
     // Before version 243, systemd has only the result of the last start.
     let was_skipped =
         shown.get("ConditionResult") == "no" && shown.get("ConditionTimestampMonotonic") != "0";
-    conditions.retain(|it| !failure.contains(&format!("{it} succeeded.")));
-    (is_current || was_skipped).then(|| StartObstacle {
+    if !is_current && !was_skipped {
+        return None;
+    }
+
+    conditions.retain(|condition| !failure.contains(&format!("{condition} succeeded.")));
+    Some(StartObstacle {
         code: "condition_failed",
         summary: format!("a condition of {} is not met: {}", unit.name, conditions.join(", ")),
         removal: Removal::Manual {
@@ -179,23 +161,30 @@ async fn find_unmet_condition(unit: &Unit, shown: &Properties) -> Option<StartOb
     })
 }
 
+/// The value of a triggering condition starts with `|`.
+fn is_triggering(condition: &str) -> bool {
+    condition.contains("=|")
+}
+
+/// Returns `true` if `condition` names one of `paths`, other than as a mount point.
+fn is_about(condition: &str, paths: &[PathBuf]) -> bool {
+    !condition.contains("IsMountPoint=")
+        && paths.iter().any(|path| condition.contains(&*path.to_string_lossy()))
+}
+
 /// Interprets a last start that failed before etcd ran.
 fn failed_setup(unit: &str, shown: &Properties) -> Option<StartObstacle> {
-    let has_failed =
-        |command: &&str| command.contains("ignore_errors=no") && !command.contains("status=0");
-    let failed_command = shown.all("ExecStartPre").find(has_failed);
-    let reason = match (shown.get("Result"), shown.get("ExecMainStatus").parse::<u8>()) {
-        ("success" | "", _) => return None,
-        ("exec-condition", _) => "its ExecCondition= is not met".to_owned(),
-        ("resources", _) => "a file or another resource that it needs is unavailable".to_owned(),
-        _ if failed_command.is_some() => "a command of its ExecStartPre= fails".to_owned(),
-        (_, Ok(status @ 200..=245)) => {
-            let step = SETUP_STEPS.iter().find(|(known, _)| *known == status);
-            let step = step.map_or("set up its process", |(_, step)| step);
-            format!("systemd cannot {step} (exit status {status})")
-        }
-        _ => return None,
+    let has_failed_command = shown
+        .all("ExecStartPre")
+        .any(|command| command.contains("ignore_errors=no") && !command.contains("status=0"));
+    let reason = match shown.get("Result") {
+        "success" | "" => return None,
+        "exec-condition" => "its ExecCondition= is not met".to_owned(),
+        "resources" => "a file or another resource that it needs is unavailable".to_owned(),
+        _ if has_failed_command => "a command of its ExecStartPre= fails".to_owned(),
+        _ => describe_setup_status(shown.get("ExecMainStatus"))?,
     };
+
     Some(StartObstacle {
         code: "setup_failed",
         summary: format!("{unit} failed before etcd ran: {reason}"),
@@ -205,6 +194,16 @@ fn failed_setup(unit: &str, shown: &Properties) -> Option<StartObstacle> {
         },
         persistence: Persistence::UnlessDataIsLost,
     })
+}
+
+/// Describes an exit status, if it means that systemd could not set up the process.
+fn describe_setup_status(status: &str) -> Option<String> {
+    let Ok(status @ 200..=245) = status.parse::<u8>() else { return None };
+    let step = match SETUP_STEPS.iter().find(|(known, _)| *known == status) {
+        Some((_, step)) => step,
+        None => "set up its process",
+    };
+    Some(format!("systemd cannot {step} (exit status {status})"))
 }
 
 #[cfg(test)]

@@ -35,25 +35,28 @@ pub(super) fn plan_move(unit: &Unit, planned: &Move<'_>) -> Result<FileChanges, 
              [Service]\nEnvironment=ETCD_NAME={}\n",
             planned.name
         );
-        let (path, content) =
-            (unit.drop_in_path("etcdr-name.conf"), FileContent::Bytes(text.into()));
+        let path = unit.drop_in_path("etcdr-name.conf");
+        let content = FileContent::Bytes(text.into());
         changes.edited.push(HostFile { path, mode: 0o644, uid: 0, gid: 0, content });
     }
 
     for (flag, setting) in CERTIFICATES {
         let urls = unit.settings.get(setting).unwrap_or_default();
-        if urls.contains("https")
-            && let Some(path) = unit.settings.path(flag)
-            && let Some(file) = planned.read(&path)?
-            && let Some(scope) = CertificateScope::from_pem(text_of(&file).as_bytes())
-        {
-            let is_expired = scope.expires_at < planned.now.timestamp();
-            let has_new_url = planned.from != planned.to
-                && [planned.from, planned.to].iter().any(|it| contains_address(urls, *it));
-            if is_expired || has_new_url && !scope.names.contains(&planned.to.to_string()) {
-                changes.expired.extend(is_expired.then(|| path.clone()));
-                changes.reissued.push(path);
-            }
+        if !urls.contains("https") {
+            continue;
+        }
+        let Some(path) = unit.settings.path(flag) else { continue };
+        let Some(file) = planned.read(&path)? else { continue };
+        let Some(scope) = CertificateScope::from_pem(text_of(&file).as_bytes()) else { continue };
+
+        let Move { from, to, .. } = *planned;
+        let has_new_url =
+            from != to && (contains_address(urls, from) || contains_address(urls, to));
+        if scope.expires_at < planned.now.timestamp() {
+            changes.expired.push(path.clone());
+            changes.reissued.push(path);
+        } else if has_new_url && !scope.names.contains(&to.to_string()) {
+            changes.reissued.push(path);
         }
     }
     changes.reissued.dedup();
@@ -73,13 +76,17 @@ fn check_own_files(
         return Ok(());
     }
 
-    let (mut files, mut places) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut places = Vec::new();
     for path in paths {
-        let text = planned.read(path)?.as_ref().map(text_of).unwrap_or_default();
-        let is_due =
-            |line: &str| !line.trim_start().starts_with('#') && contains_address(line, from);
-        let lines = text.lines().zip(1..).filter(|(line, _)| is_due(line));
-        let numbers: Vec<_> = lines.map(|(_, number): (_, usize)| number.to_string()).collect();
+        let Some(file) = planned.read(path)? else { continue };
+
+        let mut numbers = Vec::new();
+        for (index, line) in text_of(&file).lines().enumerate() {
+            if !line.trim_start().starts_with('#') && contains_address(line, from) {
+                numbers.push((index + 1).to_string());
+            }
+        }
         if !numbers.is_empty() {
             places.push(format!("{} (lines {})", path.display(), numbers.join(", ")));
             files.push(path);
@@ -88,6 +95,7 @@ fn check_own_files(
     if files.is_empty() {
         return Ok(());
     }
+
     let reason = format!("etcd's settings still have {from}, in {}", places.join(" and "));
     let advice = format!(
         "etcdr does not edit your files. Change that to {to}, also in your configuration \

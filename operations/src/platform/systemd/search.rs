@@ -23,7 +23,10 @@ pub(crate) fn find_unit(
     keeps_unknown_files: bool,
 ) -> Result<Option<Unit>, UnitProblem> {
     let mut found = search.find_on_host(host_name);
-    let files = saved.as_ref().map_or(&[][..], |saved| &saved.files);
+    let files: &[HostFile] = match saved {
+        Some(saved) => &saved.files,
+        None => &[],
+    };
     let earlier = saved_unit(files, host_name, search.name);
 
     // A unit may be masked because something else runs etcd now, so the backups or `--unit` must
@@ -32,7 +35,8 @@ pub(crate) fn find_unit(
     if !matches!(found, Ok(Some(_)))
         && let Ok(Some(masked)) = search.find_in_view(&UnitFiles { ignores_masks: true, ..view })
     {
-        if search.name.is_some() || earlier.as_ref().is_some_and(|it| it.name == masked.name) {
+        let is_saved = earlier.as_ref().is_some_and(|earlier| earlier.name == masked.name);
+        if search.name.is_some() || is_saved {
             view.ignores_masks = true;
             found = Ok(Some(masked));
         } else if masked.settings.has_peer_urls() && earlier.is_none() {
@@ -43,7 +47,9 @@ pub(crate) fn find_unit(
     let is_configured = matches!(&found, Ok(Some(unit)) if unit.settings.has_peer_urls());
     if earlier.is_some() && !is_configured {
         found = search.find_in_view(&UnitFiles { saved: files, ..view });
-    } else if let (Some(earlier), Some(saved)) = (earlier, saved.as_mut()) {
+    } else if let Some(earlier) = earlier
+        && let Some(saved) = saved
+    {
         saved.files.retain(|file| !earlier.definition_files.contains(&file.path));
     } else if matches!(found, Ok(Some(_))) && !keeps_unknown_files {
         *saved = None;

@@ -8,6 +8,7 @@ use etcdr_restore_engine::LockHolder;
 use etcdr_schemas::message::quote;
 
 use super::obstacles::{find_start_obstacle, masked_unit, missing_user};
+use super::properties::Properties;
 use crate::platform::etcd_log::last_error_in_journal;
 use crate::platform::layout::DATABASE;
 use crate::platform::program::run_program;
@@ -17,6 +18,8 @@ use crate::platform::status::{
 use crate::platform::systemd::units::Unit;
 use crate::support::response_timeout::response_timeout;
 
+const PROPERTIES: &str = "LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
+    MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";
 /// The time before a restart within which an error counts as that of the previous attempt.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(120);
 
@@ -24,54 +27,66 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(120);
 pub(crate) async fn of_unit(unit: &Unit) -> ServiceStatus {
     let data_dir = unit.settings.data_dir();
     let mut status = of_service(&unit.name, &data_dir).await;
-    let user = find_missing_user(unit).await;
-    status.obstacles.extend(user.map(|user| missing_user(&user, &data_dir)));
-    status.obstacles.extend(find_start_obstacle(unit).await);
+
+    if let Some(user) = find_missing_user(unit).await {
+        status.obstacles.push(missing_user(user, &data_dir));
+    }
+    if let Some(obstacle) = find_start_obstacle(unit).await {
+        status.obstacles.push(obstacle);
+    }
     status
 }
 
 /// Reads the state of any service that starts etcd, and the journal of its last start if that
 /// failed.
 pub(crate) async fn of_service(unit: &str, data_dir: &Path) -> ServiceStatus {
-    let properties = "--property=LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
-                          MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";
-    let shown = query("systemctl", &["show", properties, "--", unit]).await;
-    let get = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
+    let shown = Properties::read(unit, PROPERTIES).await;
+    let active_state = shown.get("ActiveState");
+    let restarts = shown.get("NRestarts");
+    let last_pid = shown.get("ExecMainPID");
+    let started =
+        shown.get("ExecMainStartTimestampMonotonic").parse().ok().map(Duration::from_micros);
 
-    let started = get("ExecMainStartTimestampMonotonic=").parse().ok().map(Duration::from_micros);
     let mut status = ServiceStatus::default();
-    if let Some(process) = get("MainPID=").parse().ok().and_then(ProcessStatus::of) {
+    if let Ok(pid) = shown.get("MainPID").parse()
+        && let Some(process) = ProcessStatus::of(pid)
+    {
         let holder = LockHolder::of(&data_dir.join(DATABASE));
-        let is_retry = is_retrying(get("NRestarts="), get("ActiveState="), holder.is_some());
+        let is_retry = is_retrying(restarts, active_state, holder.is_some());
         status = ServiceStatus::of_process(process);
         let since = started.map(|started| started.saturating_sub(MAX_RESTART_DELAY));
         if is_retry
             && status.process == ProcessState::Running
-            && let Some(error) = last_unit_error(unit, get("ExecMainPID="), since).await
+            && let Some(error) = last_unit_error(unit, last_pid, since).await
         {
             status.process = ProcessState::Failed(error);
         }
-    } else if get("ActiveState=") == "inactive" {
+    } else if active_state == "inactive" {
         status.process = ProcessState::Stopped;
-    } else if get("SubState=") == "start-pre" {
+    } else if shown.get("SubState") == "start-pre" {
         status.time_to_start = Some(ETCD_START_TIME);
     } else {
-        status.process = match last_unit_error(unit, get("ExecMainPID="), started).await {
+        status.process = match last_unit_error(unit, last_pid, started).await {
             Some(error) => ProcessState::Failed(error),
-            None => symptom(get("Result="), get("ExecMainStatus=")),
+            None => symptom(shown.get("Result"), shown.get("ExecMainStatus")),
         };
     }
-    if get("FreezerState=") == "frozen" {
+    if shown.get("FreezerState") == "frozen" {
         status.process = ProcessState::Frozen(format!("systemctl thaw {}", quote(unit)));
+    }
+
+    let mut obstacles = Vec::new();
+    if shown.get("LoadState") == "masked" {
+        obstacles.push(masked_unit(unit));
     }
 
     ServiceStatus {
         // A process that systemd keeps restarting is always young.
-        time_to_start: if get("NRestarts=") == "0" { status.time_to_start } else { None },
-        has_failed_unit: get("ActiveState=") == "failed",
+        time_to_start: if restarts == "0" { status.time_to_start } else { None },
+        has_failed_unit: active_state == "failed",
         // A unit whose state cannot be read may be running.
-        is_active: !["inactive", "failed"].contains(&get("ActiveState=")),
-        obstacles: Vec::from_iter((get("LoadState=") == "masked").then(|| masked_unit(unit))),
+        is_active: !["inactive", "failed"].contains(&active_state),
+        obstacles,
         ..status
     }
 }
@@ -92,7 +107,7 @@ pub(crate) fn commands(unit: &Unit, status: Option<&ServiceStatus>) -> ServiceCo
 
 pub(crate) fn start_command(unit: &str, status: Option<&ServiceStatus>) -> String {
     let name = quote(unit);
-    let has_failed = status.is_some_and(|it| it.has_failed_unit);
+    let has_failed = status.is_some_and(|status| status.has_failed_unit);
     let reset =
         if has_failed { format!("systemctl reset-failed {name} && ") } else { String::new() };
     format!("{reset}systemctl daemon-reload && systemctl restart --no-block {name}")
@@ -111,7 +126,8 @@ fn is_retrying(restarts: &str, active_state: &str, is_database_locked: bool) -> 
 async fn last_unit_error(unit: &str, pid: &str, since: Option<Duration>) -> Option<String> {
     let since = since?;
     // If a process exits at once, journald may record neither its unit nor its invocation ID.
-    let [by_unit, by_pid] = [format!("_SYSTEMD_UNIT={unit}"), format!("_PID={pid}")];
+    let by_unit = format!("_SYSTEMD_UNIT={unit}");
+    let by_pid = format!("_PID={pid}");
     let filter = ["--boot", "--output=json", "--lines=500", &by_unit, "+", &by_pid];
     last_error_in_journal(&query("journalctl", &filter).await, since)
 }
@@ -128,12 +144,25 @@ fn symptom(result: &str, status: &str) -> ProcessState {
 }
 
 /// Returns the unit's user if the user database responds, and does not have it.
-async fn find_missing_user(unit: &Unit) -> Option<String> {
+async fn find_missing_user(unit: &Unit) -> Option<&str> {
+    let user = unit.user.as_deref()?;
     // systemd accepts a numeric ID without an entry.
-    let user = unit.user.as_ref().filter(|user| user.parse::<u32>().is_err())?;
+    if user.parse::<u32>().is_ok() {
+        return None;
+    }
+
     let arguments = ["passwd", "--", user];
-    response_timeout(QUERY_TIMEOUT, run_program("getent", &arguments)).await.ok()?.err()?;
-    (!query("getent", &["passwd", "0"]).await.is_empty()).then(|| user.clone())
+    let lookup = response_timeout(QUERY_TIMEOUT, run_program("getent", &arguments)).await;
+    let has_failed = matches!(lookup, Ok(Err(_)));
+    if !has_failed {
+        return None;
+    }
+
+    // A database that lacks even root does not work.
+    if query("getent", &["passwd", "0"]).await.is_empty() {
+        return None;
+    }
+    Some(user)
 }
 
 #[cfg(test)]

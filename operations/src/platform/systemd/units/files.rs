@@ -1,6 +1,7 @@
 //! Locates and reads the files that define a unit, on this host or among saved host files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -89,13 +90,22 @@ impl<'a> UnitFiles<'a> {
 
     /// Returns the names of the entries of a directory.
     pub(crate) fn list(&self, directory: &Path) -> BTreeSet<String> {
-        let entries = self.reads_disk.then(|| fs::read_dir(directory).ok()).flatten();
-        let on_disk = entries.into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
-        let saved = self.saved.iter().filter(|file| file.path.parent() == Some(directory));
+        let mut names = Vec::new();
+        if self.reads_disk
+            && let Ok(entries) = fs::read_dir(directory)
+        {
+            let readable = entries.filter_map(Result::ok).take(MAX_DIR_ENTRIES);
+            names.extend(readable.map(|entry| entry.file_name()));
+        }
 
-        let names = on_disk.map(|entry| entry.file_name());
-        let names = names.chain(saved.filter_map(|file| Some(file.path.file_name()?.to_owned())));
-        names.filter_map(|name| name.into_string().ok()).collect()
+        for file in self.saved {
+            if file.path.parent() == Some(directory)
+                && let Some(name) = file.path.file_name()
+            {
+                names.push(name.to_owned());
+            }
+        }
+        names.into_iter().filter_map(|name| name.into_string().ok()).collect()
     }
 
     /// Returns the names of the services that may run `program`: the administrator's own, and those
@@ -103,45 +113,78 @@ impl<'a> UnitFiles<'a> {
     pub(crate) fn service_names(&self, program: &str) -> BTreeSet<String> {
         let enabled = Path::new(LOCAL_UNITS_DIR).join("multi-user.target.wants");
         let directories = UNIT_DIRS.iter().map(Path::new).chain([enabled.as_path()]);
-        let names = directories.flat_map(|directory| {
-            let is_local = directory == Path::new(LOCAL_UNITS_DIR);
-            self.list(directory).into_iter().filter(move |name| is_local || name.contains(program))
-        });
 
-        let is_service = |name: &String| name.ends_with(".service") && !name.contains("@.");
-        names.filter(is_service).map(|name| self.resolve_alias(&name)).collect()
+        let mut names = BTreeSet::new();
+        for directory in directories {
+            let is_local = directory == Path::new(LOCAL_UNITS_DIR);
+            for name in self.list(directory) {
+                if (is_local || name.contains(program)) && is_runnable_service(&name) {
+                    names.insert(self.resolve_alias(&name));
+                }
+            }
+        }
+        names
     }
 
     /// Returns the unit that `name` is an alias of, or else `name`.
     pub(super) fn resolve_alias(&self, name: &str) -> String {
-        let mut paths = UNIT_DIRS.iter().map(|directory| Path::new(directory).join(name));
-        let path = paths.find(|path| self.reads_disk && path.symlink_metadata().is_ok());
-        let target = path.and_then(|path| fs::read_link(path).ok()).unwrap_or_default();
-        let target = target.file_name().and_then(|name| name.to_str());
-        target.filter(|it| it.ends_with(".service") && !it.contains("@.")).unwrap_or(name).into()
+        if !self.reads_disk {
+            return name.to_owned();
+        }
+
+        let path = in_unit_dirs(name).into_iter().find(|path| path.symlink_metadata().is_ok());
+        if let Some(path) = path
+            && let Ok(target) = fs::read_link(path)
+            && let Some(target_name) = target.file_name().and_then(OsStr::to_str)
+            && is_runnable_service(target_name)
+        {
+            return target_name.to_owned();
+        }
+        name.to_owned()
     }
 
     /// Returns the path and the text of a unit's file and of its drop-ins, in the order in which
     /// they apply. The list is empty if the unit does not exist or is masked.
     pub(super) fn read_unit(&self, name: &str) -> Result<Vec<(PathBuf, String)>, UnitError> {
-        let template = name.split_once('@').map(|(prefix, _)| format!("{prefix}@.service"));
-        let names: Vec<_> = [name.to_owned()].into_iter().chain(template).collect();
-        let in_unit_dirs = |name: &String| UNIT_DIRS.map(|dir| Path::new(dir).join(name));
-        let read = |path: PathBuf| Ok::<_, UnitError>(self.read(&path)?.map(|text| (path, text)));
-
-        let mut fragments =
-            names.iter().flat_map(in_unit_dirs).filter_map(|path| read(path).transpose());
-        let fragment = fragments
-            .find(|it| !(self.ignores_masks && it.as_ref().is_ok_and(|(_, text)| text.is_empty())));
-        let Some(fragment) = fragment.transpose()?.filter(|(_, text)| !text.is_empty()) else {
-            return Ok(Vec::new());
-        };
+        let mut names = vec![name.to_owned()];
+        if let Some((prefix, _)) = name.split_once('@') {
+            names.push(format!("{prefix}@.service"));
+        }
+        let Some(fragment) = self.read_fragment(&names)? else { return Ok(Vec::new()) };
 
         // `etcd-events.service` also has the drop-ins of `etcd-.service` and of all services.
         let prefixes = name.rmatch_indices('-').filter_map(|(index, _)| name.get(..=index));
-        let owners = names.iter().cloned().chain(prefixes.map(|it| format!("{it}.service")));
+        names.extend(prefixes.map(|prefix| format!("{prefix}.service")));
+        names.push("service".to_owned());
+
+        let mut files = vec![fragment];
+        for path in self.find_drop_ins(&names) {
+            if let Some(text) = self.read(&path)? {
+                files.push((path, text));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Returns the path and the text of the first unit file with one of these `names`, unless it is
+    /// masked. A mask reads as an empty file.
+    fn read_fragment(&self, names: &[String]) -> Result<Option<(PathBuf, String)>, UnitError> {
+        for path in names.iter().flat_map(|name| in_unit_dirs(name)) {
+            let Some(text) = self.read(&path)? else { continue };
+            if !text.is_empty() {
+                return Ok(Some((path, text)));
+            }
+            if !self.ignores_masks {
+                return Ok(None);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the drop-ins of the `owners`, sorted by name. The first with a name hides the rest.
+    fn find_drop_ins(&self, owners: &[String]) -> Vec<PathBuf> {
         let mut drop_ins = BTreeMap::new();
-        for owner in owners.chain(["service".to_owned()]) {
+        for owner in owners {
             for directory in in_unit_dirs(&format!("{owner}.d")) {
                 for file in self.list(&directory) {
                     if file.ends_with(".conf") && !file.starts_with(TEMPORARY_DROP_IN_PREFIX) {
@@ -150,39 +193,57 @@ impl<'a> UnitFiles<'a> {
                 }
             }
         }
-
-        let drop_ins = drop_ins.into_values().filter_map(|path| read(path).transpose());
-        [Ok(fragment)].into_iter().chain(drop_ins).collect()
+        drop_ins.into_values().collect()
     }
 
     /// Returns the mount points in `/etc/fstab` and in the administrator's mount units.
     pub(crate) fn configured_mount_points(&self) -> Vec<PathBuf> {
-        let read = |path: &Path| self.read(path).ok().flatten().unwrap_or_default();
-        let mut points = mount_points(&read(Path::new("/etc/fstab")));
+        let mut points = match self.read(Path::new("/etc/fstab")) {
+            Ok(Some(table)) => mount_points(&table),
+            Ok(None) | Err(_) => Vec::new(),
+        };
 
         let directory = Path::new(LOCAL_UNITS_DIR);
         for name in self.list(directory).iter().filter(|name| name.ends_with(".mount")) {
-            let assignments = parse_unit_file(&read(&directory.join(name))).into_iter();
-            points.extend(assignments.filter(|(key, _)| key == "Where").map(|(_, it)| it.into()));
+            let Ok(Some(text)) = self.read(&directory.join(name)) else { continue };
+            for (key, value) in parse_unit_file(&text) {
+                if key == "Where" {
+                    points.push(value.into());
+                }
+            }
         }
         points
     }
+}
+
+/// Returns the path of `name` in each of the [`UNIT_DIRS`].
+fn in_unit_dirs(name: &str) -> Vec<PathBuf> {
+    UNIT_DIRS.iter().map(|directory| Path::new(directory).join(name)).collect()
+}
+
+/// Returns `true` for the name of a service that is not a template.
+fn is_runnable_service(name: &str) -> bool {
+    name.ends_with(".service") && !name.contains("@.")
 }
 
 /// Returns the mount points of a table in the format of fstab(5).
 pub(super) fn mount_points(table: &str) -> Vec<PathBuf> {
     let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
     let points = entries.filter_map(|line| line.split_whitespace().nth(1));
-    points.filter(|it| it.starts_with('/')).map(|it| it.replace("\\040", " ").into()).collect()
+    let absolute = points.filter(|point| point.starts_with('/'));
+    absolute.map(|point| point.replace("\\040", " ").into()).collect()
 }
 
 /// Returns `true` if a saved file has settings, and the file at its path has only comments. A
 /// package installs such a file as a template.
 pub(crate) fn replaces_template(saved: &HostFile) -> bool {
-    let is_comment = |line: &str| line.is_empty() || line.starts_with('#');
     saved.path.is_file()
         && saved_text(saved).is_some_and(|text| !parse_environment_file(&text).is_empty())
-        && read_text(&saved.path).is_ok_and(|text| text.lines().map(str::trim).all(is_comment))
+        && read_text(&saved.path).is_ok_and(|text| has_only_comments(&text))
+}
+
+fn has_only_comments(text: &str) -> bool {
+    text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
 }
 
 fn saved_text(file: &HostFile) -> Option<String> {

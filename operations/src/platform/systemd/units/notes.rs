@@ -42,16 +42,21 @@ pub fn bootstrap_note(endpoint: &str, host_name: &str) -> Option<Notice> {
 #[must_use]
 pub fn restore_note(data_dir: &Path, wal_dir: Option<&Path>, host_name: &str) -> Option<Notice> {
     let search = UnitSearch { data_dir: Some(data_dir), ..Default::default() };
-    let unit =
-        find_unit(&search, host_name).or_else(|| find_unit(&Default::default(), host_name))?;
+    let unit = match find_unit(&search, host_name) {
+        Some(unit) => unit,
+        None => find_unit(&UnitSearch::default(), host_name)?,
+    };
 
-    let written_wal = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
+    let written_wal = match wal_dir {
+        Some(directory) => directory.to_owned(),
+        None => data_dir.join("member/wal"),
+    };
     let directories = [
         ("--data-dir", unit.settings.data_dir(), data_dir),
         ("--wal-dir", unit.settings.wal_dir(), &written_wal),
     ];
-    let mut different = directories.iter().filter(|(_, used, written)| real(used) != real(written));
-    if let Some((flag, used, written)) = different.next() {
+    let different = directories.iter().find(|(_, used, written)| real(used) != real(written));
+    if let Some((flag, used, written)) = different {
         return Some(NoticeKind::RestoreUnitMismatch.with(message![
             format!(
                 "{} uses {}, not {}, so it would not start on the restored data. To restore that \
@@ -67,21 +72,29 @@ pub fn restore_note(data_dir: &Path, wal_dir: Option<&Path>, host_name: &str) ->
 
     let user = unit.user.as_deref()?;
     let owner = fs::metadata(data_dir.join("member")).ok()?.uid();
-    let paths: Vec<_> = [data_dir].into_iter().chain(wal_dir).map(quote_path).collect();
-    (Accounts::users().id_of(user)? != owner).then(|| {
-        NoticeKind::RestoreUnitMismatch.with(message![
-            format!(
-                "{} runs as {user}, who does not own the restored files. Before you start it, run ",
-                unit.name
-            ),
-            Message::code(format!("chown -R {} {}", quote(&unit.owner()), paths.join(" "))),
-            "."
-        ])
-    })
+    if Accounts::users().id_of(user)? == owner {
+        return None;
+    }
+
+    let mut paths = vec![quote_path(data_dir)];
+    if let Some(wal_dir) = wal_dir {
+        paths.push(quote_path(wal_dir));
+    }
+    Some(NoticeKind::RestoreUnitMismatch.with(message![
+        format!(
+            "{} runs as {user}, who does not own the restored files. Before you start it, run ",
+            unit.name
+        ),
+        Message::code(format!("chown -R {} {}", quote(&unit.owner()), paths.join(" "))),
+        "."
+    ]))
 }
 
 fn find_unit(search: &UnitSearch<'_>, host_name: &str) -> Option<Unit> {
-    is_systemd_running().then(|| search.find_on_host(host_name).ok())??
+    if !is_systemd_running() {
+        return None;
+    }
+    search.find_on_host(host_name).ok()?
 }
 
 fn quote_path(path: &Path) -> String {

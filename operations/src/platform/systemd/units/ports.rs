@@ -13,13 +13,17 @@ pub fn unit_using_port(address: &str) -> Option<String> {
 }
 
 pub(super) fn find_unit_using_port(files: &UnitFiles<'_>, address: &str) -> Option<String> {
-    let wanted = Some(port_of(address)?);
-    files.service_names("etcd").into_iter().find(|name| match Unit::read(name, files) {
-        Ok(unit) => {
-            let urls = unit.map(|unit| unit.settings.listen_urls()).unwrap_or_default();
-            urls.iter().any(|url| port_of(url) == wanted)
-        }
+    let port = port_of(address)?;
+    files.service_names("etcd").into_iter().find(|name| uses_port(files, name, port))
+}
+
+fn uses_port(files: &UnitFiles<'_>, name: &str, port: u16) -> bool {
+    match Unit::read(name, files) {
+        Ok(Some(unit)) => unit.settings.listen_urls().iter().any(|url| port_of(url) == Some(port)),
+        Ok(None) => false,
         // Only root can read the settings of Kubespray's unit, which has the agent's default port.
-        Err(_) => name == "etcd-events.service" && wanted == port_of(&Config::default().agent.http),
-    })
+        Err(_) => {
+            name == "etcd-events.service" && port_of(&Config::default().agent.http) == Some(port)
+        }
+    }
 }

@@ -86,33 +86,38 @@ impl UnitSearch<'_> {
         let mut mismatch = None;
         for name in names {
             let process = running.iter().find(|process| process.unit == name);
-            let unusable = |reason: String| UnitProblem::Unusable { unit: name.clone(), reason };
             let is_expected = self.name.is_some() || process.is_some();
 
-            match Unit::read(&name, files) {
-                Ok(Some(unit)) => match self.mismatch(&unit, files.host_name) {
-                    Some(reason) => mismatch = Some(unusable(reason)),
-                    None => {
-                        let checked = check_unit(&unit, files, process).map_err(unusable);
-                        candidates.push((name, checked.map(|()| unit)));
+            let candidate = match Unit::read(&name, files) {
+                Ok(Some(unit)) => {
+                    if let Some(reason) = self.mismatch(&unit, files.host_name) {
+                        mismatch = Some(UnitProblem::Unusable { unit: name, reason });
+                        continue;
                     }
-                },
-                Ok(None) if is_expected => {
-                    let problem = unusable("it does not exist, or is masked".to_owned());
-                    candidates.push((name, Err(problem)));
+                    match check_unit(&unit, files, process) {
+                        Ok(()) => Ok(unit),
+                        Err(reason) => Err(reason),
+                    }
                 }
+                Ok(None) if is_expected => Err("it does not exist, or is masked".to_owned()),
                 Err(reason) if is_expected || WELL_KNOWN_UNITS.contains(&name.as_str()) => {
-                    let problem = unusable(reason.to_string());
-                    candidates.push((name, Err(problem)));
+                    Err(reason.to_string())
                 }
-                Ok(None) | Err(_) => {}
-            }
+                Ok(None) | Err(_) => continue,
+            };
+            candidates.push((name, candidate));
         }
 
         if candidates.len() > 1 {
-            return Err(UnitProblem::Ambiguous(candidates.into_iter().map(|it| it.0).collect()));
+            let names = candidates.into_iter().map(|(name, _)| name).collect();
+            return Err(UnitProblem::Ambiguous(names));
         }
-        candidates.pop().map(|(_, result)| result).or(mismatch.map(Err)).transpose()
+        match candidates.pop() {
+            Some((_, Ok(unit))) => Ok(Some(unit)),
+            Some((name, Err(reason))) => Err(UnitProblem::Unusable { unit: name, reason }),
+            None if let Some(problem) = mismatch => Err(problem),
+            None => Ok(None),
+        }
     }
 
     /// Returns the reason why `unit` does not meet the criteria, or `None` if it does.
@@ -122,11 +127,15 @@ impl UnitSearch<'_> {
             return Some(format!("its data directory is {}", data_dir.display()));
         }
 
+        let endpoint = self.endpoint?;
         // The default endpoint was not necessarily chosen, so it selects nothing.
-        let is_chosen = |it: &&str| self.name.is_none() && *it != Config::default().etcd.endpoint;
-        let endpoint = self.endpoint.filter(is_chosen)?;
-        (!serves_endpoint(unit, endpoint, host_name))
-            .then(|| format!("it does not serve the configured endpoint {endpoint}"))
+        if self.name.is_some() || endpoint == Config::default().etcd.endpoint {
+            return None;
+        }
+        if serves_endpoint(unit, endpoint, host_name) {
+            return None;
+        }
+        Some(format!("it does not serve the configured endpoint {endpoint}"))
     }
 }
 
@@ -134,7 +143,7 @@ impl UnitSearch<'_> {
 pub(crate) fn serves_endpoint(unit: &Unit, endpoint: &str, host_name: &str) -> bool {
     let is_local = this_host::has_url(host_name, endpoint);
     let urls = unit.settings.client_urls();
-    urls.iter().any(|url| url == endpoint || is_local && port_of(url) == port_of(endpoint))
+    urls.iter().any(|url| url == endpoint || (is_local && port_of(url) == port_of(endpoint)))
 }
 
 /// Checks that the unit's files describe the etcd that systemd starts, and the one that runs.
@@ -147,15 +156,22 @@ fn check_unit(
         unit.check_program()?;
     }
 
-    let directories = |it: &ProcessSettings| [it.data_dir(), it.wal_dir()].map(|dir| real(&dir));
-    let Some(running) = process.and_then(|process| process.settings.as_ref()) else {
+    let Some(RunningEtcd { settings: Some(running), .. }) = process else { return Ok(()) };
+    check_same_directory(&running.data_dir(), &unit.settings.data_dir())?;
+    check_same_directory(&running.wal_dir(), &unit.settings.wal_dir())
+}
+
+fn check_same_directory(used: &Path, configured: &Path) -> Result<(), String> {
+    let used = real(used);
+    let configured = real(configured);
+    if used == configured {
         return Ok(());
-    };
-    let mut pairs = directories(running).into_iter().zip(directories(&unit.settings));
-    pairs.find(|(used, configured)| used != configured).map_or(Ok(()), |(used, configured)| {
-        let [used, configured] = [used.display(), configured.display()];
-        Err(format!("etcd is running on {used}, but its next start would use {configured}"))
-    })
+    }
+    Err(format!(
+        "etcd is running on {}, but its next start would use {}",
+        used.display(),
+        configured.display()
+    ))
 }
 
 /// Returns `true` if systemd manages the processes that this process sees.
@@ -166,23 +182,34 @@ pub(crate) fn is_systemd_running() -> bool {
 
 /// Returns the etcd processes of system services, except those of drills.
 fn running_etcd_processes() -> Vec<RunningEtcd> {
-    let read_process = |pid| {
-        let unit = service_of(&Process(pid).cgroups())?;
-        Some(RunningEtcd { unit, settings: Process(pid).etcd_settings() })
-    };
-    let is_member = |process: &RunningEtcd| {
-        !process.unit.starts_with("etcdr-") || WELL_KNOWN_UNITS.contains(&process.unit.as_str())
-    };
-    let pids = ProcessFilter::in_host_network("etcd").pids().into_iter();
-    pids.filter_map(read_process).filter(is_member).collect()
+    let mut running = Vec::new();
+    for pid in ProcessFilter::in_host_network("etcd").pids() {
+        let Some(unit) = service_of(&Process(pid).cgroups()) else { continue };
+        let settings = Process(pid).etcd_settings();
+        if !unit.starts_with("etcdr-") || WELL_KNOWN_UNITS.contains(&unit.as_str()) {
+            running.push(RunningEtcd { unit, settings });
+        }
+    }
+    running
 }
 
 /// Returns the system service that the content of `/proc/PID/cgroup` names.
 pub(crate) fn service_of(cgroups: &str) -> Option<String> {
-    let paths = cgroups.lines().filter_map(|line| {
-        line.strip_prefix("0::").or_else(|| Some(line.split_once(":name=systemd:")?.1))
-    });
-    let mut units =
-        paths.filter(|it| !it.contains("/user.slice/")).flat_map(|it| it.rsplit('/').next());
-    units.find(|unit| unit.ends_with(".service")).map(str::to_owned)
+    for line in cgroups.lines() {
+        let Some(path) = systemd_cgroup_path(line) else { continue };
+        let unit = path.rsplit('/').next().unwrap_or(path);
+        if !path.contains("/user.slice/") && unit.ends_with(".service") {
+            return Some(unit.to_owned());
+        }
+    }
+    None
+}
+
+/// Returns the path in a line about the unified hierarchy, or about systemd's own in cgroup v1.
+fn systemd_cgroup_path(line: &str) -> Option<&str> {
+    if let Some(path) = line.strip_prefix("0::") {
+        return Some(path);
+    }
+    let (_, path) = line.split_once(":name=systemd:")?;
+    Some(path)
 }

@@ -63,8 +63,10 @@ impl Service {
 
     /// Returns the name of the Kubernetes distribution whose server this service runs.
     pub(crate) fn distribution(&self) -> Option<&'static str> {
-        let is_server = self.arguments.first().is_some_and(|verb| verb == "server");
-        ["k3s", "rke2"].into_iter().find(|name| is_server && self.program.ends_with(name))
+        if self.arguments.first()? != "server" {
+            return None;
+        }
+        ["k3s", "rke2"].into_iter().find(|name| self.program.ends_with(name))
     }
 }
 
@@ -72,24 +74,32 @@ impl Service {
 /// it runs, if any.
 pub(crate) fn defining_files(name: &str, files: &UnitFiles<'_>) -> Vec<PathBuf> {
     if let Ok(Some(Service { mut definition_files, program, .. })) = Service::read(name, files) {
-        definition_files.extend(is_script(&program).then_some(program));
+        if is_script(&program) {
+            definition_files.push(program);
+        }
         return definition_files;
     }
     files.read_unit(name).unwrap_or_default().into_iter().map(|(path, _)| path).collect()
 }
 
 pub(super) fn is_script(program: &Path) -> bool {
+    let Ok(mut file) = File::open(program) else { return false };
     let mut start = [0; 2];
-    File::open(program).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
+    file.read_exact(&mut start).is_ok() && start == *b"#!"
 }
 
 impl Directives<'_> {
     /// Returns the values of a directive since its last empty assignment, which resets it.
     fn list(&self, key: &str) -> Vec<String> {
-        let values = self.assignments.iter().filter(|(name, _)| name == key).map(|(_, it)| it);
-        let mut current: Vec<_> = values.rev().take_while(|value| !value.is_empty()).collect();
-        current.reverse();
-        current.iter().map(|it| self.specifiers.expand(it)).collect()
+        let mut current = Vec::new();
+        for (_, value) in self.assignments.iter().filter(|(name, _)| name == key) {
+            if value.is_empty() {
+                current.clear();
+            } else {
+                current.push(value);
+            }
+        }
+        current.iter().map(|value| self.specifiers.expand(value)).collect()
     }
 
     /// Returns the directives whose names start with `kind`. An empty one resets all of them.
@@ -106,7 +116,9 @@ impl Directives<'_> {
     }
 
     fn last(&self, key: &str) -> Result<Option<String>, String> {
-        self.list(key).pop().map(|value| check_known(&value).map(|()| value)).transpose()
+        let Some(value) = self.list(key).pop() else { return Ok(None) };
+        check_known(&value)?;
+        Ok(Some(value))
     }
 
     fn words(&self, key: &str) -> Result<Vec<String>, String> {
@@ -137,7 +149,9 @@ impl Directives<'_> {
             environment.insert("STATE_DIRECTORY".to_owned(), format!("/var/lib/{directory}"));
         }
         for word in self.words("Environment")? {
-            environment.extend(word.split_once('=').map(|(name, it)| (name.into(), it.into())));
+            if let Some((name, value)) = word.split_once('=') {
+                environment.insert(name.to_owned(), value.to_owned());
+            }
         }
 
         for entry in self.list("EnvironmentFile") {
@@ -157,8 +171,9 @@ impl Directives<'_> {
         }
 
         let unset = self.words("UnsetEnvironment")?;
-        environment
-            .retain(|name, it| !unset.contains(name) && !unset.contains(&format!("{name}={it}")));
+        environment.retain(|name, value| {
+            !unset.contains(name) && !unset.contains(&format!("{name}={value}"))
+        });
         Ok(environment)
     }
 

@@ -26,7 +26,10 @@ impl Specifiers<'_> {
         while let Some(character) = rest.next() {
             if character == '%' {
                 let letter = rest.next().unwrap_or('%');
-                expanded += &self.value(letter).unwrap_or_else(|| format!("{UNKNOWN}{letter}"));
+                match self.value(letter) {
+                    Some(value) => expanded.push_str(&value),
+                    None => expanded.extend([UNKNOWN, letter]),
+                }
             } else {
                 expanded.push(character);
             }
@@ -38,7 +41,6 @@ impl Specifiers<'_> {
         let stem = self.unit.trim_end_matches(".service");
         let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
         let last_component = prefix.rsplit('-').next()?;
-        let unescape = |text: &str| (!text.contains('\\')).then(|| text.replace('-', "/"));
         let short_host_name = self.files.host_name.split('.').next()?;
 
         let text = match letter {
@@ -62,7 +64,7 @@ impl Specifiers<'_> {
             'l' => short_host_name,
             'q' => {
                 let pretty = self.variable("/etc/machine-info", "PRETTY_HOSTNAME");
-                return pretty.or(Some(short_host_name.to_owned()));
+                return Some(pretty.unwrap_or_else(|| short_host_name.to_owned()));
             }
             'm' if !self.files.reads_disk => SAVED_MACHINE_ID,
             'm' => return self.read("/etc/machine-id").filter(|id| id.len() == 32),
@@ -95,7 +97,10 @@ impl Specifiers<'_> {
             'M' => "IMAGE_ID",
             _ => return None,
         };
-        let text = self.read("/etc/os-release").or_else(|| self.read("/usr/lib/os-release"))?;
+        let text = match self.read("/etc/os-release") {
+            Some(text) => text,
+            None => self.read("/usr/lib/os-release")?,
+        };
         Some(parse_environment_file(&text).remove(name).unwrap_or_default())
     }
 
@@ -104,14 +109,25 @@ impl Specifiers<'_> {
     }
 
     fn read(&self, file: &str) -> Option<String> {
-        Some(self.files.read(Path::new(file)).ok()??.trim().to_owned())
+        let Ok(Some(text)) = self.files.read(Path::new(file)) else { return None };
+        Some(text.trim().to_owned())
     }
+}
+
+/// Turns a part of a unit's name back into a path. Escape sequences are not supported.
+fn unescape(text: &str) -> Option<String> {
+    if text.contains('\\') {
+        return None;
+    }
+    Some(text.replace('-', "/"))
 }
 
 /// Returns an error if `text` depends on a specifier whose value is unknown, such as the boot ID.
 pub(super) fn check_known(text: &str) -> Result<(), String> {
-    match text.split_once(UNKNOWN).and_then(|(_, rest)| rest.chars().next()) {
-        Some(letter) => Err(format!("etcdr cannot determine the value of its specifier %{letter}")),
-        None => Ok(()),
+    if let Some((_, rest)) = text.split_once(UNKNOWN)
+        && let Some(letter) = rest.chars().next()
+    {
+        return Err(format!("etcdr cannot determine the value of its specifier %{letter}"));
     }
+    Ok(())
 }

@@ -35,7 +35,7 @@ pub(super) fn parse_unit_file(text: &str) -> Vec<(String, String)> {
 
         if line.starts_with('[') {
             is_relevant_section = ["[Unit]", "[Service]", "[Mount]"].contains(&line.as_str());
-        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_relevant_section) {
+        } else if is_relevant_section && let Some((key, value)) = line.split_once('=') {
             assignments.push((key.trim().to_owned(), value.trim().to_owned()));
         }
         line.clear();
@@ -56,9 +56,9 @@ pub(crate) fn parse_environment_file(text: &str) -> Environment {
         }
 
         let mut name = String::from(first);
-        name.extend(std::iter::from_fn(|| {
-            rest.next_if(|next| *next != '=' && !LINE_ENDS.contains(next))
-        }));
+        while let Some(next) = rest.next_if(|next| *next != '=' && !LINE_ENDS.contains(next)) {
+            name.push(next);
+        }
         if rest.next() == Some('=') {
             let value = read_environment_value(&mut rest);
             if name.trim_end().chars().all(is_variable_character) {
@@ -75,25 +75,48 @@ fn read_environment_value(rest: &mut Peekable<Chars<'_>>) -> String {
     loop {
         while rest.next_if(|next| matches!(next, ' ' | '\t')).is_some() {}
         let Some(quote) = rest.next_if(|next| matches!(next, '"' | '\'')) else { break };
+        value += &read_quoted(rest, quote);
+    }
+    value + read_unquoted(rest).trim_end()
+}
 
-        while let Some(character) = rest.next().filter(|character| *character != quote) {
-            let is_escape = quote == '"' && character == '\\';
-            match rest.next_if(|next| is_escape && "\"\\`$\n".contains(*next)) {
-                Some('\n') => {}
-                escaped => value.push(escaped.unwrap_or(character)),
-            }
+/// Reads the text up to the closing `quote`. Only double quotes have escape sequences.
+fn read_quoted(rest: &mut Peekable<Chars<'_>>, quote: char) -> String {
+    let mut text = String::new();
+    while let Some(character) = rest.next() {
+        if character == quote {
+            break;
+        }
+        if quote != '"' || character != '\\' {
+            text.push(character);
+            continue;
+        }
+
+        match rest.next_if(|next| "\"\\`$\n".contains(*next)) {
+            Some('\n') => {}
+            Some(escaped) => text.push(escaped),
+            None => text.push(character),
         }
     }
+    text
+}
 
-    let mut unquoted = String::new();
-    while let Some(character) = rest.next().filter(|character| !LINE_ENDS.contains(character)) {
-        if character == '\\' {
-            unquoted.extend(rest.next().filter(|escaped| !LINE_ENDS.contains(escaped)));
-        } else {
-            unquoted.push(character);
+/// Reads the text up to the end of the line, which a backslash continues.
+fn read_unquoted(rest: &mut Peekable<Chars<'_>>) -> String {
+    let mut text = String::new();
+    while let Some(character) = rest.next() {
+        if LINE_ENDS.contains(&character) {
+            break;
+        }
+        if character != '\\' {
+            text.push(character);
+        } else if let Some(escaped) = rest.next()
+            && !LINE_ENDS.contains(&escaped)
+        {
+            text.push(escaped);
         }
     }
-    value + unquoted.trim_end()
+    text
 }
 
 const fn is_variable_character(character: char) -> bool {
@@ -109,19 +132,17 @@ pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
 
     while let Some(character) = rest.next() {
         match character {
-            '\\' => word.get_or_insert_default().push(match rest.next() {
-                Some(literal @ ('\\' | '"' | '\'')) => literal,
-                Some('s') => ' ',
-                Some('t') => '\t',
-                Some('n') => '\n',
-                _ => return Err("it uses an escape sequence that etcdr does not support".into()),
-            }),
+            '\\' => word.get_or_insert_default().push(unescape(rest.next())?),
             _ if Some(character) == quote => quote = None,
             '"' | '\'' if quote.is_none() => {
                 quote = Some(character);
                 word.get_or_insert_default();
             }
-            _ if character.is_whitespace() && quote.is_none() => words.extend(word.take()),
+            _ if character.is_whitespace() && quote.is_none() => {
+                if let Some(finished) = word.take() {
+                    words.push(finished);
+                }
+            }
             _ => word.get_or_insert_default().push(character),
         }
     }
@@ -129,8 +150,21 @@ pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
     if quote.is_some() {
         return Err("a quotation mark is not closed".to_owned());
     }
-    words.extend(word);
+    if let Some(last) = word {
+        words.push(last);
+    }
     Ok(words)
+}
+
+/// Returns the meaning of the character after a backslash.
+fn unescape(escaped: Option<char>) -> Result<char, String> {
+    match escaped {
+        Some(literal @ ('\\' | '"' | '\'')) => Ok(literal),
+        Some('s') => Ok(' '),
+        Some('t') => Ok('\t'),
+        Some('n') => Ok('\n'),
+        _ => Err("it uses an escape sequence that etcdr does not support".into()),
+    }
 }
 
 /// Quotes a word so that `ExecStart=` passes it on unchanged.
@@ -147,11 +181,13 @@ pub(super) fn expand_command(
 ) -> Result<Vec<String>, String> {
     let mut expanded = Vec::new();
     for word in words {
-        match word.strip_prefix('$').filter(|name| name.chars().all(is_variable_character)) {
-            Some(name) => {
-                expanded.extend(split_words(environment.get(name).map_or("", String::as_str))?);
-            }
-            None => expanded.push(expand_variables(word, environment, false)?),
+        if let Some(name) = word.strip_prefix('$')
+            && name.chars().all(is_variable_character)
+        {
+            let Some(value) = environment.get(name) else { continue };
+            expanded.extend(split_words(value)?);
+        } else {
+            expanded.push(expand_variables(word, environment, false)?);
         }
     }
     Ok(expanded)
@@ -171,7 +207,8 @@ fn expand_variables(
         let (name, remainder) = match after.strip_prefix('{') {
             Some(braced) => braced.split_once('}').unwrap_or(("?", "")),
             None if is_shell => {
-                after.split_at(after.find(|it| !is_variable_character(it)).unwrap_or(after.len()))
+                let end = after.find(|character| !is_variable_character(character));
+                after.split_at(end.unwrap_or(after.len()))
             }
             None => {
                 expanded.push('$');
@@ -206,7 +243,7 @@ pub(super) fn parse_shell_command(
     let script = script.strip_prefix("exec ").unwrap_or(script);
 
     let is_compound = script.contains(['`', ';', '&', '|', '<', '>', '(', '#', '~', '\\', '\n']);
-    if is_compound || script.contains('\'') && script.contains('$') {
+    if is_compound || (script.contains('\'') && script.contains('$')) {
         return Err("it starts etcd through a shell script".to_owned());
     }
     split_words(&expand_variables(script, environment, true)?)

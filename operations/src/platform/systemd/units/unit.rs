@@ -50,10 +50,15 @@ impl Unit {
         if !program.ends_with("etcd") {
             return Err(format!("it starts etcd through {}", program.display()).into());
         }
-        let read = |path: &Path| files.read(path);
-        let settings = ProcessSettings::read(arguments, environment, working_dir.clone(), read)?;
-        service.definition_files.extend(settings.config_file().map(Path::to_owned));
-        Self::new(service, settings).map(Some)
+
+        let settings =
+            ProcessSettings::read(arguments, environment, working_dir.clone(), |path: &Path| {
+                files.read(path)
+            })?;
+        if let Some(config_file) = settings.config_file() {
+            service.definition_files.push(config_file.to_owned());
+        }
+        Ok(Some(Self::new(service, settings)?))
     }
 
     /// Returns the unit of a `service` whose etcd has these `settings`.
@@ -65,24 +70,32 @@ impl Unit {
         for path in paths.chain(settings.referenced_files()) {
             check_known(&path.to_string_lossy())?;
         }
-        let values = MEMBER_SETTINGS.iter().filter_map(|name| settings.get(name));
-        values.chain(arguments.iter().map(String::as_str)).try_for_each(check_known)?;
+        for value in MEMBER_SETTINGS.iter().filter_map(|name| settings.get(name)) {
+            check_known(value)?;
+        }
+        for argument in &arguments {
+            check_known(argument)?;
+        }
 
         for directory in [settings.data_dir(), settings.wal_dir()] {
-            let is_special = |it: char| it.is_control() || "*?[]{}\\".contains(it);
-            if !directory.is_absolute() || directory.to_string_lossy().contains(is_special) {
+            let has_special_character = directory.to_string_lossy().contains(is_special_in_glob);
+            if !directory.is_absolute() || has_special_character {
                 return Err(format!("etcdr does not support the path {directory:?}").into());
             }
         }
 
-        let variable = |name| environment.get(name).map(PathBuf::from);
+        let etcdctl_certificate =
+            match (environment.get("ETCDCTL_CERT"), environment.get("ETCDCTL_KEY")) {
+                (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
+                _ => None,
+            };
         Ok(Self {
             name: service.name,
             user: service.user,
             group: service.group,
             asserted_patterns: service.asserted_patterns,
             start_conditions: service.start_conditions,
-            etcdctl_certificate: variable("ETCDCTL_CERT").zip(variable("ETCDCTL_KEY")),
+            etcdctl_certificate,
             definition_files: service.definition_files,
             settings,
             program,
@@ -143,12 +156,11 @@ impl Unit {
 
     /// Returns the drop-in that runs `command` without data, and waits for it to receive the data.
     pub(crate) fn join_drop_in(&self, command: &StartCommand) -> String {
-        let program = self.program.to_string_lossy().into_owned();
-        let words: Vec<_> = [&program]
-            .into_iter()
-            .chain(&command.arguments)
-            .map(|it| syntax::quote_word(it))
-            .collect();
+        let mut words = vec![syntax::quote_word(&self.program.to_string_lossy())];
+        for argument in &command.arguments {
+            words.push(syntax::quote_word(argument));
+        }
+
         format!(
             "[Unit]\nAssertPathExists=\n\n[Service]\nExecStart=\nExecStart={}\n\
              UnsetEnvironment={}\nTimeoutStartSec=0\n",
@@ -156,6 +168,11 @@ impl Unit {
             command.unset_variables.join(" ")
         )
     }
+}
+
+/// Returns `true` if the pattern of `AssertPathExistsGlob=` cannot contain `character` literally.
+fn is_special_in_glob(character: char) -> bool {
+    character.is_control() || "*?[]{}\\".contains(character)
 }
 
 /// Returns a configured mount point that contains one of `directories`, but is not mounted.
@@ -173,8 +190,12 @@ pub(crate) fn missing_mount<'a>(directories: impl Iterator<Item = &'a Path>) -> 
 
 /// Resolves the symbolic links in the part of `path` that exists.
 pub(crate) fn real(path: &Path) -> PathBuf {
-    let resolved = path.ancestors().find_map(|ancestor| {
-        Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?))
-    });
-    resolved.as_deref().unwrap_or(path).components().collect()
+    for ancestor in path.ancestors() {
+        if let Ok(resolved) = ancestor.canonicalize()
+            && let Ok(rest) = path.strip_prefix(ancestor)
+        {
+            return resolved.join(rest).components().collect();
+        }
+    }
+    path.components().collect()
 }
