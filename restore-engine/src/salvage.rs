@@ -14,7 +14,6 @@ mod agreement;
 mod apply;
 mod auth;
 mod base;
-mod bcrypt;
 mod keys;
 mod members;
 mod outcome;

@@ -7,7 +7,6 @@ use base64::engine::general_purpose::STANDARD;
 use etcdr_schemas::Sha256Digest;
 use prost::Message;
 
-use super::bcrypt;
 use super::keys::LiveKeys;
 use super::outcome::{ApplyEntryError, ApplyEntryResult, RequestOutcome};
 use super::small_buckets::InMemoryBuckets;
@@ -20,6 +19,11 @@ use crate::format::request::{
 pub(super) const ROOT_USER_AND_ROLE: &[u8] = b"root";
 /// The maximum number of plain-text passwords in one replay. Hashing each takes about 60 ms.
 const MAX_PLAINTEXT_PASSWORDS: usize = 1000;
+/// The maximum password length that bcrypt supports. Depending on its version, etcd's Go library
+/// truncates or rejects a longer password.
+const MAX_PASSWORD_BYTES: usize = 72;
+/// The default of etcd's `--bcrypt-cost`.
+const BCRYPT_COST: u32 = 10;
 const VERSION_DEPENDENT_REASON: &str =
     "only some etcd versions allow this user to make the request";
 
@@ -270,11 +274,19 @@ impl PlaintextPasswords {
             };
             let digest = Sha256Digest::of(&[seed, &name].concat());
             let salt = digest.as_bytes().first_chunk().copied().unwrap_or_default();
-            user.password = bcrypt::hash(&password, &salt, bcrypt::DEFAULT_COST).into_bytes();
+            user.password = hash_password(&password, salt, BCRYPT_COST)?.into_bytes();
             buckets.put(AUTH_USERS, &name, user.encode_to_vec())?;
         }
         Ok(())
     }
+}
+
+/// Returns the bcrypt hash of `password` in the `$2a$` format, which etcd writes.
+fn hash_password(password: &[u8], salt: [u8; 16], cost: u32) -> ApplyEntryResult<String> {
+    let Ok(hash) = bcrypt::hash_with_salt(password, cost, salt) else {
+        return Err(ApplyEntryError::NotReproducible("the bcrypt cost is out of range"));
+    };
+    Ok(hash.format_for_version(bcrypt::Version::TwoA))
 }
 
 /// Returns `true` if `change` would leave the auth data unchanged, even if an admin requested it.
@@ -383,7 +395,7 @@ impl AuthStore<'_> {
         /// Reserves space for the hash until it is computed.
         const HASH_PLACEHOLDER: [u8; 60] = [b'*'; 60];
         let is_plain = has_password(&user) && password.hashed.is_empty();
-        if is_plain && password.plain.len() > bcrypt::MAX_PASSWORD_BYTES {
+        if is_plain && password.plain.len() > MAX_PASSWORD_BYTES {
             return Err(ApplyEntryError::NotReproducible(
                 "the password in the request is so long that only some etcd versions accept it",
             ));
@@ -485,4 +497,25 @@ impl AuthStore<'_> {
 
 fn has_password(user: &User) -> bool {
     user.options.is_none_or(|options| !options.no_password)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Uses the test vectors from Openwall's crypt_blowfish.
+    #[test]
+    fn known_passwords_have_their_published_hashes() {
+        let longest = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+        assert_eq!(longest.len(), MAX_PASSWORD_BYTES);
+
+        for (password, expected) in [
+            ("U*U", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW"),
+            ("", "$2a$05$CCCCCCCCCCCCCCCCCCCCC.7uG0VCzI2bS7j6ymqJi9CdcdxiRTWNy"),
+            (longest, "$2a$05$abcdefghijklmnopqrstuu5s2v8.iXieOjg/.AySBTTZIIVFJeBui"),
+        ] {
+            let salt = expected.parse::<bcrypt::HashParts>().unwrap().get_salt_raw();
+            assert_eq!(hash_password(password.as_bytes(), salt, 5).unwrap(), expected);
+        }
+    }
 }
