@@ -273,7 +273,6 @@ impl Args {
             status,
             options: self.options(),
             is_preview: !self.yes,
-            now: context::now(),
             encryption,
         };
         let planned = request.plan(output::print_notice).await?;
@@ -318,13 +317,14 @@ impl Args {
         Ok(has_warnings)
     }
 
-    const fn options(&self) -> Options {
+    fn options(&self) -> Options {
         Options {
             replace: self.replace,
             force: self.force,
             restore_leased: !self.skip_leased,
             assume_restarted: self.assume_restarted,
             allow_other_cluster: self.allow_other_cluster,
+            now: context::now(),
         }
     }
 

@@ -17,7 +17,7 @@ use super::keys::{
     RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind,
     namespace_and_crd_keys,
 };
-use super::options::PreflightInputs;
+use super::options::Options;
 use super::reads::{get_each_key, list_keys};
 use super::restart::ControllerManager;
 use crate::lookup::key_reader::EncryptionConfig;
@@ -67,7 +67,7 @@ impl LiveClusterState {
     pub(super) async fn read(
         client: &Client,
         candidates: &[UndeleteCandidate<'_>],
-        inputs: PreflightInputs,
+        options: Options,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         let mut live = Self { kinds: ObjectKind::built_in().collect(), ..Self::default() };
@@ -77,7 +77,7 @@ impl LiveClusterState {
         let mut keys: BTreeSet<_> =
             with_values.flat_map(|candidate| related_keys(candidate, &live.kinds)).collect();
         let due_runs =
-            candidates.iter().filter_map(|candidate| DueRun::find(candidate, inputs.now));
+            candidates.iter().filter_map(|candidate| DueRun::find(candidate, options.now));
         keys.extend(due_runs.map(|run| run.job_key));
         for (resource, directory) in ADDRESS_DIRECTORIES {
             let holders = candidates.iter().filter(|candidate| candidate.is_resource(resource));
@@ -93,7 +93,7 @@ impl LiveClusterState {
         })
         .await?;
 
-        if inputs.options.replace {
+        if options.replace {
             live.read_dependents(client, candidates, encryption).await?;
         }
 
@@ -101,7 +101,7 @@ impl LiveClusterState {
             candidate.is_workload_or_custom() || !candidate.content.owners().is_empty()
         });
         if let Some((root, _)) = related_by_ownership.and_then(|candidate| candidate.parsed_key)
-            && !inputs.options.assume_restarted
+            && !options.assume_restarted
         {
             let is_relevant = |key: &[u8]| keys.contains(key);
             live.controller_manager =

@@ -1,10 +1,9 @@
-//! The inputs of the preflight other than the objects and the live cluster.
+//! The options of an undelete.
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::Revision;
 
-/// The choices that affect what an undelete writes. The default is the safe choice.
-#[derive(Debug, Clone, Copy, Default)]
+/// The settings that affect what an undelete writes. For each flag, `false` is the safe choice.
+#[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Whether to overwrite live objects that differ from the backup.
     pub replace: bool,
@@ -16,13 +15,6 @@ pub struct Options {
     pub assume_restarted: bool,
     /// Whether the target may be another cluster than the one that was backed up.
     pub allow_other_cluster: bool,
-}
-
-/// The options of one preflight, and the age of its objects.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PreflightInputs {
-    pub(super) options: Options,
-    pub(super) now: DateTime<Utc>,
-    /// The revision of the newest object that was read from the recovery point, if it is known.
-    pub(super) newest_revision: Option<Revision>,
+    /// The current time, which determines the runs of CronJobs that are due.
+    pub now: DateTime<Utc>,
 }

@@ -12,9 +12,9 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Ve
 use super::candidate::UndeleteCandidate;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
-use super::options::PreflightInputs;
+use super::options::Options;
 use super::preflight::{self, CandidateDecision};
-use super::{Object, schedule};
+use super::{Object, Objects, schedule};
 use crate::lookup::key_reader::EncryptionConfig;
 
 /// A planned write of one object to the live cluster.
@@ -60,14 +60,15 @@ impl Plan {
     /// Reads the related live objects, and gives each object a verdict. Nothing is written.
     pub(super) async fn preflight(
         client: &Client,
-        objects: &[Object],
-        inputs: PreflightInputs,
+        objects: &Objects,
+        options: Options,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
         let candidates: Vec<_> =
-            objects.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
-        let live = LiveClusterState::read(client, &candidates, inputs, encryption).await?;
-        let decisions = preflight::decide_candidates(&candidates, &live, inputs);
+            objects.all.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
+        let live = LiveClusterState::read(client, &candidates, options, encryption).await?;
+        let newest_revision = objects.identity.newest_revision;
+        let decisions = preflight::decide_candidates(&candidates, &live, options, newest_revision);
         Ok(Self::new(&candidates, &live, &decisions))
     }
 

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
+use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
 
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 use super::live::{LiveClusterState, LiveObject};
-use super::options::PreflightInputs;
+use super::options::Options;
 use super::{InclusionReason, skip};
 
 mod definitions;
@@ -50,9 +51,10 @@ pub(super) struct CandidateDecision {
 pub(super) fn decide_candidates(
     candidates: &[UndeleteCandidate<'_>],
     live: &LiveClusterState,
-    inputs: PreflightInputs,
+    options: Options,
+    newest_revision: Option<Revision>,
 ) -> Vec<CandidateDecision> {
-    let mut preflight = UndeletePreflight::new(candidates, live, inputs);
+    let mut preflight = UndeletePreflight::new(candidates, live, options, newest_revision);
     let mut round = 0;
     while preflight.apply_rules(round >= MAX_RULE_ROUNDS) {
         round += 1;
@@ -65,7 +67,9 @@ pub(super) fn decide_candidates(
 struct UndeletePreflight<'a> {
     candidates: &'a [UndeleteCandidate<'a>],
     live: &'a LiveClusterState,
-    inputs: PreflightInputs,
+    options: Options,
+    /// The revision of the newest object that was read from the recovery point, if it is known.
+    newest_revision: Option<Revision>,
     /// The index of each candidate, by etcd key.
     index_by_key: BTreeMap<&'a [u8], usize>,
     /// The index of each candidate, by UID.
@@ -126,14 +130,16 @@ impl<'a> UndeletePreflight<'a> {
     fn new(
         candidates: &'a [UndeleteCandidate<'a>],
         live: &'a LiveClusterState,
-        inputs: PreflightInputs,
+        options: Options,
+        newest_revision: Option<Revision>,
     ) -> Self {
         let indexed = candidates.iter().zip(0..);
         let with_uid = indexed.clone().filter(|(candidate, _)| !candidate.content.uid().is_empty());
         let mut preflight = Self {
             candidates,
             live,
-            inputs,
+            options,
+            newest_revision,
             index_by_key: indexed.map(|(candidate, index)| (&**candidate.key(), index)).collect(),
             index_by_uid: with_uid
                 .map(|(candidate, index)| (candidate.content.uid(), index))
@@ -168,14 +174,14 @@ impl<'a> UndeletePreflight<'a> {
             let verdict = if warning { Verdict::Blocked } else { Verdict::Skipped };
             return (verdict, Some(Reason { code: ReasonCode::InternalKey, warning, text }));
         }
-        let leased = leases::skip_reason(candidate, self.inputs.options);
+        let leased = leases::skip_reason(candidate, self.options);
         if let Some(reason) = self.skip_reason(candidate).or(leased) {
             return (Verdict::Skipped, Some(reason));
         }
 
         let live = self.live.objects.get(candidate.key());
         if let Some(verdict) = live.and_then(|live| {
-            replacement::verdict_if_live_object_kept(candidate, live, self.inputs.options)
+            replacement::verdict_if_live_object_kept(candidate, live, self.options)
         }) {
             return verdict;
         }
@@ -371,7 +377,7 @@ impl<'a> UndeletePreflight<'a> {
 
     /// Returns `true` if `--force` overrides the rules that block the candidate at `index`.
     fn is_forced(&self, index: usize) -> bool {
-        self.inputs.options.force
+        self.options.force
             && self.candidates[index].object.inclusion_reason == InclusionReason::RequestedName
     }
 

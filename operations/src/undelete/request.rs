@@ -1,13 +1,12 @@
 //! Runs every check that must pass before an undelete writes to a cluster.
 
-use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Error, Status};
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::Objects;
-use super::options::{Options, PreflightInputs};
+use super::options::Options;
 use super::plan::Plan;
 use crate::lookup::key_reader::EncryptionConfig;
 
@@ -20,12 +19,10 @@ pub struct Request<'a> {
     pub client: &'a Client,
     /// The status of the target cluster before any comparison or write.
     pub status: &'a Status,
-    /// The choices that affect what is written.
+    /// The settings that affect what is written.
     pub options: Options,
     /// Whether the plan is only shown. A preview of an unrelated cluster is not rejected.
     pub is_preview: bool,
-    /// The current time, which determines the runs of CronJobs that are due.
-    pub now: DateTime<Utc>,
     /// The API server's configuration for encryption at rest.
     pub encryption: &'a EncryptionConfig,
 }
@@ -69,7 +66,7 @@ impl Request<'_> {
         self,
         warn: impl FnOnce(&Notice),
     ) -> Result<Result<Planned, Rejection>, Error> {
-        let Self { objects, client, status, options, is_preview, now, encryption } = self;
+        let Self { objects, client, status, options, is_preview, encryption } = self;
         if options.force && !objects.has_individual_names() {
             return Ok(Err(Rejection::ForceWithoutNames));
         }
@@ -84,9 +81,7 @@ impl Request<'_> {
             warn(&other_cluster_warning(&target, &objects.from));
         }
 
-        let newest_revision = objects.identity.newest_revision;
-        let inputs = PreflightInputs { options, now, newest_revision };
-        let plan = Plan::preflight(client, &objects.all, inputs, encryption).await?;
+        let plan = Plan::preflight(client, objects, options, encryption).await?;
         if let Some(key) = plan.terminating.first() {
             return Ok(Err(Rejection::Terminating(key.clone())));
         }

@@ -75,13 +75,13 @@ type Forest<'a> = BTreeMap<usize, TreeNode<'a>>;
 /// A tree is blocked as a whole, because the controller of a partly restored tree would replace the
 /// missing objects with blank ones.
 pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(usize, Reason)> {
-    if preflight.inputs.options.assume_restarted {
+    if preflight.options.assume_restarted {
         return Vec::new();
     }
 
     let forest = build_forest(preflight);
     let controller_manager = &preflight.live.controller_manager;
-    let (blocked, latent) = reasons(controller_manager, preflight.inputs.now);
+    let (blocked, latent) = reasons(controller_manager, preflight.options.now);
 
     let mut found = Vec::new();
     for tree in split_into_trees(&forest) {
@@ -249,7 +249,7 @@ fn is_recreated(preflight: &UndeletePreflight<'_>, index: usize) -> bool {
 
 /// Returns `true` if the plan recreates `key`, or if the live key is newer than the recovery point.
 fn is_recreated_key(preflight: &UndeletePreflight<'_>, key: &[u8]) -> bool {
-    let live = preflight.live.objects.get(key).zip(preflight.inputs.newest_revision);
+    let live = preflight.live.objects.get(key).zip(preflight.newest_revision);
     live.is_some_and(|(live, newest)| live.version.create_revision > newest)
         || preflight.find_write_index(key).is_some_and(|index| is_recreated(preflight, index))
 }

@@ -8,25 +8,20 @@ use serde_json::{Value, json};
 use super::*;
 use crate::lookup::key_reader::EncryptionConfig;
 use crate::undelete::live::dependency_uids;
-use crate::undelete::{Object, Options, schedule};
+use crate::undelete::{Object, schedule};
 
-const DEFAULTS: Options = Options {
+const NO_FLAGS: Options = Options {
     replace: false,
     force: false,
     restore_leased: false,
-    assume_restarted: false,
+    assume_restarted: true,
     allow_other_cluster: false,
+    // 12:30 UTC on 1970-01-02, which is minute 2190 of the epoch.
+    now: chrono::DateTime::from_timestamp(2190 * 60, 0).unwrap(),
 };
-const NO_FLAGS: PreflightInputs = inputs(Options { assume_restarted: true, ..DEFAULTS });
-const REPLACE: PreflightInputs = inputs(Options { replace: true, ..NO_FLAGS.options });
-const FORCE: PreflightInputs = inputs(Options { force: true, ..REPLACE.options });
-const NOT_RESTARTED: PreflightInputs = inputs(Options { assume_restarted: false, ..FORCE.options });
-
-/// Returns the inputs of a preflight at 12:30 UTC on 1970-01-02, which is minute 2190 of the epoch.
-const fn inputs(options: Options) -> PreflightInputs {
-    let now = chrono::DateTime::from_timestamp(2190 * 60, 0).unwrap();
-    PreflightInputs { options, now, newest_revision: None }
-}
+const REPLACE: Options = Options { replace: true, ..NO_FLAGS };
+const FORCE: Options = Options { force: true, ..REPLACE };
+const NOT_RESTARTED: Options = Options { assume_restarted: false, ..FORCE };
 
 /// A builder for a Kubernetes object that is stored under `/registry/`.
 #[derive(Clone)]
@@ -88,7 +83,7 @@ impl TestObject {
 
 /// Runs the preflight, and returns the decision and the stage of each object in `backup`.
 fn run_preflight(
-    options: PreflightInputs,
+    options: Options,
     backup: &[TestObject],
     cluster: &[TestObject],
 ) -> (Vec<CandidateDecision>, Vec<usize>) {
@@ -108,7 +103,7 @@ fn run_preflight(
     let objects: Vec<_> = backup.iter().map(TestObject::to_object).collect();
     let candidates: Vec<_> =
         objects.iter().map(|object| UndeleteCandidate::new(object, &encryption)).collect();
-    let decisions = decide_candidates(&candidates, &live, options);
+    let decisions = decide_candidates(&candidates, &live, options, None);
     let stages = schedule::assign_write_stages(&candidates, &decisions);
     let stages = decisions.iter().map(|decision| stages[decision.transaction_number]).collect();
     (decisions, stages)
@@ -119,7 +114,7 @@ fn run_preflight(
 /// An expectation is the verdict followed by the code of each reason, where `!` marks a warning.
 /// `-` stands for an unneeded dependency.
 #[track_caller]
-fn check(options: PreflightInputs, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
+fn check(options: Options, backup: &[(TestObject, &str)], cluster: &[TestObject]) {
     let (objects, expected): (Vec<_>, Vec<_>) = backup.iter().cloned().unzip();
     let summary = |decision: &CandidateDecision| {
         let code = |reason: &Reason| {

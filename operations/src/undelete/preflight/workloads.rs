@@ -39,7 +39,7 @@ fn check_cron_job(
     subject: CheckedObject<'_>,
     findings: &mut RuleFindings,
 ) {
-    let due_run = DueRun::find(&preflight.candidates[subject.index], preflight.inputs.now);
+    let due_run = DueRun::find(&preflight.candidates[subject.index], preflight.options.now);
     let Some(run) = due_run.filter(|run| preflight.live_content(&run.job_key).is_none()) else {
         let text = "it is not suspended, so it starts a Job whenever a run is due";
         return findings.note(ReasonCode::RunsAgain, text);
