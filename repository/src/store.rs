@@ -3,7 +3,6 @@
 mod activity;
 mod azure;
 pub(crate) mod confirmed_listing;
-mod custom_listing;
 pub(crate) mod fetch;
 mod gcs;
 pub(crate) mod http;
@@ -14,7 +13,6 @@ pub(crate) mod location;
 pub(crate) mod objects;
 pub(crate) mod proxy;
 pub(crate) mod retry;
-mod s3_listing;
 mod thread_limit;
 pub(crate) mod unfinished;
 pub(crate) mod upload;
@@ -39,7 +37,6 @@ use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
 use local::{FileModes, LocalStore};
 use location::{BucketPath, Location, StoreKind, StoreOptions};
 use retry::RetryPolicy;
-use s3_listing::with_fast_listings;
 use thread_limit::ThreadLimit;
 use unfinished::IncompleteUploadBackend;
 use url::Url;
@@ -279,14 +276,13 @@ fn open_s3(
     let batches = builder.clone().with_disable_bulk_delete(forbids_batches);
     let batch_store = Some(with_prefix(batches.build().map_err(to_error)?, bucket));
 
-    let store = with_fast_listings(store, &builder);
     if has_checksum_setting {
         let store = with_prefix(DeniedToNotFoundStore::new(store, &bucket.name), bucket);
         return Ok(OpenedStore { store, uploads, batch_store });
     }
 
-    let with_checksums = builder.clone().with_checksum_algorithm(Checksum::SHA256).build();
-    let with_checksums = with_fast_listings(with_checksums.map_err(to_error)?, &builder);
+    let with_checksums =
+        builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(to_error)?;
     let store =
         DeniedToNotFoundStore::new(ChecksumFallbackStore::new(with_checksums, store), &bucket.name);
     Ok(OpenedStore { store: with_prefix(store, bucket), uploads, batch_store })

@@ -3,20 +3,80 @@
 //! A backend or a gateway can end a listing early without marking it as truncated. Keys sort by
 //! time or revision, so such a listing lacks the newest backups.
 
+use std::fmt;
 use std::sync::Arc;
 
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use async_trait::async_trait;
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use object_store::{ObjectMeta, Result};
+use object_store::{
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
 
 use super::Store;
-use super::custom_listing::{CustomListingStore, Entries};
 use crate::error::StoreFault;
+
+type Entries = BoxStream<'static, Result<ObjectMeta>>;
 
 /// Wraps `store` so that it continues listings that end early. A listing of directories has no
 /// offset, and cannot be continued.
 pub(crate) fn with_confirmed_listings(store: Store) -> Store {
-    Arc::new(CustomListingStore { store, list: list_objects })
+    Arc::new(ConfirmedListingStore { store })
+}
+
+/// A backend wrapper that confirms each listing of objects, and passes on all other requests.
+#[derive(Debug)]
+struct ConfirmedListingStore {
+    store: Store,
+}
+
+impl fmt::Display for ConfirmedListingStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.store)
+    }
+}
+
+#[async_trait]
+impl ObjectStore for ConfirmedListingStore {
+    fn list(&self, prefix: Option<&Path>) -> Entries {
+        list_objects(&self.store, prefix, None)
+    }
+
+    fn list_with_offset(&self, prefix: Option<&Path>, offset: &Path) -> Entries {
+        list_objects(&self.store, prefix, Some(offset))
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.store.list_with_delimiter(prefix).await
+    }
+
+    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
+        self.store.get_opts(key, options).await
+    }
+
+    async fn put_opts(&self, key: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        self.store.put_opts(key, body, opts).await
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        key: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.store.put_multipart_opts(key, options).await
+    }
+
+    fn delete_stream(
+        &self,
+        keys: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        self.store.delete_stream(keys)
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.store.copy_opts(from, to, options).await
+    }
 }
 
 /// A listing that consists of several of the backend's listings, which are its parts.

@@ -31,7 +31,6 @@ use object_store::{
 use super::listing_page::{PageDefect, find_defect};
 use super::proxy::bypasses_proxy;
 use super::retry::RetryPolicy;
-use super::s3_listing::{AcceptsExtractedObjects, extract_objects};
 use super::{activity, identity};
 use crate::error::StoreFault;
 use crate::error::response::StoreErrorResponse;
@@ -168,11 +167,9 @@ impl HttpService for TimeoutHttpClient {
         }
 
         if let Some(root) = listing_root_element(request.uri()) {
-            let may_extract = request.extensions().get::<AcceptsExtractedObjects>().is_some();
             let page = require_listing(self.send_once(request).await?, root).await?;
             match &self.invalid_key_count {
                 Some(skipped) => remove_invalid_keys(page, skipped).await,
-                None if may_extract => extract_objects(page).await,
                 None => Ok(page),
             }
         } else if is_upload_completion(request.method(), request.uri()) {

@@ -62,32 +62,4 @@ fn is_true(text: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn truncated_page_needs_a_token() {
-        let truncated = "<IsTruncated>true</IsTruncated>";
-        let token = "<NextContinuationToken>a</NextContinuationToken>";
-        // The elements before and after the objects, and whether the page is rejected.
-        let cases = [
-            ("", "", false),
-            ("<IsTruncated>false</IsTruncated>", "", false),
-            (truncated, token, false),
-            (token, truncated, false),
-            (truncated, "", true),
-            ("", truncated, true),
-            ("<s3:IsTruncated> True\n</s3:IsTruncated>", "", true),
-            (truncated, "<NextContinuationToken/>", true),
-            (truncated, "<NextContinuationToken></NextContinuationToken>", true),
-            (truncated, "<ContinuationToken>a</ContinuationToken>", true),
-            (truncated, "<NextMarker>a</NextMarker>", true),
-        ];
-        for (before, after, is_rejected) in cases {
-            let objects = "<Contents><Key>IsTruncated>true</Key></Contents>";
-            let page = format!("<ListBucketResult>{before}{objects}{after}</ListBucketResult>");
-            let expected = is_rejected.then_some(PageDefect::NoContinuationToken);
-            assert_eq!(find_defect(page.as_bytes(), "List"), expected, "{page}");
-        }
-    }
-}
+mod tests;
