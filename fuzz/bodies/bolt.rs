@@ -36,7 +36,7 @@ pub(crate) fn run(data: &[u8]) {
         assert!(!report.ok, "a file that does not open is called sound");
         return;
     };
-    let findings = structure::check(&db, &NoProgress).expect("memory does not fail");
+    let findings = structure::check(&db, 1, &NoProgress).expect("memory does not fail");
     let is_corrupt = findings.iter().any(|finding| finding.severity == Severity::Damage);
     assert!(!is_corrupt || !report.ok, "inspect misses what the check finds: {findings:?}");
 
@@ -59,7 +59,7 @@ pub(crate) fn run(data: &[u8]) {
 
     let _ = facts(&db);
     let _ = key_space(&db, None);
-    let _ = status(&db);
+    let _ = status(&db, 2);
     let examined = examine(data, None, 1, &NoProgress).expect("memory does not fail");
     assert_eq!(examined.structure.is_damaged(), is_corrupt || facts(&db).is_err());
 }

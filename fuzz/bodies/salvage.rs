@@ -28,7 +28,7 @@ pub(crate) fn run(data: &[u8]) {
     match write_readable_records(&path, Cursor::new(Vec::new()), &NoProgress) {
         Ok((out, _)) => {
             let db = Db::open(out.into_inner()).expect("a database");
-            assert_eq!(structure::check(&db, &NoProgress).expect("a check"), []);
+            assert_eq!(structure::check(&db, 1, &NoProgress).expect("a check"), []);
         }
         Err(error) => assert!(matches!(error, Error::NotBolt { .. }), "{error}"),
     }

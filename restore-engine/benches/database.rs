@@ -44,16 +44,16 @@ fn main() -> Result<()> {
             db.scan(&key_bucket, &mut |_, _| Ok(ControlFlow::Continue(()))).map(|()| 0)
         })?;
         measure("check", db.size(), || {
-            structure::check(&db, &NoProgress).map(|findings| findings.len() as u64)
+            structure::check(&db, 1, &NoProgress).map(|findings| findings.len() as u64)
         })?;
         measure("check on 2", db.size(), || {
-            structure::check_on(&db, 2, &NoProgress).map(|findings| findings.len() as u64)
+            structure::check(&db, 2, &NoProgress).map(|findings| findings.len() as u64)
         })?;
         measure("examine", db.size(), || {
             let examined = examine(LocalFile::open(&path)?, None, 2, &NoProgress)?;
             Ok(examined.semantic.map_or(0, |semantic| semantic.findings.len() as u64))
         })?;
-        measure("status", db.size(), || status(&db).map(|status| u64::from(status.hash)))?;
+        measure("status", db.size(), || status(&db, 2).map(|status| u64::from(status.hash)))?;
         measure("state", db.size(), || {
             let mut keys = 0;
             View::open(&db, 2)?.state(None, &mut |_| {
@@ -62,7 +62,7 @@ fn main() -> Result<()> {
             })?;
             Ok(keys)
         })?;
-        measure("hash_kv", db.size(), || hash_kv(&db, None).map(|hash| u64::from(hash.hash)))?;
+        measure("hash_kv", db.size(), || hash_kv(&db, None, 2).map(|hash| u64::from(hash.hash)))?;
         measure("key_space", db.size(), || key_space(&db, None).map(|space| space.live_keys))?;
         measure("sha256", db.size(), || hash_file(&path))?;
         measure("scanner", db.size(), || scan_stream(&path))?;

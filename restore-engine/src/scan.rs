@@ -23,9 +23,7 @@ pub(crate) mod rows;
 mod select;
 pub(crate) mod table;
 
-pub use hash::{
-    KeySpace, hash_kv, hash_kv_before_bump, hash_kv_with, key_space, key_space_with, live_keys,
-};
+pub use hash::{KeySpace, hash_kv, hash_kv_before_bump, key_space, key_space_with, live_keys};
 pub use rows::{Row, VisitRow};
 pub use select::{Changes, Choose, Rows};
 

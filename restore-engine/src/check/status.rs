@@ -19,9 +19,6 @@ use crate::format::{buckets, facts};
 use crate::scan::hash;
 use crate::{Error, Result};
 
-/// The number of threads that [`status`] uses.
-const PAGE_READER_THREADS: usize = 2;
-
 /// The values that `etcdutl snapshot status` reports for a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
@@ -41,22 +38,14 @@ pub struct Status {
     pub storage_version: Option<String>,
 }
 
-/// Reads a whole database and computes its [`Status`].
+/// Reads a whole database on `workers` threads, and computes its [`Status`].
 ///
 /// The database should have passed the structural check, because etcd's tools also run theirs
 /// first.
 ///
 /// # Errors
 /// Fails if a page is corrupt or unreadable, or if a record in the `key` bucket is invalid.
-pub fn status<R: ReadAt>(db: &Db<R>) -> Result<Status> {
-    status_with(db, PAGE_READER_THREADS)
-}
-
-/// Like [`status`], but reads the database on `workers` threads.
-///
-/// # Errors
-/// See [`status`].
-pub fn status_with<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
+pub fn status<R: ReadAt>(db: &Db<R>, workers: usize) -> Result<Status> {
     let combine = CrcCombiner::new();
     let mut status = Status {
         hash: 0,

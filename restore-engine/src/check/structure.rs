@@ -36,19 +36,12 @@ mod strays;
 pub use outline::Outline;
 pub(crate) use strays::{UnreachablePages, scan_all_pages_as_unreachable};
 
-/// Checks the page structure of a database. An empty result means that the structure is intact.
+/// Checks the page structure of a database on `workers` threads. An empty result means that the
+/// structure is intact.
 ///
 /// # Errors
 /// Fails only if the database cannot be read. Corruption is reported as a finding.
-pub fn check<R: ReadAt>(db: &Db<R>, progress: &dyn Progress) -> Result<Vec<Finding>> {
-    check_on(db, 1, progress)
-}
-
-/// Like [`check`], but reads the database on `workers` threads.
-///
-/// # Errors
-/// See [`check`].
-pub fn check_on<R: ReadAt>(
+pub fn check<R: ReadAt>(
     db: &Db<R>,
     workers: usize,
     progress: &dyn Progress,
@@ -502,7 +495,7 @@ pub fn structure_with<R: ReadAt>(
         }
     };
 
-    let findings = check_on(&db, workers, progress)?;
+    let findings = check(&db, workers, progress)?;
     Structure::from_findings(&db, findings)
 }
 

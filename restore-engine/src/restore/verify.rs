@@ -120,7 +120,7 @@ pub(super) fn verify_page_structure<R: ReadAt>(
     progress: &dyn Progress,
 ) -> Result<Option<Finding>> {
     progress.begin("check", Some(db.size()));
-    let findings = check(db, progress)?;
+    let findings = check(db, 1, progress)?;
     progress.end();
 
     let mut findings = require_no_corruption(findings)?.into_iter();

@@ -39,25 +39,13 @@ pub struct KeySpace {
     pub live_keys: u64,
 }
 
-/// Computes the value that etcd's `HashKV` returns at revision `at`. `None` selects the current
-/// revision.
+/// Computes the value that etcd's `HashKV` returns at revision `at`, on `workers` threads. `None`
+/// selects the current revision.
 ///
 /// # Errors
 /// Returns [`Error::NotCovered`] if `at` is compacted or in the future. Also fails if the database
 /// is corrupt.
-pub fn hash_kv<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<OfflineHash> {
-    hash_kv_with(db, at, DEFAULT_SCAN_WORKERS)
-}
-
-/// Like [`hash_kv`], but reads the database on `workers` threads.
-///
-/// # Errors
-/// See [`hash_kv`].
-pub fn hash_kv_with<R: ReadAt>(
-    db: &Db<R>,
-    at: Option<Revision>,
-    workers: usize,
-) -> Result<OfflineHash> {
+pub fn hash_kv<R: ReadAt>(db: &Db<R>, at: Option<Revision>, workers: usize) -> Result<OfflineHash> {
     let range = KeyBucketRange::new(db, at)?;
     let needs_keys = range.compact_revision != NEVER_COMPACTED;
     Ok(KeyBucketScan::run(db, &range, workers, needs_keys)?.key_space(db, &range)?.hash)

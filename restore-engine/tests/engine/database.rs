@@ -100,7 +100,7 @@ fn hash_kv_matches_the_values_reported_by_etcd() {
 
     for (name, revision, compact, hash) in cases {
         let db = open_golden(name);
-        let actual = hash_kv(&db, Some(Revision(revision))).unwrap();
+        let actual = hash_kv(&db, Some(Revision(revision)), 2).unwrap();
         assert_eq!((actual.hash, actual.compact_revision), (hash, compact), "{name} at {revision}");
         assert_eq!(key_space(&db, Some(Revision(revision))).unwrap().hash, actual);
     }
@@ -119,7 +119,7 @@ fn live_key_count_is_correct_at_every_revision() {
 fn compacted_and_future_revisions_are_rejected() {
     let db = open_golden("compacted-3.4.23.db");
     for revision in [5, 13] {
-        let error = hash_kv(&db, Some(Revision(revision))).unwrap_err();
+        let error = hash_kv(&db, Some(Revision(revision)), 2).unwrap_err();
         assert!(matches!(error, Error::NotCovered { .. }), "{error}");
     }
 }

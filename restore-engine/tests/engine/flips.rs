@@ -95,7 +95,7 @@ fn read_contents(bytes: &[u8]) -> Option<Contents> {
 /// does not accept such a file.
 fn has_structure_finding(bytes: &[u8]) -> bool {
     let detected = match Db::open(bytes) {
-        Ok(db) => !structure::check(&db, &NoProgress).unwrap().is_empty(),
+        Ok(db) => !structure::check(&db, 1, &NoProgress).unwrap().is_empty(),
         Err(_) => true,
     };
     assert!(!(detected && is_outline_valid(bytes, 4096)));

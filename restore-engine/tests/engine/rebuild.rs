@@ -492,7 +492,7 @@ proptest! {
         let oldest = compact.map_or(1, |(compact, _)| compact);
         for revision in oldest..=current {
             let target = Some(Revision(revision));
-            let hash = |restored: &RestoreOutput| scan::hash_kv(&restored.db(), target).unwrap();
+            let hash = |restored: &RestoreOutput| scan::hash_kv(&restored.db(), target, 2).unwrap();
             prop_assert_eq!(hash(&plain), hash(&rebuilt), "at {}", revision);
         }
     }

@@ -258,6 +258,6 @@ fn pages_larger_than_etcd_writes_are_not_read() {
 
     let db =
         Db::open(SparseFile { bytes: database.bytes, size: pages * PAGE_SIZE as u64 }).unwrap();
-    let reported = structure::check(&db, &NoProgress).unwrap();
+    let reported = structure::check(&db, 1, &NoProgress).unwrap();
     assert!(reported.iter().any(|finding| finding.code == "bolt.page.size"), "{reported:?}");
 }

@@ -16,7 +16,7 @@ use crate::support::{
 /// Runs every read operation on a file and ignores the results.
 fn run_all_readers(bytes: &[u8]) {
     let Ok(db) = Db::open(bytes) else { return };
-    let _ = structure::check(&db, &NoProgress);
+    let _ = structure::check(&db, 1, &NoProgress);
     let _ = facts(&db);
     let _ = key_space(&db, None);
     if let Ok(buckets) = db.buckets() {

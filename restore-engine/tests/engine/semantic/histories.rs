@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::scan::{View, hash_kv_with, key_space_with};
-use etcdr_restore_engine::status::status_with;
+use etcdr_restore_engine::scan::{View, hash_kv, key_space_with};
 use etcdr_restore_engine::{Error, status};
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::Severity;
@@ -97,7 +96,7 @@ fn assert_matches_model(store: &ModelStore, page_size: u32, workers: usize) {
             expected_state(store, revision),
             "state at {revision}"
         );
-        let hash = hash_kv_with(&db, Some(Revision(revision)), workers).unwrap();
+        let hash = hash_kv(&db, Some(Revision(revision)), workers).unwrap();
         assert_eq!(hash.hash, store.hash_kv(revision), "HashKV at {revision}");
         let space = key_space_with(&db, Some(Revision(revision)), workers).unwrap();
         assert_eq!((space.hash, space.live_keys), (hash, store.state(revision).len() as u64));
@@ -115,7 +114,7 @@ fn assert_matches_model(store: &ModelStore, page_size: u32, workers: usize) {
     .unwrap();
     assert_eq!(rows.len(), store.rows.len());
 
-    let actual_status = status_with(&db, workers).unwrap();
+    let actual_status = status(&db, workers).unwrap();
     let mut hashed_bytes = Vec::new();
     let buckets = store.buckets();
     for (name, rows) in &buckets {
@@ -129,7 +128,7 @@ fn assert_matches_model(store: &ModelStore, page_size: u32, workers: usize) {
     );
     assert_eq!(actual_status.live_keys, store.state(i64::MAX).len() as u64);
     assert_eq!(actual_status.revision.0, store.rows.last().map_or(0, |row| row.main));
-    assert_eq!(actual_status, status(&db).unwrap());
+    assert_eq!(actual_status, status(&db, 2).unwrap());
 
     let examined = examine_both(&bytes, None, workers);
     assert_eq!(examined.structure.findings, []);
@@ -200,7 +199,7 @@ fn large_history_matches_the_model() {
         let db = Db::open(bytes.clone()).unwrap();
         for revision in [store.compacted().max(2), last / 2 + 1000, last] {
             for workers in [1, 3] {
-                let hash = hash_kv_with(&db, Some(Revision(revision)), workers).unwrap();
+                let hash = hash_kv(&db, Some(Revision(revision)), workers).unwrap();
                 assert_eq!(hash.hash, store.hash_kv(revision), "{revision}");
             }
         }

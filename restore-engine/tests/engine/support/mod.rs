@@ -109,7 +109,7 @@ pub(crate) fn with_digest(mut db: Vec<u8>) -> Vec<u8> {
 
 /// Runs the structure check on a database and returns its findings.
 pub(crate) fn structure_findings(db: &[u8]) -> Vec<Finding> {
-    structure::check(&Db::open(db.to_vec()).unwrap(), &NoProgress).unwrap()
+    structure::check(&Db::open(db.to_vec()).unwrap(), 1, &NoProgress).unwrap()
 }
 
 /// Runs the structure check on a database and returns the codes of its findings.

@@ -96,7 +96,7 @@ impl CheckSamples {
         }
 
         self.status.push(measure_in_process(|| {
-            std::hint::black_box(status(&Db::open(LocalFile::open(file)?)?)?);
+            std::hint::black_box(status(&Db::open(LocalFile::open(file)?)?, 2)?);
             Ok(())
         })?);
 
@@ -104,7 +104,7 @@ impl CheckSamples {
         self.etcdutl_status.push(measure(etcdutl.args(["snapshot", "status"]).arg(file))?);
 
         self.hash_kv.push(measure_in_process(|| {
-            std::hint::black_box(hash_kv(&Db::open(LocalFile::open(file)?)?, None)?);
+            std::hint::black_box(hash_kv(&Db::open(LocalFile::open(file)?)?, None, 2)?);
             Ok(())
         })?);
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::scan::{View, hash_kv_with};
+use etcdr_restore_engine::scan::{View, hash_kv};
 use etcdr_restore_engine::semantic::examine;
 use etcdr_restore_engine::status;
 use etcdr_schemas::report::Severity;
@@ -145,7 +145,7 @@ fn compare_hashes(cluster: &Cluster, file: &Path, rng: &mut Rng, context: &str) 
     let oldest = facts.compact_revision.map_or(1, |revision| revision.0);
 
     for revision in sample_revisions(oldest, facts.revision.0, rng) {
-        let offline = hash_kv_with(&db, Some(Revision(revision)), 2).unwrap();
+        let offline = hash_kv(&db, Some(Revision(revision)), 2).unwrap();
         let live = cluster.hash_kv(revision);
         assert_eq!(
             [(u64::from(offline.hash), offline.compact_revision)][..],
@@ -217,7 +217,7 @@ fn compare_key_spaces(cluster: &Cluster, file: &Path, rng: &mut Rng, context: &s
 
 /// Compares the engine's status of `file` with `snapshot status` from every installed etcd version.
 fn compare_status(file: &Path, context: &str) {
-    let offline = status(&open_db(file)).unwrap();
+    let offline = status(&open_db(file), 2).unwrap();
     for version in all_releases() {
         let output = status_from_etcd_tool(version, file);
         let number =

@@ -44,13 +44,13 @@ mod restore_engine {
         let mut image = writer.finish()?.into_inner();
 
         let db = Db::open(image.clone())?;
-        assert_eq!(check(&db, &NoProgress)?, []);
+        assert_eq!(check(&db, 1, &NoProgress)?, []);
         assert_eq!(facts::facts(&db)?.revision, Revision(2));
         assert_eq!(scan::live_keys(&db, None)?, 1);
 
         // The check detects one flipped bit in the ID of the root page.
         image[2 * 4096] ^= 1;
-        let findings = check(&Db::open(image)?, &NoProgress)?;
+        let findings = check(&Db::open(image)?, 1, &NoProgress)?;
         assert_eq!(findings[0].code, "bolt.page.id");
         Ok(())
     }
