@@ -30,8 +30,6 @@ pub(super) mod startup;
 mod survey;
 mod writable;
 
-use std::path::Path;
-
 use etcdr_node::ConnectOptions;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, NoticeKind};
@@ -83,11 +81,11 @@ pub(crate) async fn gather_facts(
     let probe = Probe { request, context, connect: &connect, layout: &recovery.layout, reader };
     let facts = Box::pin(probe.cluster_rounds(facts)).await?;
     let facts = Box::pin(probe.history_round(facts)).await;
-    let facts = Box::pin(probe.outage_round(facts)).await;
+    let mut facts = Box::pin(probe.outage_round(facts)).await;
 
-    let members_declared_stopped = read_stop_declarations(context, &facts).await;
-    let is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
-    Ok((RecoveryFacts { members_declared_stopped, is_archive_advancing, ..facts }, recovery))
+    facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
+    facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
+    Ok((facts, recovery))
 }
 
 async fn read_backups(
@@ -111,27 +109,23 @@ async fn host_round(
 ) -> Result<RecoveryFacts, Error> {
     let record = if request.ignores_units { None } else { Box::pin(current_record()).await? };
     let reader = relocation::HostReader { request, context, backups, record };
-    let facts = Box::pin(reader.read()).await?;
+    let mut facts = Box::pin(reader.read()).await?;
     check_requested_move(request, &facts)?;
 
-    let facts = RecoveryFacts { spare_dir: spare_dir::find_spare_dir(context, &facts), ..facts };
-    let facts = match databases::read_packed_source(context, &facts).await {
-        Ok(requested_database) => RecoveryFacts { requested_database, ..facts },
-        Err(error) => {
-            let backups = facts.backups.with_note(format!("Cannot read the source: {error}"));
-            RecoveryFacts { backups, ..facts }
-        }
-    };
+    facts.spare_dir = spare_dir::find_spare_dir(context, &facts);
+    match databases::read_packed_source(context, &facts).await {
+        Ok(database) => facts.requested_database = database,
+        Err(error) => facts.backups.notes.push(format!("Cannot read the source: {error}")),
+    }
     Ok(facts.without_foreign_backups())
 }
 
 fn check_requested_move(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<(), Error> {
-    match &facts.move_obstacle {
-        Some(obstacle) if request.move_from.is_some() || request.rehearsal => {
-            Err(obstacle.clone().into())
-        }
-        _ => Ok(()),
+    let is_requested = request.move_from.is_some() || request.rehearsal;
+    if is_requested && let Some(obstacle) = &facts.move_obstacle {
+        return Err(obstacle.clone().into());
     }
+    Ok(())
 }
 
 impl Probe<'_> {
@@ -142,127 +136,122 @@ impl Probe<'_> {
 
     /// Finds the members and their states, and checks the local databases.
     async fn cluster_rounds(&self, facts: RecoveryFacts) -> Result<RecoveryFacts, Error> {
-        let facts = Box::pin(self.cluster_round(facts)).await;
+        let mut facts = Box::pin(self.cluster_round(facts)).await;
         // Backups at other addresses may turn out to be foreign only once their members answer.
-        let facts = if facts.has_foreign_backups() {
-            Box::pin(self.cluster_round(facts.without_foreign_backups())).await
-        } else {
-            facts
-        };
+        if facts.has_foreign_backups() {
+            facts = Box::pin(self.cluster_round(facts.without_foreign_backups())).await;
+        }
 
-        let move_obstacle = relocation::find_running_old_machine(&facts).or(facts.move_obstacle);
-        let facts = RecoveryFacts { move_obstacle, ..facts };
+        if let Some(obstacle) = relocation::find_running_old_machine(&facts) {
+            facts.move_obstacle = Some(obstacle);
+        }
         check_requested_move(self.request, &facts)?;
 
-        Ok(match survey::peers_apart_from_clone(&facts) {
-            Some(peers) => RecoveryFacts { peers, are_backups_from_clone: true, ..facts },
-            None => facts,
-        })
+        if let Some(peers) = survey::peers_apart_from_clone(&facts) {
+            facts.peers = peers;
+            facts.are_backups_from_clone = true;
+        }
+        Ok(facts)
     }
 
-    async fn cluster_round(&self, facts: RecoveryFacts) -> RecoveryFacts {
-        let Self { request, context, connect, .. } = *self;
+    async fn cluster_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
+        let Self { request, context, .. } = *self;
         let replay = Box::pin(databases::with_members_from_wal(context, &facts));
-        let facts = RecoveryFacts {
-            database: self.wait_for("the replay of the WAL", replay).await,
-            ..facts
-        };
+        facts.database = self.wait_for("the replay of the WAL", replay).await;
 
-        let members = Box::pin(survey::read_members(request, context, connect, &facts));
-        let (facts, listed) = self.wait_for("the members to respond", members).await.add_to(facts);
-        let (facts, listed) = if request.action == Action::Recover {
-            Box::pin(self.settling_round(facts, listed)).await
-        } else {
-            (facts, listed)
-        };
+        let members = Box::pin(self.query_members(facts));
+        let (mut facts, mut listed) = self.wait_for("the members to respond", members).await;
+        if request.action == Action::Recover {
+            (facts, listed) = Box::pin(self.settling_round(facts, listed)).await;
+        }
 
-        let facts = if request.action.replaces_data() {
+        if request.action.replaces_data() {
             let sampling = Box::pin(self.reader.sample_members(&facts));
-            let (own_member_state, peers) =
+            (facts.own_member_state, facts.peers) =
                 self.wait_for("the comparison with the backups", sampling).await;
-            RecoveryFacts { own_member_state, peers, ..facts }
-        } else {
-            facts
-        };
-        let facts = RecoveryFacts { peers: survey::with_former_members(&facts, listed), ..facts };
+        }
+        facts.peers = survey::with_former_members(&facts, listed);
+
         self.wait_for("the check of the local databases", Box::pin(self.data_round(facts))).await
+    }
+
+    /// Returns the facts with the answers of the members, and the listed members.
+    async fn query_members(&self, facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
+        let Self { request, context, connect, .. } = *self;
+        let survey = Box::pin(survey::read_members(request, context, connect, &facts)).await;
+        survey.add_to(facts)
     }
 
     /// Waits for a start or an election that is under way, and then checks the API servers.
     async fn settling_round(
         &self,
-        facts: RecoveryFacts,
-        listed: Vec<Member>,
+        mut facts: RecoveryFacts,
+        mut listed: Vec<Member>,
     ) -> (RecoveryFacts, Vec<Member>) {
-        let Self { request, context, connect, .. } = *self;
-        let query_again = async |facts: RecoveryFacts| {
-            Box::pin(survey::read_members(request, context, connect, &facts)).await.add_to(facts)
-        };
-
-        let (database, waited) =
+        let Self { context, connect, .. } = *self;
+        let (database, is_still_starting) =
             Box::pin(startup::wait_for_own_member(context, connect, &facts)).await;
-        let facts =
-            RecoveryFacts { database, is_own_member_starting: waited == Some(true), ..facts };
-        let (facts, listed) =
-            if waited.is_some() { Box::pin(query_again(facts)).await } else { (facts, listed) };
+        facts.database = database;
+        facts.is_own_member_starting = is_still_starting == Some(true);
+        let has_waited_for_start = is_still_starting.is_some();
+        if has_waited_for_start {
+            (facts, listed) = Box::pin(self.query_members(facts)).await;
+        }
 
-        let peers = survey::with_former_members(&facts, listed.clone());
-        let facts = RecoveryFacts { peers, ..facts };
-        let has_waited = Box::pin(startup::wait_for_election(context, connect, &facts)).await;
-        let (facts, listed) =
-            if has_waited { Box::pin(query_again(facts)).await } else { (facts, listed) };
+        facts.peers = survey::with_former_members(&facts, listed.clone());
+        let has_waited_for_election =
+            Box::pin(startup::wait_for_election(context, connect, &facts)).await;
+        if has_waited_for_election {
+            (facts, listed) = Box::pin(self.query_members(facts)).await;
+        }
 
-        let api_server_problems = obstacles::find_api_server_problems(context, &facts).await;
-        (RecoveryFacts { api_server_problems, ..facts }, listed)
+        facts.api_server_problems = obstacles::find_api_server_problems(context, &facts).await;
+        (facts, listed)
     }
 
     /// Checks this host's databases, as far as the request depends on them.
-    async fn data_round(&self, facts: RecoveryFacts) -> RecoveryFacts {
+    async fn data_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
         let Self { request, context, layout, .. } = *self;
         if !request.action.replaces_data() {
             return facts;
         }
-        let facts =
-            RecoveryFacts { database: databases::check_own(request, &facts).await, ..facts };
 
+        facts.database = databases::check_own(request, &facts).await;
         let RestoreCandidates { database, database_copies, requested_database } =
             Box::pin(databases::find_candidates(request, context, layout, &facts)).await;
         RecoveryFacts { database, database_copies, requested_database, ..facts }
     }
 
     /// Finds out what has happened since the last recovery, and which objects were deleted.
-    async fn history_round(&self, facts: RecoveryFacts) -> RecoveryFacts {
+    async fn history_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
         let Self { request, context, connect, .. } = *self;
-        let facts =
-            RecoveryFacts { database: databases::with_raft_position(&facts).await, ..facts };
-        let journal_state = overtaken::find_journal_state(&request.action, &facts);
-        let is_released = matches!(
-            journal_state,
-            JournalState::Abandoned { holds_api_server: false, .. } if !facts.is_held
-        );
-        let is_stopped_with_original_data = facts.is_stopped_with_original_data && !is_released;
-        let facts = RecoveryFacts { journal_state, is_stopped_with_original_data, ..facts };
+        facts.database = databases::with_raft_position(&facts).await;
+        facts.journal_state = overtaken::find_journal_state(&request.action, &facts);
+        if let JournalState::Abandoned { holds_api_server, .. } = facts.journal_state
+            && !holds_api_server
+            && !facts.is_held
+        {
+            facts.is_stopped_with_original_data = false;
+        }
 
-        let facts = if facts.is_cluster_serving() {
+        if facts.is_cluster_serving() {
             let search = Box::pin(facts.backups.with_deferred_deletion_search(context));
-            RecoveryFacts { backups: self.wait_for("the repository", search).await, ..facts }
-        } else {
-            facts
-        };
-        let recent_mass_deletion =
+            facts.backups = self.wait_for("the repository", search).await;
+        }
+        facts.backups.recent_mass_deletion =
             Box::pin(deleted::find_remaining_deletion(context, connect, &facts)).await;
 
-        let original = facts.original_if_repeated(&request.action, (context.clock)());
-        RecoveryFacts {
-            original_database: original.filter(|path| path.exists()).map(Path::to_owned),
-            backups: AvailableBackups { recent_mass_deletion, ..facts.backups },
-            ..facts
+        if let Some(original) = facts.original_if_repeated(&request.action, (context.clock)())
+            && original.exists()
+        {
+            facts.original_database = Some(original.to_owned());
         }
+        facts
     }
 
     /// Finds the breaks that determine what a restore or a join would discard, and what may keep
     /// this host's etcd from serving.
-    async fn outage_round(&self, facts: RecoveryFacts) -> RecoveryFacts {
+    async fn outage_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
         let Self { request, context, reader, .. } = self;
         if !request.action.replaces_data() {
             return facts;
@@ -276,9 +265,8 @@ impl Probe<'_> {
                 if may_restore { reader.find_backup_splits(&facts).await } else { Vec::new() };
             (peer_split, backup_splits)
         });
-        let (peer_split, backup_splits) =
+        (facts.peer_split, facts.backup_splits) =
             self.wait_for("the comparison of the data", comparison).await;
-        let facts = RecoveryFacts { peer_split, backup_splits, ..facts };
 
         let inspection = Box::pin(obstacles::inspect_service(request, context, &facts));
         let obstacles::Inspection { service, blocked_peer_urls, former_database } =
@@ -294,15 +282,21 @@ async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) ->
     if !is_any_down || facts.backups.snapshot_manifest.is_none() {
         return Vec::new();
     }
+
     // The hosts that stopped for an abandoned recovery may have been started since.
     let now = (context.clock)();
-    let earlier = facts.journal.as_ref().and_then(|journal| journal.abandoned_at);
-    let since = facts.abandoned_journal().map(|_| now).or(earlier);
-    facts.stop_declarations.read_stopped_members(context.settings, since, now).await.unwrap_or_else(
-        |error| {
+    let since = if facts.abandoned_journal().is_some() {
+        Some(now)
+    } else {
+        facts.journal.as_ref().and_then(|journal| journal.abandoned_at)
+    };
+
+    match facts.stop_declarations.read_stopped_members(context.settings, since, now).await {
+        Ok(stopped) => stopped,
+        Err(error) => {
             let text = format!("cannot determine which hosts have stopped: {error}");
             context.report_notice(&NoticeKind::RecoverStopsUnreadable.with(text));
             Vec::new()
-        },
-    )
+        }
+    }
 }

@@ -37,10 +37,8 @@ impl ArchiveWatch {
         context: &Context<'_>,
         facts: &RecoveryFacts,
     ) -> bool {
-        let duration = watch_duration(request, facts, self.started_at);
-        let Some((duration, last)) = duration.zip(facts.backups.last_archived_change) else {
-            return false;
-        };
+        let Some(duration) = watch_duration(request, facts, self.started_at) else { return false };
+        let Some(last) = facts.backups.last_archived_change else { return false };
         let Ok(repository) = context.settings.open().await else { return false };
         let cluster = &context.settings.config.cluster;
         let identities = Identities::none();
@@ -73,10 +71,15 @@ pub(crate) fn watch_duration(
     facts: &RecoveryFacts,
     now: DateTime<Utc>,
 ) -> Option<Duration> {
-    let unreachable = || facts.peers.iter().filter(|peer| peer.state == MemberState::Unreachable);
+    let unreachable: Vec<_> =
+        facts.peers.iter().filter(|peer| peer.state == MemberState::Unreachable).collect();
     let may_serve_elsewhere = facts.own_member_state.status_if_serving().is_none()
         && facts.serving_peer().is_none()
-        && (unreachable().next().is_some() || facts.moving().is_some());
+        && (!unreachable.is_empty() || facts.moving().is_some());
+    if !may_serve_elsewhere {
+        return None;
+    }
+
     // An undeclared rehearsal on another machine is forced, and its steps depend on the answer.
     let is_new_machine = facts.moving().is_some_and(|record| record.is_new_machine);
     let may_restore = (!request.force || is_new_machine)
@@ -86,10 +89,19 @@ pub(crate) fn watch_duration(
             request.action,
             Action::Recover | Action::RestoreBackup(_) | Action::RestoreDirectory(_)
         );
-    let age = now - facts.backups.last_archived_change?.at;
+    if !may_restore {
+        return None;
+    }
 
-    let is_given_up = unreachable().all(|peer| request.give_up.contains(&peer.member.name));
-    let silence = age.to_std().ok().filter(|_| is_given_up).unwrap_or_default();
-    (may_serve_elsewhere && may_restore && age < MAX_LAST_CHANGE_AGE)
-        .then(|| ARCHIVE_WATCH_TIMEOUT.saturating_sub(silence))
+    let age = now - facts.backups.last_archived_change?.at;
+    if age >= MAX_LAST_CHANGE_AGE {
+        return None;
+    }
+
+    let is_given_up = unreachable.iter().all(|peer| request.give_up.contains(&peer.member.name));
+    if is_given_up {
+        let silence = age.to_std().unwrap_or_default();
+        return Some(ARCHIVE_WATCH_TIMEOUT.saturating_sub(silence));
+    }
+    Some(ARCHIVE_WATCH_TIMEOUT)
 }

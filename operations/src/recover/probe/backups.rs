@@ -5,10 +5,10 @@ use std::future::ready;
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::HostDirectory;
 use etcdr_repository::{
     Error as RepositoryError, Listing, Loss, RecentSnapshots, Repository, SnapshotName,
 };
+use etcdr_repository::{HostDirectory, HostFile};
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
@@ -144,9 +144,8 @@ impl AvailableBackups {
         };
         match result {
             Err(error) if backups.recovery_points.is_empty() && !error.is_unknown_name() => {
-                backups
-                    .skipped
-                    .push(SkippedData::unreachable(repository_name(context.settings), &error));
+                let name = repository_name(context.settings);
+                backups.skipped.push(SkippedData::unreachable(name, &error));
             }
             Err(error) => backups.notes.push(format!("Cannot read the backups: {error}")),
             Ok(()) => {}
@@ -154,39 +153,51 @@ impl AvailableBackups {
         backups
     }
 
-    pub(super) fn with_note(mut self, note: String) -> Self {
-        self.notes.push(note);
-        self
+    /// Returns the saved host files that apply to this host, which may be none.
+    pub(super) fn saved_files(&self) -> &[HostFile] {
+        match &self.host_files {
+            Some(saved) => &saved.files,
+            None => &[],
+        }
     }
 
     /// Returns the recovery points under their pinned names.
     pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
         let mut points = self.recovery_points.clone();
-        if let Some((newest, name)) = points.last_mut().zip(self.pinned_newest.clone()) {
-            newest.name = name;
+        if let Some(newest) = points.last_mut()
+            && let Some(name) = &self.pinned_newest
+        {
+            newest.name.clone_from(name);
         }
         points
     }
 
     /// Returns the name of the revision before a mass deletion.
     pub(crate) fn name_before(&self, deletion: &MassDeletion) -> String {
-        let unpinned = || MomentName::Revision(deletion.before).to_string();
-        self.pinned_before_deletion.clone().unwrap_or_else(unpinned)
+        match &self.pinned_before_deletion {
+            Some(pinned) => pinned.clone(),
+            None => MomentName::Revision(deletion.before).to_string(),
+        }
     }
 
     /// Returns all recovery points to offer, including the one before a mass deletion.
     pub(crate) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
-        let before_deletion = self.recent_mass_deletion.as_ref().map(|deletion| RecoverMoment {
-            name: self.name_before(deletion),
-            at: deletion.at,
-            revision: Some(deletion.before),
-            what: format!("before {} were deleted", describe_deleted_objects(deletion)),
-        });
-        let live: Vec<_> = self.live_clusters.iter().map(|it| it.last_point.clone()).collect();
+        let live: Vec<_> =
+            self.live_clusters.iter().map(|cluster| cluster.last_point.clone()).collect();
         let mut points = self.pinned_recovery_points();
         points.retain(|point| live.iter().all(|other| other.name != point.name));
-        let points = points.into_iter().chain(live);
-        points.chain(self.other_lost_ends.clone()).chain(before_deletion).collect()
+        points.extend(live);
+        points.extend_from_slice(&self.other_lost_ends);
+
+        if let Some(deletion) = &self.recent_mass_deletion {
+            points.push(RecoverMoment {
+                name: self.name_before(deletion),
+                at: deletion.at,
+                revision: Some(deletion.before),
+                what: format!("before {} were deleted", describe_deleted_objects(deletion)),
+            });
+        }
+        points
     }
 
     /// Reads the newest snapshot that another tool has saved, if the request may restore it.
@@ -198,6 +209,7 @@ impl AvailableBackups {
         if !matches!(request.action, Action::Recover | Action::RestoreBackup(_)) {
             return Ok(());
         }
+
         let resolver = context.resolver(context.settings);
         let lookup = resolver.look_up(&Reference::Name(SnapshotName::latest()), Locate).await;
         self.add_disputed(&lookup.left_behind().alternatives());
@@ -206,10 +218,10 @@ impl AvailableBackups {
         let Source::External(file) = found.result? else { return Ok(()) };
 
         let opened = open_fetched(&file, false).await?;
-        let (source, at) = (opened.source(), file.file.facts.id.time());
+        let source = opened.source();
         self.recovery_points = vec![RecoverMoment {
             name: source.label.clone(),
-            at,
+            at: file.file.facts.id.time(),
             revision: Some(source.facts.revision),
             what: format!("the newest snapshot file, {}", file.file.facts.name),
         }];
@@ -237,17 +249,22 @@ impl AvailableBackups {
             .with_memory(Memory::from_settings(settings));
         let listing = repository.list(cluster).await?;
         let archived = self.find_newest_point(&finder, None).await;
-        let (snapshot_id, snapshots) =
-            match timeline::read_backups(settings, &repository, now).await {
-                Ok(listed) => {
-                    let id = self.read_overview(context, host, &finder, &listed, archived);
-                    (Box::pin(id).await?, listed.snapshots.iter().map(|it| it.id).collect())
-                }
-                Err(error) => {
-                    let id = self.read_without_overview(settings, &finder, &listing, &error);
-                    (Some(Box::pin(id).await?), listing.ids.clone())
-                }
-            };
+
+        let overview = timeline::read_backups(settings, &repository, now).await;
+        let snapshots = match &overview {
+            Ok(listed) => listed.snapshots.iter().map(|summary| summary.id).collect(),
+            Err(_) => listing.ids.clone(),
+        };
+        let snapshot_id = match overview {
+            Ok(listed) => {
+                Box::pin(self.read_overview(context, host, &finder, &listed, archived)).await?
+            }
+            Err(error) => {
+                let reading = self.read_without_overview(settings, &finder, &listing, &error);
+                Some(Box::pin(reading).await?)
+            }
+        };
+
         let mut seen = Seen::new(MomentName::Now, None);
         if archived.is_none() || !self.skipped.is_empty() {
             finder.add_snapshots(&mut seen, &listing, (MomentName::Now, snapshot_id)).await?;
@@ -274,9 +291,10 @@ impl AvailableBackups {
         seen.add_base(&manifest);
         self.skipped.extend(seen.left_behind(Some(snapshot_id.into())));
         let is_proof = manifest.suspect.is_empty() && manifest.kind != ImageKind::Imported;
-        self.cluster_id = manifest.cluster_id.filter(|_| is_proof);
+        self.cluster_id = if is_proof { manifest.cluster_id } else { None };
         self.members.clone_from(&manifest.members);
         self.snapshot_manifest = Some(manifest);
+
         settings.identities()?;
         match KeySource::snapshot(&finder, &snapshot_id).await {
             Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
@@ -288,9 +306,10 @@ impl AvailableBackups {
         }
         self.read_host_files(request, context, &finder, &snapshots, host).await?;
         if let Some(verifying) = &verifying {
-            let signed =
-                self.prefer_signed_files(request, context, (&finder, verifying), &snapshots, host);
-            Box::pin(signed).await?;
+            Box::pin(
+                self.prefer_signed_files(request, context, &finder, verifying, &snapshots, host),
+            )
+            .await?;
         }
         Box::pin(self.note_version(&finder, &snapshot_id, host)).await;
         Ok(())
@@ -303,12 +322,17 @@ impl AvailableBackups {
         id: &SnapshotId,
         host: Option<&LocalMember>,
     ) {
-        let is_listed = host.is_some_and(|host| self.members.iter().any(|it| it.name == host.name));
-        if !is_listed
-            && self.saved_hosts.iter().any(|saved| saved.member.profile.tokens.is_some())
-            && let Ok(keys) = KeySource::snapshot(finder, id).await
+        if let Some(host) = host
+            && self.members.iter().any(|member| member.name == host.name)
         {
-            self.notes.extend(version_advice(keys).await);
+            return;
+        }
+
+        if self.saved_hosts.iter().any(|saved| saved.member.profile.tokens.is_some())
+            && let Ok(keys) = KeySource::snapshot(finder, id).await
+            && let Some(advice) = version_advice(keys).await
+        {
+            self.notes.push(advice);
         }
     }
 
@@ -329,7 +353,11 @@ impl AvailableBackups {
     ) -> Option<Position> {
         let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(cluster_id));
         let (result, seen) = Box::pin(search).await.into_parts();
-        let position = result.iter().flatten().map(Position::from).next().or(seen.readable);
+        let position = match &result {
+            Ok(Some(found)) => Some(Position::from(found)),
+            Ok(None) | Err(_) => seen.readable,
+        };
+
         self.skipped = seen.left_behind(position);
         self.disputed.clear();
         self.add_disputed(&seen.alternatives);
@@ -343,7 +371,7 @@ impl AvailableBackups {
             Ok(_) => {}
             // The skipped objects explain the error.
             Err(_) if !self.skipped.is_empty() => {}
-            Err(error) if error.repository_error().is_some_and(|it| it.store_fault().is_some()) => {
+            Err(error) if is_store_fault(&error) => {
                 self.skipped.push(SkippedData::from_error(MomentName::Now, &error));
             }
             // Several clusters share the name. The caller asks for one of them.
@@ -378,14 +406,16 @@ impl AvailableBackups {
         let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
             return Ok(None);
         };
+
         let ends = periods.iter().filter_map(|period| period.last);
-        self.highest_revision = ends.chain(snapshots.iter().map(|it| it.revision)).max();
+        self.highest_revision = ends.chain(snapshots.iter().map(|summary| summary.revision)).max();
         let mut snapshot_id =
-            self.read_recovery_points(finder, listed, (last_period, archived), newest.id).await?;
+            self.read_recovery_points(finder, listed, last_period, archived, newest.id).await?;
 
         // `now` is ambiguous while several etcd clusters take turns saving under this cluster name.
         let candidates = newest_manifest_per_cluster(finder, snapshots).await?;
-        self.other_members = candidates.iter().flat_map(|it| it.members.clone()).collect();
+        self.other_members =
+            candidates.iter().flat_map(|manifest| manifest.members.clone()).collect();
         if snapshots.iter().all(|summary| summary.other_cluster) {
             let is_own = |member: &Member| runs_on_this_host(context, host, member);
             self.live_clusters =
@@ -394,21 +424,24 @@ impl AvailableBackups {
                 .iter()
                 .map(|manifest| (manifest.revision, &manifest.members[..]))
                 .collect();
-            if let Some(chosen) = find_successor_or_own_cluster(&clusters, is_own)
-                .and_then(|index| candidates.get(index))
+            if let Some(index) = find_successor_or_own_cluster(&clusters, is_own)
+                && let Some(chosen) = candidates.get(index)
             {
                 snapshot_id = chosen.id;
                 self.read_newest_point_of_cluster(finder, chosen).await;
             }
         } else if self.loss.is_none() && last_period.last < Some(newest.revision) {
             // The cluster that a restore replaced is still being archived.
-            let restored = candidates.iter().find(|it| it.id == newest.id && it.suspect.is_empty());
+            let restored = candidates
+                .iter()
+                .find(|manifest| manifest.id == newest.id && manifest.suspect.is_empty());
             if let Some(restored) = restored {
                 self.read_newest_point_of_cluster(finder, restored).await;
             }
         }
 
-        self.notes.push(match snapshots.iter().filter_map(|summary| summary.proven_at).max() {
+        let last_drill = snapshots.iter().filter_map(|summary| summary.proven_at).max();
+        self.notes.push(match last_drill {
             Some(drilled_at) => {
                 format!("The last successful drill ran at {}", drilled_at.format("%F %T UTC"))
             }
@@ -429,7 +462,7 @@ impl AvailableBackups {
         let Finder { repository, cluster, now, .. } = *finder;
         let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
         recent.load_until_usable().await?;
-        let newest = match recent.manifests().find(|it| it.kind == ImageKind::Full) {
+        let newest = match recent.manifests().find(|manifest| manifest.kind == ImageKind::Full) {
             Some(manifest) => manifest.clone(),
             None => {
                 let id =
@@ -470,22 +503,33 @@ impl AvailableBackups {
         self.saved_directories.clone_from(&search.directories);
 
         // The agent also saves the settings with which the member has started empty.
-        let before_loss = self.loss.as_ref().and(self.snapshot_manifest.as_ref());
-        let position = before_loss.and_then(|last| snapshots.iter().position(|id| *id == last.id));
         let mut earlier = None;
-        if let Some(snapshots) = position.and_then(|position| snapshots.get(position..))
-            && request.action == Action::Recover
+        if request.action == Action::Recover
+            && let Some(before_loss) = self.snapshots_before_loss(snapshots)
+            && let Ok(files) =
+                find_saved_host_files(context, finder, before_loss, host, search).await
         {
-            earlier = find_saved_host_files(context, finder, snapshots, host, search)
-                .await
-                .ok()
-                .flatten();
+            earlier = files;
         }
 
-        let data_dir = |it: &SavedFiles| it.data_dir(&context.host_name, request.unit.as_deref());
-        self.saved_data_dirs =
-            self.host_files.iter().chain(&earlier).filter_map(data_dir).collect();
+        self.saved_data_dirs.clear();
+        for files in self.host_files.iter().chain(&earlier) {
+            if let Some(directory) = files.data_dir(&context.host_name, request.unit.as_deref()) {
+                self.saved_data_dirs.push(directory);
+            }
+        }
         Ok(())
+    }
+
+    /// Returns those of the `snapshots`, newest first, that precede the loss, if there is one.
+    fn snapshots_before_loss<'s>(&self, snapshots: &'s [SnapshotId]) -> Option<&'s [SnapshotId]> {
+        if self.loss.is_some()
+            && let Some(last) = &self.snapshot_manifest
+            && let Some(position) = snapshots.iter().position(|id| *id == last.id)
+        {
+            return snapshots.get(position..);
+        }
+        None
     }
 
     /// Reads the newest recovery point, and the last one before a loss that is still reported.
@@ -494,13 +538,17 @@ impl AvailableBackups {
         &mut self,
         finder: &Finder<'_>,
         listed: &Backups,
-        (last_period, archived): (&TimelinePeriod, Option<Position>),
+        last_period: &TimelinePeriod,
+        archived: Option<Position>,
         newest: SnapshotId,
     ) -> Result<SnapshotId, Error> {
         // The periods are ordered by time, and the snapshots by their data.
-        let is_restorable = |id: &_| listed.periods.iter().any(|it| it.snapshots.contains(id));
-        let mut by_data = listed.snapshots.iter().map(|summary| summary.id);
-        let last_snapshot = by_data.find(is_restorable).unwrap_or(newest);
+        let last_snapshot = listed
+            .snapshots
+            .iter()
+            .map(|summary| summary.id)
+            .find(|id| listed.periods.iter().any(|period| period.snapshots.contains(id)))
+            .unwrap_or(newest);
         let mut position = archived.unwrap_or(last_snapshot.into());
         // The period also shows for how long nothing has changed since.
         if last_period.last == Some(position.revision) {
@@ -513,7 +561,7 @@ impl AvailableBackups {
         let Some((loss, others)) = losses.split_first() else { return Ok(newest) };
         self.recovery_points.insert(0, last_point_before(loss));
         self.other_lost_ends =
-            others.iter().filter(|it| it.is_active).map(last_point_before).collect();
+            others.iter().filter(|other| other.is_active).map(last_point_before).collect();
 
         let manifest = finder.repository.manifest(finder.cluster, &newest).await?.manifest;
         let Break { kind, seen_at, .. } = loss.origin;
@@ -523,24 +571,34 @@ impl AvailableBackups {
 
     /// Offers the forks whose alarm is active, and mentions all that can be restored.
     async fn read_forks(&mut self, finder: &Finder<'_>) {
-        let forks = Box::pin(forked_changes(finder.repository, finder.cluster)).await;
-        let forks =
-            forks.inspect_err(|error| self.notes.push(format!("Cannot read the forks: {error}")));
-        for fork in forks.unwrap_or_default() {
+        let forks = match Box::pin(forked_changes(finder.repository, finder.cluster)).await {
+            Ok(forks) => forks,
+            Err(error) => {
+                self.notes.push(format!("Cannot read the forks: {error}"));
+                return;
+            }
+        };
+
+        for fork in forks {
             self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
-            self.other_lost_ends.extend(fork.is_alarm_active(finder.now).then(|| RecoverMoment {
-                name: fork.name.to_string(),
-                at: fork.at,
-                revision: Some(fork.last),
-                what: format!("the end of the fork that agent {} stored", fork.agent),
-            }));
+            if fork.is_alarm_active(finder.now) {
+                self.other_lost_ends.push(RecoverMoment {
+                    name: fork.name.to_string(),
+                    at: fork.at,
+                    revision: Some(fork.last),
+                    what: format!("the end of the fork that agent {} stored", fork.agent),
+                });
+            }
         }
     }
 
     /// Reads the newest recovery point of an etcd cluster, given that cluster's newest snapshot.
     async fn read_newest_point_of_cluster(&mut self, finder: &Finder<'_>, snapshot: &Manifest) {
         let point = self.find_newest_point(finder, snapshot.cluster_id).await;
-        let name = snapshot.cluster_id.map_or(snapshot.id.into(), SnapshotName::now_of);
+        let name = match snapshot.cluster_id {
+            Some(cluster_id) => SnapshotName::now_of(cluster_id),
+            None => snapshot.id.into(),
+        };
 
         self.loss = None;
         self.other_lost_ends.clear();
@@ -558,13 +616,17 @@ impl AvailableBackups {
 
     /// Returns the backups with any recent mass deletion, if the search for that has been put off.
     pub(super) async fn with_deferred_deletion_search(mut self, context: &Context<'_>) -> Self {
+        if !self.has_deferred_deletion_search {
+            return self;
+        }
+        self.has_deferred_deletion_search = false;
+
         let settings = context.settings;
-        if std::mem::take(&mut self.has_deferred_deletion_search)
-            && let Ok(repository) = settings.open().await
+        if let Ok(repository) = settings.open().await
             && let Ok(identities) = settings.identities()
         {
-            let (cluster, now) = (&settings.config.cluster, (context.clock)());
-            let finder = Finder::new(&repository, cluster, &identities, now)
+            let now = (context.clock)();
+            let finder = Finder::new(&repository, &settings.config.cluster, &identities, now)
                 .with_memory(Memory::from_settings(settings));
             self.read_recent_mass_deletion(&finder).await;
         }
@@ -580,16 +642,23 @@ impl AvailableBackups {
             Err(Error::NotCovered { .. }) => {}
             Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
         }
+
         if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
             let first = Revision(before.0.saturating_add(1));
-            let pinned = finder.pin_change(None, first, at).await.ok().flatten();
-            self.pinned_before_deletion = pinned.map(|name| name.with_revision(before).to_string());
+            self.pinned_before_deletion = match finder.pin_change(None, first, at).await {
+                Ok(Some(name)) => Some(name.with_revision(before).to_string()),
+                Ok(None) | Err(_) => None,
+            };
         }
     }
 }
 
 fn repository_name(settings: &Settings) -> String {
     format!("repository {}", settings.config.repository.display_name())
+}
+
+fn is_store_fault(error: &Error) -> bool {
+    error.repository_error().is_some_and(|cause| cause.store_fault().is_some())
 }
 
 /// Marks the primary repository as unreachable if `action` can do without it and it does not
@@ -605,8 +674,11 @@ async fn open_repository(
     request: &RecoveryRequest,
     settings: &Settings,
 ) -> Result<Repository, Error> {
+    if request.action.is_local() {
+        return open_optional(settings).await;
+    }
+
     match request.action {
-        _ if request.action.is_local() => open_optional(settings).await,
         // The operator sees the result, or the data comes from other members.
         Action::Recover if request.mode != Mode::Execute => open_promptly(settings).await,
         Action::Join(..) => open_promptly(settings).await,
@@ -637,11 +709,13 @@ async fn newest_manifest_per_cluster(
     finder: &Finder<'_>,
     snapshots: &[SnapshotSummary],
 ) -> Result<Vec<Manifest>, Error> {
-    let mut newest: Vec<Manifest> = Vec::new();
     let mut ids = snapshots.iter().filter_map(|summary| summary.cluster_id);
-    if ids.next().is_none_or(|first| ids.all(|id| id == first)) {
-        return Ok(newest);
+    let Some(first) = ids.next() else { return Ok(Vec::new()) };
+    if ids.all(|id| id == first) {
+        return Ok(Vec::new());
     }
+
+    let mut newest: Vec<Manifest> = Vec::new();
     for summary in snapshots.iter().filter(|summary| summary.cluster_id.is_some()) {
         let is_new = newest.iter().all(|manifest| manifest.cluster_id != summary.cluster_id);
         if is_new && newest.len() < MAX_COMPARED_CLUSTERS {
@@ -667,16 +741,22 @@ fn find_successor_or_own_cluster(
     clusters: &[(Revision, &[Member])],
     is_own: impl Fn(&Member) -> bool,
 ) -> Option<usize> {
-    let member_lists = clusters.iter().map(|(_, members)| *members);
-    let hosts: Vec<_> =
-        member_lists.filter(|members| members.iter().any(&is_own)).flatten().collect();
-    let is_related = |members: &[Member]| {
-        members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)))
-    };
+    let mut hosts = Vec::new();
+    for (_, members) in clusters {
+        if members.iter().any(&is_own) {
+            hosts.extend(*members);
+        }
+    }
 
-    let indexed = clusters.iter().enumerate();
-    let best = indexed.max_by_key(|(_, (revision, members))| (is_related(members), *revision));
-    best.map(|(index, _)| index)
+    let mut ranks = Vec::new();
+    for (index, (revision, members)) in clusters.iter().enumerate() {
+        let is_related =
+            members.iter().any(|member| hosts.iter().any(|host| is_same_host(host, member)));
+        ranks.push((is_related, *revision, index));
+    }
+
+    let (_, _, index) = ranks.into_iter().max()?;
+    Some(index)
 }
 
 /// Describes the newest backup and its age.
@@ -699,22 +779,13 @@ async fn find_saved_host_files(
     let is_complete = host.is_some_and(|host| host.platform.has_all_files());
     let limit =
         if is_complete { MAX_SNAPSHOTS_IF_FILES_PRESENT } else { MAX_SNAPSHOTS_IF_FILES_MISSING };
-    let ids = snapshots.iter().copied().take(limit);
+    let newest = snapshots.iter().copied().take(limit).collect();
 
-    let is_this_host = |saved_peer_urls: &str| match host {
-        Some(host) => saved_peer_urls == host.peer_urls,
-        None => saved_peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
-    };
-    let Finder { repository, cluster, identities, .. } = *finder;
-    let find = async |ids: Vec<SnapshotId>, search: &mut SavedHostSearch<'_>| {
-        let ids = ids.into_iter();
-        SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, search).await
-    };
-    let is_own = |saved: &SavedFiles| saved.data_dir(&context.host_name, None).is_some();
-    let recent = find(ids.collect(), search).await?;
-    let is_found = match search.wanted {
-        Some(_) => !search.lacks_wanted(),
-        None => recent.as_ref().is_some_and(is_own),
+    let recent = search_snapshots(context, finder, newest, host, search).await?;
+    let is_found = if search.wanted.is_some() {
+        !search.lacks_wanted()
+    } else {
+        recent.as_ref().is_some_and(|saved| are_own_files(context, saved))
     };
     if is_complete || is_found {
         return Ok(recent);
@@ -722,13 +793,48 @@ async fn find_saved_host_files(
 
     // `prune` keeps the last files of a lost host, however many snapshots follow them.
     let name = search.wanted.unwrap_or(&context.host_name);
-    let read = async |id: &SnapshotId| {
-        let saver = repository.manifest(cluster, id).await.ok()?.manifest.files?.host?;
-        is_same_host_name(&saver, name).then_some(*id)
+    let older = stream::iter(snapshots.iter().skip(limit))
+        .map(|id| id_if_saved_by(finder, *id, name))
+        .buffered(MAX_CONCURRENT_READS)
+        .filter_map(ready)
+        .take(MAX_SNAPSHOTS_IF_FILES_PRESENT)
+        .collect()
+        .await;
+    if let Ok(Some(saved)) = search_snapshots(context, finder, older, host, search).await
+        && are_own_files(context, &saved)
+    {
+        return Ok(Some(saved));
+    }
+    Ok(recent)
+}
+
+/// Returns this host's newest files in the snapshots `ids`, or else the newest files of any host.
+async fn search_snapshots(
+    context: &Context<'_>,
+    finder: &Finder<'_>,
+    ids: Vec<SnapshotId>,
+    host: Option<&LocalMember>,
+    search: &mut SavedHostSearch<'_>,
+) -> Result<Option<SavedFiles>, RepositoryError> {
+    let Finder { repository, cluster, identities, .. } = *finder;
+    let ids = ids.into_iter();
+    let is_this_host = |saved_peer_urls: &str| match host {
+        Some(host) => saved_peer_urls == host.peer_urls,
+        None => saved_peer_urls.split(',').any(|url| this_host::has_url(&context.host_name, url)),
     };
-    let older = stream::iter(snapshots.iter().skip(limit)).map(read).buffered(MAX_CONCURRENT_READS);
-    let older = older.filter_map(ready).take(MAX_SNAPSHOTS_IF_FILES_PRESENT).collect().await;
-    Ok(find(older, search).await.ok().flatten().filter(is_own).or(recent))
+    SavedFiles::find_for_host(repository, cluster, ids, identities, is_this_host, search).await
+}
+
+/// Returns `true` if the `saved` files have the settings of a member for this host.
+fn are_own_files(context: &Context<'_>, saved: &SavedFiles) -> bool {
+    saved.data_dir(&context.host_name, None).is_some()
+}
+
+/// Returns `id` if that snapshot is readable, and has the files of the host `name`.
+async fn id_if_saved_by(finder: &Finder<'_>, id: SnapshotId, name: &str) -> Option<SnapshotId> {
+    let manifest = finder.repository.manifest(finder.cluster, &id).await.ok()?.manifest;
+    let saver = manifest.files?.host?;
+    if is_same_host_name(&saver, name) { Some(id) } else { None }
 }
 
 #[cfg(test)]

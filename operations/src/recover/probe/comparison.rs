@@ -33,6 +33,15 @@ pub(crate) struct RecordReader<'a> {
     own: OnceCell<SharedRecords>,
 }
 
+/// Data that the backups are compared with.
+struct ComparedData {
+    holder: Holder,
+    state: State,
+    records: SharedRecords,
+    /// `true` if a break from the backups is known even without the records.
+    is_apart: bool,
+}
+
 impl<'a> RecordReader<'a> {
     pub(crate) fn new(context: &'a Context<'a>, connect: &'a ConnectOptions) -> Self {
         Self { context, connect, backup: OnceCell::new(), own: OnceCell::new() }
@@ -41,22 +50,18 @@ impl<'a> RecordReader<'a> {
     /// Returns the states of this host's member and of its peers, after looking up samples of the
     /// backups in every one that responds.
     pub(crate) async fn sample_members(&self, facts: &RecoveryFacts) -> (MemberState, Vec<Peer>) {
-        let (mut own, mut peers) = (facts.own_member_state.clone(), facts.peers.clone());
+        let mut own = facts.own_member_state.clone();
+        let mut peers = facts.peers.clone();
         if facts.member_states().all(|state| state.status().is_none()) {
             return (own, peers);
         }
         let Some(saved) = self.backup_records(facts).await else { return (own, peers) };
 
-        let others = peers
-            .iter_mut()
-            .map(|peer| (self.connect.with_endpoint(peer.client_url()), &mut peer.state));
-        for (connect, state) in others.chain([(self.connect.clone(), &mut own)]) {
-            if let MemberState::Serving(status) | MemberState::NoQuorum(status) = state
-                && let Ok(client) = Client::connect(&connect).await
-            {
-                status.records = saved.compare_with_cluster(&client, status.revision).await;
-            }
+        for peer in &mut peers {
+            let connect = self.connect.with_endpoint(peer.client_url());
+            sample_member(&saved, &connect, &mut peer.state).await;
         }
+        sample_member(&saved, self.connect, &mut own).await;
         (own, peers)
     }
 
@@ -69,86 +74,116 @@ impl<'a> RecordReader<'a> {
 
         let own = observe(Holder::ThisHost(facts.own_label()), own_state, &own_records);
         let holder = Holder::Peer(facts.label_of(&peer.member.name));
-        Some(Split::between(&own, &observe(holder, peer.state.lineage_state()?, &peer_records)).0)
+        let other = observe(holder, peer.state.lineage_state()?, &peer_records);
+        let (split, _) = Split::between(&own, &other);
+        Some(split)
     }
 
     /// Compares the backups with this host's data, and with the members or the later backups that a
     /// break separates from them.
     pub(crate) async fn find_backup_splits(&self, facts: &RecoveryFacts) -> Vec<Split> {
-        let mut others = Vec::new();
-        let is_apart = |state: &MemberState| facts.break_from_backups(state).is_some();
-        let is_own_apart = is_apart(&facts.own_member_state);
         let Some(saved_state) = facts.backup_state() else { return Vec::new() };
-        if let Some(state) = facts.own_state()
-            && (is_own_apart || facts.own_member_state.status().is_none())
-        {
-            others.push((
-                Holder::ThisHost(facts.own_label()),
-                state,
-                self.own_records(facts).await,
-                is_own_apart,
-            ));
-        }
-
-        // A member of this host's cluster would repeat this host's side.
-        let is_own_cluster = |peer: &Peer| is_own_apart && !facts.is_rival(peer);
-        let peers =
-            facts.peers.iter().filter(|peer| is_apart(&peer.state) && !is_own_cluster(peer));
-        let peer = peers.max_by_key(|peer| peer.state.status().map(|status| status.revision));
-        if let Some((peer, state)) = peer.and_then(|peer| Some((peer, peer.state.lineage_state()?)))
-        {
-            let holder = Holder::Peer(facts.label_of(&peer.member.name));
-            others.push((holder, state, self.peer_records(peer).await, true));
-        }
-
         let points = facts.backups.pinned_recovery_points();
-        if let Some((loss, point)) = facts.backups.loss.as_ref().zip(points.get(1))
-            && !facts.member_states().any(is_apart)
-        {
-            let records = self.read_backup(point).await;
-            others.push((backup_holder(point), loss.newest.clone(), records, true));
+        let others = self.read_compared_data(facts, &points).await;
+        if others.is_empty() {
+            return Vec::new();
         }
 
-        let Some(point) = points.first().filter(|_| !others.is_empty()) else { return Vec::new() };
+        let Some(point) = points.first() else { return Vec::new() };
         let saved_records = self.backup_records(facts).await;
         let saved = observe(backup_holder(point), saved_state, &saved_records);
-        let splits = others.into_iter().filter_map(|(holder, state, records, is_apart)| {
+
+        let mut splits = Vec::new();
+        for ComparedData { holder, state, records, is_apart } in others {
             let (split, is_one_lineage) = Split::between(&saved, &observe(holder, state, &records));
             // A source that cannot be read fails its verification, which reports the cause.
             let is_compared = saved_records.is_some() && records.is_some();
-            (is_apart || is_compared && !is_one_lineage).then_some(split)
-        });
-        splits.collect()
+            if is_apart || is_compared && !is_one_lineage {
+                splits.push(split);
+            }
+        }
+        splits
+    }
+
+    /// Reads the data that a break may separate from the first of the recovery `points`.
+    async fn read_compared_data(
+        &self,
+        facts: &RecoveryFacts,
+        points: &[RecoverMoment],
+    ) -> Vec<ComparedData> {
+        let mut compared = Vec::new();
+        let is_own_apart = is_apart(facts, &facts.own_member_state);
+        if let Some(state) = facts.own_state()
+            && (is_own_apart || facts.own_member_state.status().is_none())
+        {
+            let holder = Holder::ThisHost(facts.own_label());
+            let records = self.own_records(facts).await;
+            compared.push(ComparedData { holder, state, records, is_apart: is_own_apart });
+        }
+
+        // A member of this host's cluster would repeat this host's side.
+        let furthest_peer = facts
+            .peers
+            .iter()
+            .filter(|peer| is_apart(facts, &peer.state))
+            .filter(|peer| !is_own_apart || facts.is_rival(peer))
+            .max_by_key(|peer| peer.state.status().map(|status| status.revision));
+        if let Some(peer) = furthest_peer
+            && let Some(state) = peer.state.lineage_state()
+        {
+            let holder = Holder::Peer(facts.label_of(&peer.member.name));
+            let records = self.peer_records(peer).await;
+            compared.push(ComparedData { holder, state, records, is_apart: true });
+        }
+
+        if let Some(loss) = &facts.backups.loss
+            && let Some(point_after_loss) = points.get(1)
+            && !facts.member_states().any(|state| is_apart(facts, state))
+        {
+            let holder = backup_holder(point_after_loss);
+            let state = loss.newest.clone();
+            let records = self.read_backup(point_after_loss).await;
+            compared.push(ComparedData { holder, state, records, is_apart: true });
+        }
+        compared
     }
 
     /// Returns the records of the recovery point that the other data is compared with.
     async fn backup_records(&self, facts: &RecoveryFacts) -> SharedRecords {
-        let read =
-            || async { self.read_backup(facts.backups.pinned_recovery_points().first()?).await };
-        self.backup.get_or_init(read).await.clone()
+        self.backup.get_or_init(|| self.read_first_backup(facts)).await.clone()
     }
 
     async fn own_records(&self, facts: &RecoveryFacts) -> SharedRecords {
-        let read = || async {
-            if facts.own_member_state.status().is_some() {
-                return self.read_member(self.connect).await.ok().map(Arc::new);
-            }
-
-            let database = facts.database.as_ref()?;
-            if database.replayed_records.is_some() {
-                return database.replayed_records.clone();
-            }
-            RecordSummary::read(KeySource::file(&database.path).ok()?).await.ok().map(Arc::new)
-        };
-        self.own.get_or_init(read).await.clone()
+        self.own.get_or_init(|| self.read_own(facts)).await.clone()
     }
 
     async fn peer_records(&self, peer: &Peer) -> SharedRecords {
-        self.read_member(&self.connect.with_endpoint(peer.client_url())).await.ok().map(Arc::new)
+        let connect = self.connect.with_endpoint(peer.client_url());
+        self.read_member(&connect).await.ok().map(Arc::new)
+    }
+
+    async fn read_own(&self, facts: &RecoveryFacts) -> SharedRecords {
+        if facts.own_member_state.status().is_some() {
+            return self.read_member(self.connect).await.ok().map(Arc::new);
+        }
+
+        let database = facts.database.as_ref()?;
+        if database.replayed_records.is_some() {
+            return database.replayed_records.clone();
+        }
+
+        let keys = KeySource::file(&database.path).ok()?;
+        RecordSummary::read(keys).await.ok().map(Arc::new)
+    }
+
+    async fn read_first_backup(&self, facts: &RecoveryFacts) -> SharedRecords {
+        let points = facts.backups.pinned_recovery_points();
+        self.read_backup(points.first()?).await
     }
 
     async fn read_backup(&self, point: &RecoverMoment) -> SharedRecords {
-        RecordSummary::read(self.context.open_backup(&point.name).await?).await.ok().map(Arc::new)
+        let keys = self.context.open_backup(&point.name).await?;
+        RecordSummary::read(keys).await.ok().map(Arc::new)
     }
 
     /// Reads a member's records from a snapshot in a temporary file, which needs no quorum.
@@ -163,6 +198,21 @@ impl<'a> RecordReader<'a> {
         file.end_write_behind()?;
         RecordSummary::read(KeySource::file(&file.current_path())?).await
     }
+}
+
+/// Looks up samples of the `saved` records in a member that responds, and stores the result in its
+/// `state`.
+async fn sample_member(saved: &RecordSummary, connect: &ConnectOptions, state: &mut MemberState) {
+    if let MemberState::Serving(status) | MemberState::NoQuorum(status) = state
+        && let Ok(client) = Client::connect(connect).await
+    {
+        status.records = saved.compare_with_cluster(&client, status.revision).await;
+    }
+}
+
+/// Returns `true` if a known break separates a member from the backups.
+fn is_apart(facts: &RecoveryFacts, member: &MemberState) -> bool {
+    facts.break_from_backups(member).is_some()
 }
 
 fn backup_holder(point: &RecoverMoment) -> Holder {

@@ -24,22 +24,29 @@ pub(crate) fn connect_options(
         None => context.settings.own_member()?,
     };
 
-    let of_member = facts
-        .member
-        .as_ref()
-        .and(facts.backups.host_files.as_ref())
-        .and_then(|saved| find_saved_tls_files(&connect, &saved.files));
     let paths = [&connect.cacert, &connect.cert, &connect.key];
     let has_credentials = paths.iter().all(|path| path.as_deref().is_some_and(Path::exists))
         && facts.host_health.other_installation.is_none();
-    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.etcd_credentials.as_ref());
-    let Some(files) = saved.or(of_member.as_ref()) else { return Ok((connect, Vec::new())) };
     if has_credentials {
         return Ok((connect, Vec::new()));
     }
 
-    let new_file =
-        || (context.new_file)(None).or_else(|_| (context.new_file)(facts.spare_dir.as_deref()));
-    let handles = use_saved_tls_files(&mut connect, files, &new_file)?;
+    let Some(saved) = &facts.backups.host_files else { return Ok((connect, Vec::new())) };
+    let mut files = saved.etcd_credentials.clone();
+    if files.is_none() && facts.member.is_some() {
+        files = find_saved_tls_files(&connect, &saved.files);
+    }
+    let Some(files) = files else { return Ok((connect, Vec::new())) };
+
+    let handles =
+        use_saved_tls_files(&mut connect, &files, &|| create_temporary_file(context, facts))?;
     Ok((connect, handles))
+}
+
+/// Creates a file in the temporary directory, or else in the spare directory.
+fn create_temporary_file(context: &Context<'_>, facts: &RecoveryFacts) -> Result<OutFile, Error> {
+    if let Ok(file) = (context.new_file)(None) {
+        return Ok(file);
+    }
+    (context.new_file)(facts.spare_dir.as_deref())
 }

@@ -32,7 +32,9 @@ pub(super) async fn read_packed_source(
         let opening = Box::pin(open_source(&resolver, Source::File(data.path.clone()), false));
         let (opened, _) =
             PollTimer::start(context.on_event).run_attempt("the file to be read", opening).await?;
-        (data.revision, data.corruption) = (Some(opened.source().facts.revision), None);
+
+        data.revision = Some(opened.source().facts.revision);
+        data.corruption = None;
         data.load_members_and_alarms(opened.source());
     }
     Ok(Some(data))
@@ -55,7 +57,7 @@ pub(super) async fn with_members_from_wal(
 pub(super) async fn with_raft_position(facts: &RecoveryFacts) -> Option<LocalDatabase> {
     let mut data = facts.database.clone()?;
     let is_pending =
-        facts.journal.as_ref().is_some_and(|it| it.awaits_replacement(&facts.data_dir));
+        facts.journal.as_ref().is_some_and(|journal| journal.awaits_replacement(&facts.data_dir));
     if is_pending && data.raft_position.is_none() {
         data.read_wal_metadata().await;
     }
@@ -96,19 +98,22 @@ pub(super) async fn find_candidates(
 
     // A member that is running on an intact database has already applied its WAL.
     let mut database = facts.database.clone();
-    if let Some(data) = database.as_mut().filter(|_| lists_sources || may_discard_wal)
+    if let Some(data) = &mut database
+        && (lists_sources || may_discard_wal)
         && (!facts.own_member_state.is_running() || data.corruption.is_some())
     {
         try_wal_replay(context, data, facts.spare_dir.as_deref()).await;
     }
+
     // A join replays that WAL after the stop, when a refusal would come too late.
-    if let Some(data) = database.as_mut().filter(|_| may_discard_wal && !may_restore)
+    if let Some(data) = &mut database
+        && may_discard_wal
+        && !may_restore
         && matches!(data.wal, WalReplayState::NotExamined | WalReplayState::Locked)
         && let Some(error) = data.read_wal_metadata().await
+        && let Some(wal_dir) = &data.wal_dir
     {
-        data.skipped.extend(
-            data.wal_dir.as_ref().map(|it| SkippedData::unreadable_file(it.display(), error)),
-        );
+        data.skipped.push(SkippedData::unreadable_file(wal_dir.display(), error));
     }
 
     let mut requested_database = facts.requested_database.clone();
@@ -116,11 +121,15 @@ pub(super) async fn find_candidates(
         let database_copies = facts.database_copies.clone();
         return RestoreCandidates { database, database_copies, requested_database };
     }
+
     let database_copies = local::find_database_copies(&facts.data_dir, layout).await;
     if let Some(requested) = &mut requested_database {
-        match database.as_ref().filter(|data| data.path == requested.path) {
-            Some(data) => requested.clone_from(data),
-            None => try_wal_replay(context, requested, facts.spare_dir.as_deref()).await,
+        if let Some(data) = &database
+            && data.path == requested.path
+        {
+            requested.clone_from(data);
+        } else {
+            try_wal_replay(context, requested, facts.spare_dir.as_deref()).await;
         }
     }
     RestoreCandidates { database, database_copies, requested_database }

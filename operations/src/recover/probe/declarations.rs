@@ -80,11 +80,16 @@ impl StopDeclarations {
         now: DateTime<Utc>,
     ) -> Result<Vec<MemberId>, Error> {
         let Some(cluster_id) = self.cluster_id else { return Ok(Vec::new()) };
-        let losses =
-            open_optional(settings).await?.losses(&settings.config.cluster, cluster_id).await?;
-        let valid =
-            losses.iter().filter(|loss| (now - loss.declared_at).abs() < MAX_STOP_DECLARATION_AGE);
-        let valid = valid.filter(|loss| Some(loss.declared_at) > since);
-        Ok(valid.map(|loss| loss.member_id).collect())
+        let repository = open_optional(settings).await?;
+        let losses = repository.losses(&settings.config.cluster, cluster_id).await?;
+
+        let mut stopped = Vec::new();
+        for loss in losses {
+            let is_current = (now - loss.declared_at).abs() < MAX_STOP_DECLARATION_AGE;
+            if is_current && since.is_none_or(|since| loss.declared_at > since) {
+                stopped.push(loss.member_id);
+            }
+        }
+        Ok(stopped)
     }
 }

@@ -22,12 +22,18 @@ pub(super) async fn find_remaining_deletion(
 ) -> Option<MassDeletion> {
     let deletion = facts.backups.recent_mass_deletion.as_ref()?;
     let keys = &deletion.keys;
-    let missing = match facts.serving_peer() {
-        _ if facts.own_status_if_serving().is_some() => missing_keys(connect, keys).await.ok(),
-        Some((peer, _)) => missing_keys(&connect.with_endpoint(peer.client_url()), keys).await.ok(),
-        None => missing_from_stored_data(context, facts, keys.clone()).await,
+    let missing = if facts.own_status_if_serving().is_some() {
+        missing_keys(connect, keys).await.ok()
+    } else if let Some((peer, _)) = facts.serving_peer() {
+        missing_keys(&connect.with_endpoint(peer.client_url()), keys).await.ok()
+    } else {
+        missing_from_stored_data(context, facts, keys.clone()).await
     };
-    missing.map_or_else(|| Some(deletion.clone()), |missing| deletion.reduced_to(missing))
+
+    match missing {
+        Some(missing) => deletion.reduced_to(missing),
+        None => Some(deletion.clone()),
+    }
 }
 
 /// Returns those of the sorted `keys` that this host's database lacks, or the backups if they are
@@ -37,26 +43,41 @@ async fn missing_from_stored_data(
     facts: &RecoveryFacts,
     keys: Vec<String>,
 ) -> Option<Vec<String>> {
-    let is_local_newest = facts.local_revision() > facts.backup_revision();
-    let source = match facts.database.as_ref().filter(|_| is_local_newest) {
-        Some(data) => KeySource::file(&data.path).ok()?,
-        None => context.open_backup(&facts.backups.pinned_recovery_points().first()?.name).await?,
+    let source = if let Some(data) = &facts.database
+        && facts.local_revision() > facts.backup_revision()
+    {
+        KeySource::file(&data.path).ok()?
+    } else {
+        let points = facts.backups.pinned_recovery_points();
+        context.open_backup(&points.first()?.name).await?
+    };
+    spawn_blocking(move || scan_for_missing(&source, keys)).await.ok()?
+}
+
+/// Returns those of the sorted `keys` that `source` lacks, or `None` if it cannot be read.
+fn scan_for_missing(source: &KeySource, keys: Vec<String>) -> Option<Vec<String>> {
+    let locate = |row_key: RowKey, record: &KeyValue<'_>| {
+        let index = keys.binary_search_by(|key| key.as_bytes().cmp(record.key)).ok()?;
+        Some(((index, !row_key.tombstone), 0))
     };
 
-    let scan = move || {
-        let locate = |row_key: RowKey, record: &KeyValue<'_>| {
-            let index = keys.binary_search_by(|key| key.as_bytes().cmp(record.key)).ok()?;
-            Some(((index, !row_key.tombstone), 0))
-        };
-        // Records arrive in revision order, so the last one of each key decides.
-        let mut is_live = vec![false; keys.len()];
-        let mut record = |(index, exists): (usize, bool)| {
-            is_live.get_mut(index).into_iter().for_each(|it| *it = exists);
-        };
-        source.open_mvcc_records().ok()?.select(&locate, &mut record).ok()?;
-        Some(keys.into_iter().zip(is_live).filter(|(_, it)| !it).map(|(key, _)| key).collect())
-    };
-    spawn_blocking(scan).await.ok()?
+    // Records arrive in revision order, so the last one of each key decides.
+    let mut live_flags = vec![false; keys.len()];
+    let records = source.open_mvcc_records().ok()?;
+    let scanned = records.select(&locate, &mut |(index, exists): (usize, bool)| {
+        if let Some(is_live) = live_flags.get_mut(index) {
+            *is_live = exists;
+        }
+    });
+    scanned.ok()?;
+
+    let mut missing = Vec::new();
+    for (key, is_live) in keys.into_iter().zip(live_flags) {
+        if !is_live {
+            missing.push(key);
+        }
+    }
+    Some(missing)
 }
 
 /// Returns those of the sorted `keys` that the cluster does not have.
@@ -65,7 +86,9 @@ async fn missing_keys(connect: &ConnectOptions, keys: &[String]) -> Result<Vec<S
     let mut missing = Vec::new();
     let mut rest = keys;
 
-    while let Some((first, last)) = rest.first().zip(rest.last()) {
+    while let Some(first) = rest.first()
+        && let Some(last) = rest.last()
+    {
         let request = RangeRequest {
             key: first.clone().into_bytes().into(),
             range_end: format!("{last}\0").into_bytes().into(),
@@ -75,13 +98,19 @@ async fn missing_keys(connect: &ConnectOptions, keys: &[String]) -> Result<Vec<S
         };
         let page = client.range(request).await?;
 
-        let end = page.kvs.last().filter(|_| page.more);
-        let count =
-            rest.partition_point(|key| end.is_none_or(|end| key.as_bytes() <= &end.key[..]));
+        let count = if page.more
+            && let Some(end) = page.kvs.last()
+        {
+            rest.partition_point(|key| key.as_bytes() <= &end.key[..])
+        } else {
+            rest.len()
+        };
         let (covered, later) = rest.split_at(count.max(1));
-        let exists =
-            |key: &String| page.kvs.binary_search_by(|kv| kv.key[..].cmp(key.as_bytes())).is_ok();
-        missing.extend(covered.iter().filter(|key| !exists(key)).cloned());
+        for key in covered {
+            if page.kvs.binary_search_by(|kv| kv.key[..].cmp(key.as_bytes())).is_err() {
+                missing.push(key.clone());
+            }
+        }
         rest = later;
     }
     Ok(missing)

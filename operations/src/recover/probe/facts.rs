@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
-use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
 use super::backups::AvailableBackups;
@@ -35,8 +35,10 @@ use crate::support::peer_addresses::{Overlap, PeerAddresses, split_url};
 const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
 
 fn label(name: &str, peer_url: Option<&str>) -> String {
-    let host = peer_url.and_then(split_url).map(|(host, _)| host);
-    host.map_or_else(|| name.to_owned(), |host| format!("{name} at {host}"))
+    match peer_url.and_then(split_url) {
+        Some((host, _)) => format!("{name} at {host}"),
+        None => name.to_owned(),
+    }
 }
 
 /// The state of this host, the cluster and the backups.
@@ -180,19 +182,39 @@ impl RecoveryFacts {
 
     /// Returns the name of this host in messages, with its address if another machine shares it.
     pub(crate) fn own_label(&self) -> String {
-        let url = self.own_peer_urls().next().filter(|_| self.namesake().is_some());
-        label(&self.member_name, url)
+        if self.namesake().is_none() {
+            return self.member_name.clone();
+        }
+        label(&self.member_name, self.own_peer_urls().next())
     }
 
     /// Like [`Self::own_label`], for the peer `name`.
     pub(crate) fn label_of(&self, name: &str) -> String {
-        let namesake = self.namesake().filter(|peer| peer.member.name == name);
-        label(name, namesake.and_then(|peer| peer.member.peer_urls.first()).map(String::as_str))
+        if let Some(namesake) = self.namesake()
+            && namesake.member.name == name
+        {
+            return label(name, namesake.member.peer_urls.first().map(String::as_str));
+        }
+        name.to_owned()
     }
 
     /// Returns the move that this run makes or continues.
     pub(crate) fn moving(&self) -> Option<&MoveRecord> {
-        self.relocation.as_ref().filter(|it| !it.is_renewal).map(|it| &it.record)
+        let relocation = self.relocation.as_ref()?;
+        if relocation.is_renewal {
+            return None;
+        }
+        Some(&relocation.record)
+    }
+
+    /// Returns the move that the last recovery made, finished or not.
+    pub(super) fn last_move(&self) -> Option<&MoveRecord> {
+        self.journal.as_ref()?.moved.as_ref()
+    }
+
+    /// Returns the member list's entry for the member that has written this host's database.
+    pub(super) fn stored_member(&self) -> Option<&Member> {
+        self.database.as_ref()?.own_member()
     }
 
     /// Returns `true` if this run makes or continues a rehearsal.
@@ -202,13 +224,15 @@ impl RecoveryFacts {
 
     /// Returns `true` if this machine has a rehearsal's copy, or is about to get one.
     pub(crate) fn is_rehearsal(&self) -> bool {
-        let last_move = self.journal.as_ref().and_then(|journal| journal.moved.as_ref());
-        self.is_rehearsing() || last_move.is_some_and(|record| record.is_rehearsal)
+        self.is_rehearsing() || self.last_move().is_some_and(|record| record.is_rehearsal)
     }
 
     /// Returns the old machine of the member that is to move, if it still runs that member.
     pub(crate) fn running_old_machine(&self) -> Option<&Peer> {
-        let record = self.moving().filter(|record| record.swap.is_none())?;
+        let record = self.moving()?;
+        if record.swap.is_some() {
+            return None;
+        }
         self.peers.iter().find(|peer| peer.member.name == record.host && peer.state.is_running())
     }
 
@@ -226,7 +250,7 @@ impl RecoveryFacts {
             to: record.to,
             changes: record.address_changes(),
             layout: &member.profile.layout,
-            saved: self.backups.host_files.as_ref().map_or(&[], |saved| &saved.files),
+            saved: self.backups.saved_files(),
             now,
         }
     }
@@ -243,7 +267,8 @@ impl RecoveryFacts {
 
     /// Returns `true` if this host's etcd runs, or is about to be started.
     pub(crate) fn is_member_active(&self) -> bool {
-        self.own_member_state.is_running() || self.service.as_ref().is_some_and(|it| it.is_active)
+        self.own_member_state.is_running()
+            || self.service.as_ref().is_some_and(|service| service.is_active)
     }
 
     /// Returns the commands of the Kubernetes server that the operator recovers by hand.
@@ -256,17 +281,23 @@ impl RecoveryFacts {
 
     /// Returns the installation that is in the way, if a recovery can set it aside.
     pub(crate) fn removable_installation(&self) -> Option<&OtherInstallation> {
-        self.host_health.other_installation.as_ref().filter(|_| self.is_automated())
+        if !self.is_automated() {
+            return None;
+        }
+        self.host_health.other_installation.as_ref()
     }
 
     /// Returns the installation that was set aside, unless a recovery has replaced data since, or
     /// is unfinished.
     pub(crate) fn installation_to_put_back(&self) -> Option<&SetAside> {
-        self.set_aside.as_ref().filter(|record| {
-            self.journal.as_ref().is_none_or(|journal| {
-                journal.began_at < record.at || !journal.is_unfinished() && journal.inode.is_none()
-            })
-        })
+        let record = self.set_aside.as_ref()?;
+        if let Some(journal) = &self.journal
+            && journal.began_at >= record.at
+            && (journal.is_unfinished() || journal.inode.is_some())
+        {
+            return None;
+        }
+        Some(record)
     }
 
     pub(crate) fn tokens(&self) -> Option<&TokenStore> {
@@ -279,7 +310,7 @@ impl RecoveryFacts {
 
     /// Returns `true` if an API server runs next to this host's member.
     pub(crate) fn has_api_server(&self) -> bool {
-        self.control_plane().is_some_and(|it| it.has_api_server)
+        self.control_plane().is_some_and(|control_plane| control_plane.has_api_server)
     }
 
     /// Returns `true` if a recovery controls this host's member, but not that member's clients.
@@ -289,15 +320,25 @@ impl RecoveryFacts {
 
     /// Returns the members of this host's cluster, by every account on this host.
     pub(crate) fn own_addresses(&self) -> PeerAddresses {
-        let initial = self.member.iter().flat_map(LocalMember::initial_members);
-        let initial: Vec<_> = initial.collect();
-        let on_disk = self.database.iter().flat_map(|data| &data.members);
-        let running = self.own_member_state.status().into_iter().flat_map(|it| &it.members);
-        let in_journal = self.journal.iter().flat_map(|journal| &journal.peers);
-        let members = initial.iter().chain(on_disk).chain(running).chain(in_journal);
-        let last_move = self.moving().or_else(|| self.journal.as_ref()?.moved.as_ref());
-        let old_urls = last_move.into_iter().flat_map(|it| &it.old_peer_urls).map(String::as_str);
-        PeerAddresses::of(members).with_urls(self.own_peer_urls().chain(old_urls))
+        let mut members = Vec::new();
+        if let Some(member) = &self.member {
+            members.extend(member.initial_members());
+        }
+        if let Some(data) = &self.database {
+            members.extend_from_slice(&data.members);
+        }
+        if let Some(status) = self.own_member_state.status() {
+            members.extend_from_slice(&status.members);
+        }
+        if let Some(journal) = &self.journal {
+            members.extend_from_slice(&journal.peers);
+        }
+
+        let mut urls: Vec<_> = self.own_peer_urls().collect();
+        if let Some(record) = self.moving().or(self.last_move()) {
+            urls.extend(record.old_peer_urls.iter().map(String::as_str));
+        }
+        PeerAddresses::of(&members).with_urls(urls)
     }
 
     pub(crate) fn own_peer_urls(&self) -> impl Iterator<Item = &str> {
@@ -320,38 +361,63 @@ impl RecoveryFacts {
     /// cluster's hosts, or one that runs elsewhere and has nothing in common with this one. The
     /// backups of a cluster that is gone may be restored at any address.
     pub(crate) fn has_foreign_backups(&self) -> bool {
-        let (own, newest) = (self.own_addresses(), PeerAddresses::of(&self.backups.members));
-        let runs_elsewhere = || {
-            let mut statuses = self.peers.iter().filter_map(|peer| peer.state.status());
-            statuses.any(|it| PeerAddresses::of(&it.members).overlap(&own) != Overlap::Shared)
-        };
-        let own_uid = self.own_member_state.status().map(|status| &status.cluster_uid);
-        let own_uid = own_uid.or(self.database.as_ref().map(|data| &data.cluster_uid));
-        let has_same_uid =
-            own_uid.is_some_and(|it| it.is_some() && *it == self.backups.cluster_uid);
+        let newest = PeerAddresses::of(&self.backups.members);
+        if newest.is_empty() {
+            return false;
+        }
 
-        match own.overlap(&newest) {
-            _ if newest.is_empty() => false,
+        let own = self.own_addresses();
+        let overlap = own.overlap(&newest);
+        if overlap == Overlap::None && self.serves_ancestor_of_backups() {
             // A copy of a Kubernetes cluster counts as a clone instead.
-            Overlap::None if self.serves_ancestor_of_backups() => !has_same_uid,
-            _ if self.member.is_none() => false,
+            return !self.has_uid_of_backups();
+        }
+        if self.member.is_none() {
+            return false;
+        }
+
+        match overlap {
             Overlap::Shared => false,
             Overlap::OtherPorts => true,
             Overlap::None => {
                 own.overlap(&self.saved_addresses()) != Overlap::Shared
-                    && !has_same_uid
+                    && !self.has_uid_of_backups()
                     && !self.is_unaffiliated()
-                    && runs_elsewhere()
+                    && self.has_peer_in_cluster_apart_from(&own)
             }
         }
     }
 
+    /// Returns `true` if a peer responds for a cluster that has none of the `own` addresses.
+    fn has_peer_in_cluster_apart_from(&self, own: &PeerAddresses) -> bool {
+        let mut statuses = self.peers.iter().filter_map(|peer| peer.state.status());
+        statuses.any(|status| PeerAddresses::of(&status.members).overlap(own) != Overlap::Shared)
+    }
+
+    /// Returns the `kube-system` UID of this host's member if that responds, or else of its data.
+    fn own_cluster_uid(&self) -> Option<&str> {
+        match self.own_member_state.status() {
+            Some(status) => status.cluster_uid.as_deref(),
+            None => self.database.as_ref()?.cluster_uid.as_deref(),
+        }
+    }
+
+    /// Returns `true` if this host's data is known to be of the backed-up Kubernetes cluster.
+    pub(super) fn has_uid_of_backups(&self) -> bool {
+        let own_uid = self.own_cluster_uid();
+        own_uid.is_some() && own_uid == self.backups.cluster_uid.as_deref()
+    }
+
     /// Returns `true` if the backups are from a restored copy of the cluster that this host serves.
     fn serves_ancestor_of_backups(&self) -> bool {
-        let record = self.backups.snapshot_manifest.as_ref().and_then(Manifest::lineage);
-        let ancestor = record.and_then(|record| record.origin?.previous_cluster_id);
-        let serving = self.own_member_state.status_if_serving().map(|own| own.cluster_id);
-        serving.is_some() && serving == ancestor && serving != self.backups.cluster_id
+        let Some(own) = self.own_member_state.status_if_serving() else { return false };
+        let Some(manifest) = &self.backups.snapshot_manifest else { return false };
+        let Some(origin) = manifest.lineage().and_then(|record| record.origin) else {
+            return false;
+        };
+
+        let serving = Some(own.cluster_id);
+        serving == origin.previous_cluster_id && serving != self.backups.cluster_id
     }
 
     /// Returns the facts without the backups, if those are another cluster's.
@@ -372,23 +438,39 @@ impl RecoveryFacts {
     /// The UID in the backups takes precedence. Otherwise, the UID comes from the member or the
     /// local database with the highest revision.
     pub(crate) fn cluster_uid(&self) -> Option<&str> {
-        let statuses = self.member_states().filter_map(MemberState::status);
-        let from_members = statuses.map(|status| (Some(status.revision), &status.cluster_uid));
-        let from_disk = self.database.iter().map(|data| (data.revision, &data.cluster_uid));
+        if let Some(uid) = &self.backups.cluster_uid {
+            return Some(uid);
+        }
 
-        let candidates = from_members.chain(from_disk).filter(|(_, uid)| uid.is_some());
-        self.backups.cluster_uid.as_deref().or_else(|| candidates.max()?.1.as_deref())
+        let mut candidates = Vec::new();
+        for status in self.member_states().filter_map(MemberState::status) {
+            if let Some(uid) = &status.cluster_uid {
+                candidates.push((Some(status.revision), uid));
+            }
+        }
+        if let Some(data) = &self.database
+            && let Some(uid) = &data.cluster_uid
+        {
+            candidates.push((data.revision, uid));
+        }
+
+        let (_, uid) = candidates.into_iter().max()?;
+        Some(uid)
     }
 
     /// Returns `true` if data with this `kube-system` UID belongs to another Kubernetes cluster.
     pub(crate) fn is_foreign_cluster(&self, uid: Option<&str>) -> bool {
-        uid.zip(self.cluster_uid()).is_some_and(|(actual, expected)| actual != expected)
+        let Some(actual) = uid else { return false };
+        self.cluster_uid().is_some_and(|expected| actual != expected)
     }
 
     /// Returns the revision of the recovery point that other data is compared with, or `None` if
     /// the backups come from a clone.
     pub(crate) fn backup_revision(&self) -> Option<Revision> {
-        self.backups.recovery_points.first()?.revision.filter(|_| !self.are_backups_from_clone)
+        if self.are_backups_from_clone {
+            return None;
+        }
+        self.backups.recovery_points.first()?.revision
     }
 
     /// Returns the state of the recovery point at [`Self::backup_revision`].
@@ -400,12 +482,14 @@ impl RecoveryFacts {
 
     /// Returns the state of this host's member, or else of its data directory if that is usable.
     pub(crate) fn own_state(&self) -> Option<State> {
-        self.own_member_state.lineage_state().or_else(|| {
-            let data = self.database.as_ref()?;
-            let mut state = State::new(data.cluster_id, data.restorable_revision()?, None);
-            state.fingerprint.set_kube_system_uid(data.cluster_uid.as_deref().unwrap_or_default());
-            Some(state)
-        })
+        if let Some(state) = self.own_member_state.lineage_state() {
+            return Some(state);
+        }
+
+        let data = self.database.as_ref()?;
+        let mut state = State::new(data.cluster_id, data.restorable_revision()?, None);
+        state.fingerprint.set_kube_system_uid(data.cluster_uid.as_deref().unwrap_or_default());
+        Some(state)
     }
 
     /// Returns the state of the member that holds a side of a break.
@@ -431,21 +515,27 @@ impl RecoveryFacts {
 
         if self.backups.cluster_id.is_none() {
             let proofs = [Evidence::KubernetesUid, Evidence::RevisionDecreased];
-            kind = kind.filter(|_| proofs.contains(&verdict.evidence));
-        } else if let Some(manifest) = &self.backups.snapshot_manifest {
+            if !proofs.contains(&verdict.evidence) {
+                kind = None;
+            }
+        } else if kind.is_none()
+            && let Some(manifest) = &self.backups.snapshot_manifest
+        {
             // Only a snapshot has a Raft index.
             let snapshot = State::from_manifest(manifest);
-            kind = kind.or_else(|| records.relate(&snapshot, &live).break_kind(&snapshot, &live));
+            kind = records.relate(&snapshot, &live).break_kind(&snapshot, &live);
         }
 
         // Compaction may have removed the evidence that a save found.
-        let recorded = self.backups.loss.as_ref().filter(|loss| {
-            let is_back = loss.kind == BreakKind::Reset && verdict.relation == Relation::Continues;
-            kind.is_none_or(BreakKind::is_loss)
-                && !is_back
-                && !relate(&loss.newest, &live).is_break()
-        });
-        recorded.map(|loss| loss.kind).or(kind)
+        let Some(loss) = &self.backups.loss else { return kind };
+        let is_back = loss.kind == BreakKind::Reset && verdict.relation == Relation::Continues;
+        if kind.is_none_or(BreakKind::is_loss)
+            && !is_back
+            && !relate(&loss.newest, &live).is_break()
+        {
+            return Some(loss.kind);
+        }
+        kind
     }
 
     /// Returns `true` if a member is foreign, or on the far side of a rollback, reset or fork.
@@ -457,12 +547,21 @@ impl RecoveryFacts {
     /// Returns `true` if a peer responds, and is not in one cluster with this host's data.
     pub(crate) fn is_rival(&self, peer: &Peer) -> bool {
         let Some(status) = peer.state.status() else { return false };
+        let has_other_id = self.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id);
+        if peer.is_former_member || has_other_id {
+            return true;
+        }
+
+        if peer.state.status_if_serving().is_none() {
+            return false;
+        }
+        if self.is_excluded_by(status) {
+            return true;
+        }
+
         let own = &self.own_member_state;
-        peer.is_former_member
-            || self.own_cluster_id().is_some_and(|own_id| own_id != status.cluster_id)
-            || peer.state.status_if_serving().is_some() && self.is_excluded_by(status)
-            || own.status_if_serving().and(peer.state.status_if_serving()).is_some()
-                && self.lacks_backed_up_data(own) != self.lacks_backed_up_data(&peer.state)
+        own.status_if_serving().is_some()
+            && self.lacks_backed_up_data(own) != self.lacks_backed_up_data(&peer.state)
     }
 
     /// Returns `true` if a member's cluster is known not to list this host.
@@ -473,10 +572,15 @@ impl RecoveryFacts {
 
     /// Returns the rival that this host would join, or else the one that is furthest ahead.
     pub(crate) fn rival_peer(&self) -> Option<&Peer> {
-        let serving = self.serving_peer().map(|(peer, _)| peer).filter(|peer| self.is_rival(peer));
+        if self.own_status_if_serving().is_none()
+            && let Some((peer, _)) = self.serving_peer()
+            && self.is_rival(peer)
+        {
+            return Some(peer);
+        }
+
         let rivals = self.peers.iter().filter(|peer| self.is_rival(peer));
-        let furthest = rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision));
-        serving.filter(|_| self.own_status_if_serving().is_none()).or(furthest)
+        rivals.max_by_key(|peer| peer.state.status().map(|status| status.revision))
     }
 
     /// Returns `true` if a join with these options could lead into another cluster than this
@@ -494,38 +598,48 @@ impl RecoveryFacts {
     /// Returns a peer that serves on the far side of a loss, if this host is a member of that
     /// peer's cluster and has no data of its own.
     pub(crate) fn serving_peer_after_loss(&self) -> Option<(&Peer, &MemberStatus)> {
-        let peers = self.peers.iter().filter(|peer| self.lacks_backed_up_data(&peer.state));
-        let mut serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
-        serving.find(|(_, status)| self.own_state().is_none() && !self.is_excluded_by(status))
+        for peer in &self.peers {
+            if let Some(status) = peer.state.status_if_serving()
+                && self.lacks_backed_up_data(&peer.state)
+                && self.own_state().is_none()
+                && !self.is_excluded_by(status)
+            {
+                return Some((peer, status));
+            }
+        }
+        None
     }
 
     /// Returns the revision of this host's database file, or `None` if the file is corrupt or
     /// belongs to another Kubernetes cluster.
     fn database_file_revision(&self) -> Option<Revision> {
         let data = self.database.as_ref()?;
-        let uid =
-            self.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
-        data.intact_revision().filter(|_| !self.is_foreign_cluster(uid.as_deref()))
+        if self.is_foreign_cluster(self.own_cluster_uid()) {
+            return None;
+        }
+        data.intact_revision()
     }
 
     /// Returns the revision of this host's data, including writes that the running member has not
     /// flushed to the database file yet.
     pub(crate) fn local_revision(&self) -> Option<Revision> {
-        let running_revision = self.own_member_state.status().map(|status| status.revision);
-        self.database_file_revision().and_then(|on_disk| running_revision.max(Some(on_disk)))
+        let on_disk = self.database_file_revision()?;
+        match self.own_member_state.status() {
+            Some(status) => Some(status.revision.max(on_disk)),
+            None => Some(on_disk),
+        }
     }
 
     /// Returns the revision that a restore of this host's data reaches, including the writes that
     /// can be replayed from the WAL.
     pub(crate) fn local_restorable_revision(&self) -> Option<Revision> {
-        let data = self
-            .database
-            .as_ref()
-            .filter(|data| !self.is_foreign_cluster(data.cluster_uid.as_deref()));
-        let replayed = data
-            .and_then(LocalDatabase::wal_replay_summary)
-            .map(|replayed| replayed.reached_revision);
-        replayed.or(self.local_revision())
+        if let Some(data) = &self.database
+            && !self.is_foreign_cluster(data.cluster_uid.as_deref())
+            && let Some(replayed) = data.wal_replay_summary()
+        {
+            return Some(replayed.reached_revision);
+        }
+        self.local_revision()
     }
 
     /// Returns the highest revision that this host can restore, from the backups or its own data.
@@ -543,30 +657,45 @@ impl RecoveryFacts {
 
     /// Returns the ID of the cluster that this host's data belongs to.
     pub(crate) fn own_cluster_id(&self) -> Option<ClusterId> {
-        let running_id = self.own_member_state.status().map(|status| status.cluster_id);
-        running_id.or_else(|| self.database.as_ref()?.cluster_id)
+        match self.own_member_state.status() {
+            Some(status) => Some(status.cluster_id),
+            None => self.database.as_ref()?.cluster_id,
+        }
     }
 
     /// Returns the status of this host's member if it serves, and continues the backups.
     pub(crate) fn own_status_if_serving(&self) -> Option<&MemberStatus> {
-        let own = &self.own_member_state;
-        own.status_if_serving().filter(|_| !self.lacks_backed_up_data(own))
+        let status = self.own_member_state.status_if_serving()?;
+        if self.lacks_backed_up_data(&self.own_member_state) {
+            return None;
+        }
+        Some(status)
     }
 
     /// Returns the most up-to-date peer that serves, continues the backups, and is not behind this
     /// host's disk.
     pub(crate) fn serving_peer(&self) -> Option<(&Peer, &MemberStatus)> {
-        let on_disk = self.database_file_revision().filter(|_| !self.serves_wrong_data());
-        let peers = self.peers.iter().filter(|peer| !self.lacks_backed_up_data(&peer.state));
-        let serving = peers.filter_map(|peer| Some((peer, peer.state.status_if_serving()?)));
-        let eligible = serving.filter(|(_, status)| Some(status.revision) >= on_disk);
+        let on_disk = if self.serves_wrong_data() { None } else { self.database_file_revision() };
 
-        // Members of one etcd cluster serve the same data, so the first of them is kept.
-        eligible.reduce(|best, next| {
-            let is_newer_cluster =
-                next.1.cluster_id != best.1.cluster_id && next.1.revision > best.1.revision;
-            if is_newer_cluster { next } else { best }
-        })
+        let mut best: Option<(&Peer, &MemberStatus)> = None;
+        for peer in &self.peers {
+            let Some(status) = peer.state.status_if_serving() else { continue };
+            if self.lacks_backed_up_data(&peer.state) || Some(status.revision) < on_disk {
+                continue;
+            }
+
+            // Members of one etcd cluster serve the same data, so the first of them is kept.
+            let is_better = match best {
+                Some((_, best)) => {
+                    status.cluster_id != best.cluster_id && status.revision > best.revision
+                }
+                None => true,
+            };
+            if is_better {
+                best = Some((peer, status));
+            }
+        }
+        best
     }
 
     /// Returns `true` if this host's member or a peer serves the current data.
@@ -582,15 +711,22 @@ impl RecoveryFacts {
 
     /// Returns `true` if this host's member has no data, or has started a new cluster.
     pub(crate) fn has_started_empty(&self) -> bool {
-        let is_empty = |data: &LocalDatabase| {
+        let Some(data) = &self.database else { return true };
+        let is_empty = match data.revision {
+            Some(revision) => revision == Revision::FIRST,
             // A member that fails to start leaves a database without buckets, and no WAL.
-            data.revision.map_or(data.cluster_id.is_none(), |it| it == Revision::FIRST)
-                || self.is_foreign_cluster(data.cluster_uid.as_deref())
+            None => data.cluster_id.is_none(),
         };
-        let is_new = |split: &Split| split.own_side().is_some() && split.shared_until.is_none();
-        self.database.as_ref().is_none_or(is_empty)
-            || self.break_from_backups(&self.own_member_state) == Some(BreakKind::Reset)
-            || self.backup_splits.iter().any(is_new)
+        if is_empty || self.is_foreign_cluster(data.cluster_uid.as_deref()) {
+            return true;
+        }
+
+        if self.break_from_backups(&self.own_member_state) == Some(BreakKind::Reset) {
+            return true;
+        }
+        self.backup_splits
+            .iter()
+            .any(|split| split.own_side().is_some() && split.shared_until.is_none())
     }
 
     /// Returns the states of the peers and of this host's member.
@@ -626,40 +762,52 @@ impl RecoveryFacts {
         action: &Action,
         now: DateTime<Utc>,
     ) -> Option<&Path> {
-        let journal = self.journal.as_ref().filter(|it| it.request == action.journal_key())?;
+        let journal = self.journal.as_ref()?;
+        if journal.request != action.journal_key() {
+            return None;
+        }
         if journal.is_unfinished() {
             return journal.original.as_deref();
         }
 
-        let [own, requested] =
-            [&self.database, &self.requested_database].map(|it| it.as_ref().map(|it| &it.path));
         let restores_same_data = match action {
             Action::RestoreBackup(name) => {
                 name.revision().is_some() || self.own_status_if_serving().is_some()
             }
-            Action::RestoreDirectory(_) => own != requested,
+            Action::RestoreDirectory(_) => {
+                let own = self.database.as_ref().map(|data| &data.path);
+                let requested = self.requested_database.as_ref().map(|data| &data.path);
+                own != requested
+            }
             _ => false,
         };
-        let original = journal.original.as_deref().or(journal.before.as_deref());
-        original.filter(|_| restores_same_data && now - journal.began_at < MAX_REPETITION_AGE)
+        if !restores_same_data || now - journal.began_at >= MAX_REPETITION_AGE {
+            return None;
+        }
+        journal.original.as_deref().or(journal.before.as_deref())
     }
 
     /// Returns the highest revision of this host's member or of its data, even if that is foreign.
     pub(crate) fn own_highest_revision(&self) -> Option<Revision> {
-        let on_disk =
-            self.database.as_ref().and_then(|data| data.revision.max(data.restorable_revision()));
-        on_disk.max(self.own_member_state.status().map(|status| status.revision))
+        let running = self.own_member_state.status().map(|status| status.revision);
+        let Some(data) = &self.database else { return running };
+        data.revision.max(data.restorable_revision()).max(running)
     }
 
     /// Returns the journal if the last recovery was interrupted, and may be resumed.
     pub(crate) fn unfinished_journal(&self) -> Option<&Journal> {
-        self.journal.as_ref().filter(|it| it.is_unfinished() && self.abandoned_journal().is_none())
+        let journal = self.journal.as_ref()?;
+        if !journal.is_unfinished() || self.abandoned_journal().is_some() {
+            return None;
+        }
+        Some(journal)
     }
 
     /// Returns the journal if this run has found that the cluster has overtaken it.
     pub(crate) fn abandoned_journal(&self) -> Option<&Journal> {
-        self.journal
-            .as_ref()
-            .filter(|_| matches!(self.journal_state, JournalState::Abandoned { .. }))
+        match self.journal_state {
+            JournalState::Abandoned { .. } => self.journal.as_ref(),
+            JournalState::Settled | JournalState::Pending => None,
+        }
     }
 }

@@ -20,17 +20,23 @@ pub(super) async fn find_former_database(
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Option<LocalDatabase> {
+    let member = facts.member.as_ref()?;
     // A container may have the default URLs, like a package's etcd in the default directories.
-    let is_managed = facts.manual_control().is_none();
-    let member = facts.member.as_ref().filter(|_| is_managed && may_have_moved(facts))?;
+    if facts.manual_control().is_some() || !may_have_moved(facts) {
+        return None;
+    }
+
     let defaults = DEFAULT_DATA_DIRS.into_iter().chain([RPM_DATA_DIR]).map(PathBuf::from);
-    let mut seen = Vec::from_iter(facts.database.as_ref().map(|data| data.path.clone()));
     let mut found = Vec::new();
+    let mut seen = Vec::new();
+    if let Some(data) = &facts.database {
+        seen.push(data.path.clone());
+    }
 
     for directory in facts.backups.saved_data_dirs.iter().cloned().chain(defaults) {
         let Some(mut data) = LocalDatabase::from_data_dir(&directory, None) else { continue };
         // Another etcd on this host has other peer URLs.
-        let is_own = data.members.iter().any(|it| has_any_peer_url(it, &member.peer_urls));
+        let is_own = data.members.iter().any(|listed| has_any_peer_url(listed, &member.peer_urls));
         if !is_own || seen.contains(&data.path) {
             continue;
         }
@@ -45,8 +51,9 @@ pub(super) async fn find_former_database(
             found.push(data);
         }
     }
-    let newest = found.into_iter().max_by_key(LocalDatabase::restorable_revision);
-    newest.filter(|data| data.restorable_revision() > Some(Revision::FIRST))
+
+    found.retain(|data| data.restorable_revision() > Some(Revision::FIRST));
+    found.into_iter().max_by_key(LocalDatabase::restorable_revision)
 }
 
 /// Returns `true` if the member is empty, unless the backups show that it last served from its

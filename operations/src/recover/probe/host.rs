@@ -1,5 +1,7 @@
 //! Reads this host's settings, data directory and journal.
 
+use std::path::Path;
+
 use etcdr_repository::HostFile;
 use etcdr_schemas::Revision;
 
@@ -43,8 +45,9 @@ pub(super) fn read_host_facts(
     let Detection { member: mut host, problem } = detect(search, view)?;
     let saved_files = backups.host_files.as_ref();
     if let Some(host) = &mut host {
-        add_login(&mut host.connect, context.settings, saved_files.map_or(&[], |it| &it.files))?;
+        add_login(&mut host.connect, context.settings, backups.saved_files())?;
     }
+
     let is_described =
         request.data_dir.is_some() || request.unit.is_some() || request.move_from.is_some();
     let external_etcd = if host.is_none() && !is_described {
@@ -52,9 +55,13 @@ pub(super) fn read_host_facts(
     } else {
         None
     };
+
     let recovery = Recovery::of(host.as_ref(), &request.manifests);
     let is_held = host.as_ref().is_some_and(|host| host.platform.is_held());
-    let name = host.as_ref().map_or(&context.host_name, |host| &host.name).clone();
+    let name = match &host {
+        Some(host) => host.name.clone(),
+        None => context.host_name.clone(),
+    };
     let data_dir = match (&host, &request.data_dir) {
         (Some(host), _) => host.data_dir.clone(),
         (None, Some(directory)) => directory.clone(),
@@ -64,32 +71,39 @@ pub(super) fn read_host_facts(
     let now = (context.clock)();
     let health = read_host_health(&recovery.layout, host.as_ref(), &data_dir, saved_files, now);
 
-    let is_stub = |data: &LocalDatabase| {
-        let has_wal = data.wal_dir.is_some();
-        data.revision == Some(Revision::FIRST)
-            && host.as_ref().is_some_and(|it| it.platform.leaves_empty_database(has_wal, &health))
-    };
     let wal_dir = host.as_ref().and_then(|host| host.wal_dir.as_deref());
-    let data = LocalDatabase::from_data_dir(&data_dir, wal_dir).filter(|data| !is_stub(data));
+    let mut database = LocalDatabase::from_data_dir(&data_dir, wal_dir);
+    if let Some(data) = &database
+        && let Some(host) = &host
+        && data.revision == Some(Revision::FIRST)
+        && host.platform.leaves_empty_database(data.wal_dir.is_some(), &health)
+    {
+        database = None;
+    }
 
     let journal = recovery.journal()?;
-    let unfinished = journal.as_ref().filter(|journal| journal.is_unfinished());
-    let is_untouched = match (unfinished, &host) {
-        (Some(journal), Some(host)) => journal.is_untouched_in(&host.data_dir),
-        _ => is_held,
+    let is_untouched = if let Some(journal) = &journal
+        && journal.is_unfinished()
+        && let Some(host) = &host
+    {
+        journal.is_untouched_in(&host.data_dir)
+    } else {
+        is_held
     };
 
+    let is_file_requested =
+        matches!(&request.action, Action::RestoreDirectory(path) if path.is_file());
     Ok(RecoveryFacts {
         // The database may be unreadable: a member that has just joined has written only its WAL.
-        is_stopped_with_original_data: is_untouched && data.is_some(),
+        is_stopped_with_original_data: is_untouched && database.is_some(),
         is_held,
-        is_file_requested: matches!(&request.action, Action::RestoreDirectory(it) if it.is_file()),
+        is_file_requested,
         requested_database: requested_database(&request.action, journal.as_ref(), host.as_ref()),
         member: host,
         external_etcd,
         unit_problem: problem.map(|problem| problem.to_string()),
         host_health: health,
-        database: data,
+        database,
         backups,
         journal,
         set_aside: if request.ignores_units { None } else { SetAside::read()? },
@@ -104,13 +118,26 @@ fn requested_database(
     host: Option<&LocalMember>,
 ) -> Option<LocalDatabase> {
     match action {
-        Action::RestoreDirectory(path) => {
-            let file = snapshot_in_backup_directory(path).or_else(|| local::database_in(path));
-            let file = file.or(path.is_file().then(|| path.clone()));
-            let opened = file.and_then(|file| file.canonicalize().ok()).map(LocalDatabase::open);
-            opened.or_else(|| LocalDatabase::from_data_dir(path, None))
-        }
+        Action::RestoreDirectory(path) => open_path(path),
         Action::Undo => journal?.moved_aside_from(&host?.data_dir).map(LocalDatabase::open),
         _ => None,
     }
+}
+
+/// Opens the database in a backup directory or a data directory, or the file at `path` itself.
+fn open_path(path: &Path) -> Option<LocalDatabase> {
+    let mut file = snapshot_in_backup_directory(path);
+    if file.is_none() {
+        file = local::database_in(path);
+    }
+    if file.is_none() && path.is_file() {
+        file = Some(path.to_owned());
+    }
+
+    if let Some(file) = file
+        && let Ok(file) = file.canonicalize()
+    {
+        return Some(LocalDatabase::open(file));
+    }
+    LocalDatabase::from_data_dir(path, None)
 }

@@ -23,11 +23,18 @@ pub(super) fn is_own_member(facts: &RecoveryFacts, host: &LocalMember, member: &
     if has_any_peer_url(member, &host.peer_urls) {
         return true;
     }
-    let stored = facts.database.as_ref().and_then(|data| data.own_member());
-    let has_its_data = stored.is_some_and(|stored| is_same_host(stored, member));
+    if member.name != host.name {
+        return false;
+    }
+
     let is_elsewhere = peer_address(member).is_some_and(lacks_address);
+    if !is_elsewhere {
+        return true;
+    }
+
+    let has_its_data = facts.stored_member().is_some_and(|stored| is_same_host(stored, member));
     // A move must check the old address in any case, because a disk can be a clone.
-    member.name == host.name && (!is_elsewhere || has_its_data && facts.moving().is_none())
+    has_its_data && facts.moving().is_none()
 }
 
 /// Returns `true` if an answer at `endpoint` cannot come from this host's etcd. Behind NAT, an
@@ -43,13 +50,19 @@ pub(super) async fn find_impostor(
     answer: &MemberState,
 ) -> Option<StartObstacle> {
     let endpoint = &connect.endpoint;
-    let member = facts.member.as_ref().filter(|_| answer.is_running() && has_url("", endpoint))?;
+    let member = facts.member.as_ref()?;
+    if !answer.is_running() || !has_url("", endpoint) {
+        return None;
+    }
     if is_in_use(&member.data_dir).unwrap_or(true) || member.platform.is_running().await {
         return None;
     }
 
     let (pid, holder) = find_port_holder(endpoint).await;
-    let command = pid.map_or("ss -ltnp".to_owned(), |pid| format!("ps -fp {pid}"));
+    let command = match pid {
+        Some(pid) => format!("ps -fp {pid}"),
+        None => "ss -ltnp".to_owned(),
+    };
     Some(StartObstacle {
         code: "port_taken",
         summary: format!("{holder} answers at {endpoint}, and is not this host's member"),
@@ -61,7 +74,7 @@ pub(super) async fn find_impostor(
 /// Returns `true` if the member lists may have addresses that the cluster has given up.
 pub(super) fn may_meet_strangers(facts: &RecoveryFacts) -> bool {
     facts.moving().is_some()
-        || facts.journal.as_ref().is_some_and(|journal| journal.moved.is_some())
+        || facts.last_move().is_some()
         || facts.member.is_none() && !facts.backups.saved_hosts.is_empty()
 }
 
@@ -77,9 +90,7 @@ pub(super) async fn dismiss_strangers(
                 is_stranger(facts, peer, status)
             }
             MemberState::Unqueryable(_) if connect.cacert.is_some() => {
-                let options = connect.with_endpoint(peer.client_url());
-                let status = async { Client::connect(&options).await?.status().await };
-                matches!(status.await, Err(NodeError::Tls { fault: TlsFault::UnknownIssuer, .. }))
+                has_unknown_issuer(&connect.with_endpoint(peer.client_url())).await
             }
             // Whatever has the old address now is not expected to join.
             MemberState::ConnectionRefused => peer.member.name == facts.member_name,
@@ -89,6 +100,15 @@ pub(super) async fn dismiss_strangers(
             peer.state = MemberState::Unreachable;
         }
     }
+}
+
+/// Returns `true` if the server at `connect` has a certificate from another CA.
+async fn has_unknown_issuer(connect: &ConnectOptions) -> bool {
+    let status = match Client::connect(connect).await {
+        Ok(client) => client.status().await,
+        Err(error) => Err(error),
+    };
+    matches!(status, Err(NodeError::Tls { fault: TlsFault::UnknownIssuer, .. }))
 }
 
 /// Returns `true` if the etcd at a peer's address has neither the cluster's CA nor its ID, nor the
@@ -106,27 +126,45 @@ pub(super) fn former_address(facts: &RecoveryFacts) -> Option<IpAddr> {
     if facts.host_health.lost_address.is_some() {
         return facts.host_health.lost_address;
     }
-    let stored = facts.database.as_ref()?.own_member().filter(|it| it.name == host.name)?;
-    let is_configured_here =
-        first_address(&host.peer_urls).is_some_and(|it| !it.is_loopback() && !lacks_address(it));
-    peer_address(stored).filter(|address| is_configured_here && lacks_address(*address))
+
+    let stored = facts.stored_member()?;
+    if stored.name != host.name {
+        return None;
+    }
+
+    let configured = first_address(&host.peer_urls)?;
+    if configured.is_loopback() || lacks_address(configured) {
+        return None;
+    }
+
+    let listed = peer_address(stored)?;
+    if lacks_address(listed) { Some(listed) } else { None }
 }
 
 /// Chooses the saved host that a machine without settings should take over: one that is or was a
 /// member, and that runs nowhere.
 pub(crate) fn propose_takeover(facts: &RecoveryFacts, host_name: &str) -> Option<Proposal> {
-    let peers = |name| facts.peers.iter().filter(move |peer| &peer.member.name == name);
-    let owner = facts.database.as_ref().and_then(|data| data.own_member());
+    let owner = facts.stored_member();
     let mut lost = Vec::new();
     for member in facts.backups.saved_hosts.iter().map(|saved| &saved.member) {
         let name = &member.name;
-        let is_listed = peers(name).next().is_some();
-        let was_listed = facts.backups.other_members.iter().any(|it| it.name == *name);
-        let is_running = peers(name).any(|peer| peer.state.is_running());
-        if (is_listed || was_listed) && !is_running && owner.is_none_or(|it| it.name == *name) {
-            let is_up = peers(name).any(|peer| peer.state == MemberState::ConnectionRefused);
-            lost.push(((!is_same_host_name(name, host_name), is_up, !is_listed, name), member));
+        let peers: Vec<_> = facts.peers.iter().filter(|peer| peer.member.name == *name).collect();
+        let is_listed = !peers.is_empty();
+        let was_listed = facts.backups.other_members.iter().any(|other| other.name == *name);
+        if !is_listed && !was_listed {
+            continue;
         }
+
+        let is_running = peers.iter().any(|peer| peer.state.is_running());
+        let has_other_data = owner.is_some_and(|owner| owner.name != *name);
+        if is_running || has_other_data {
+            continue;
+        }
+
+        // `false` sorts first, so the best host has this machine's name, is down, and is listed.
+        let is_up = peers.iter().any(|peer| peer.state == MemberState::ConnectionRefused);
+        let rank = (!is_same_host_name(name, host_name), is_up, !is_listed, name);
+        lost.push((rank, member));
     }
 
     lost.sort_by_key(|(rank, _)| *rank);

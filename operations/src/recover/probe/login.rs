@@ -1,6 +1,6 @@
 //! Finds the login with which a recovery connects to an etcd that has authentication enabled.
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::HostFile;
@@ -22,7 +22,8 @@ pub(super) fn add_login(
     let etcd = &settings.config.etcd;
     if etcd.user.is_some() {
         let configured = settings.own_member()?;
-        (connect.user, connect.password) = (configured.user, configured.password);
+        connect.user = configured.user;
+        connect.password = configured.password;
     }
     if etcd.user.is_some() || etcd.cert.is_some() {
         return Ok(());
@@ -30,11 +31,14 @@ pub(super) fn add_login(
 
     let Some(agent) = saved_agent_options(saved) else { return Ok(()) };
     if agent.password.is_some() {
-        (connect.user, connect.password) = (agent.user, agent.password);
+        connect.user = agent.user;
+        connect.password = agent.password;
     }
-    let exists = |path: &Option<PathBuf>| path.as_ref().is_some_and(|path| path.is_file());
-    if exists(&agent.cert) && exists(&agent.key) {
-        (connect.cert, connect.key) = (agent.cert, agent.key);
+    if agent.cert.as_deref().is_some_and(Path::is_file)
+        && agent.key.as_deref().is_some_and(Path::is_file)
+    {
+        connect.cert = agent.cert;
+        connect.key = agent.key;
     }
     Ok(())
 }

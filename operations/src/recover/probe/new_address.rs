@@ -31,22 +31,31 @@ pub(super) struct LocalAddresses(Vec<IpAddr>);
 impl LocalAddresses {
     /// Lists the addresses. Without `ip`, the operator must name one.
     pub(super) async fn read() -> Self {
-        Self::parse(
-            &run_program("ip", &["-json", "address", "show", "up"]).await.unwrap_or_default(),
-        )
+        let output = run_program("ip", &["-json", "address", "show", "up"]).await;
+        Self::parse(&output.unwrap_or_default())
     }
 
     fn parse(output: &str) -> Self {
         let interfaces: Vec<Value> = serde_json::from_str(output).unwrap_or_default();
-        let is_for_containers = |interface: &Value| {
+        let mut addresses = Vec::new();
+        for interface in &interfaces {
             let name = interface["ifname"].as_str().unwrap_or_default();
-            CONTAINER_INTERFACES.iter().any(|start| name.starts_with(start))
-        };
-        let interfaces = interfaces.iter().filter(|interface| !is_for_containers(interface));
-        let entries =
-            interfaces.filter_map(|interface| interface["addr_info"].as_array()).flatten();
-        let lasting = entries.filter(|it| it["scope"] == "global" && it["temporary"] != true);
-        Self(lasting.filter_map(|entry| entry["local"].as_str()?.parse().ok()).collect())
+            if CONTAINER_INTERFACES.iter().any(|start| name.starts_with(start)) {
+                continue;
+            }
+
+            let Some(entries) = interface["addr_info"].as_array() else { continue };
+            for entry in entries {
+                let is_lasting = entry["scope"] == "global" && entry["temporary"] != true;
+                if is_lasting
+                    && let Some(text) = entry["local"].as_str()
+                    && let Ok(address) = text.parse()
+                {
+                    addresses.push(address);
+                }
+            }
+        }
+        Self(addresses)
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
@@ -60,31 +69,37 @@ impl LocalAddresses {
         requested: Option<IpAddr>,
     ) -> Result<IpAddr, MoveObstacle> {
         let family = if configured.is_ipv4() { "IPv4" } else { "IPv6" };
-        let is_in_family = |address: &IpAddr| address.is_ipv4() == configured.is_ipv4();
-        let candidates: Vec<_> = self.0.iter().copied().filter(is_in_family).collect();
+        if let Some(address) = requested {
+            if address.is_ipv4() != configured.is_ipv4() {
+                return Err(address_obstacle(format!(
+                    "the cluster uses {family}, unlike {address}"
+                )));
+            }
+            if address.is_unspecified() || address.is_multicast() || !self.contains(address) {
+                return Err(address_obstacle(format!("{address} is not an address of this host")));
+            }
+            return Ok(address);
+        }
+        if self.contains(configured) {
+            return Ok(configured);
+        }
 
-        let reason = match (requested, &candidates[..]) {
-            (Some(address), _) if !is_in_family(&address) => {
-                format!("the cluster uses {family}, unlike {address}")
-            }
-            (Some(address), _)
-                if address.is_unspecified()
-                    || address.is_multicast()
-                    || !self.contains(address) =>
-            {
-                format!("{address} is not an address of this host")
-            }
-            (Some(address), _) => return Ok(address),
-            (None, _) if self.contains(configured) => return Ok(configured),
-            (None, [only]) => return Ok(*only),
-            (None, []) => format!("no {family} address of this host was found"),
-            (None, several) => {
+        let mut candidates = self.0.clone();
+        candidates.retain(|address| address.is_ipv4() == configured.is_ipv4());
+        match candidates.as_slice() {
+            [only] => Ok(*only),
+            [] => Err(address_obstacle(format!("no {family} address of this host was found"))),
+            several => {
                 let listed: Vec<_> = several.iter().map(IpAddr::to_string).collect();
-                format!("this host has several addresses: {}", listed.join(", "))
+                let reason = format!("this host has several addresses: {}", listed.join(", "));
+                Err(address_obstacle(reason))
             }
-        };
-        Err(MoveObstacle::new(reason, "Add --address IP, with the one that the other hosts reach."))
+        }
     }
+}
+
+fn address_obstacle(reason: String) -> MoveObstacle {
+    MoveObstacle::new(reason, "Add --address IP, with the one that the other hosts reach.")
 }
 
 #[cfg(test)]

@@ -31,7 +31,9 @@ pub(super) async fn inspect_service(
 ) -> Inspection {
     let Some(member) = &facts.member else { return Inspection::default() };
     let mut service = member.platform.inspect().await;
-    service.obstacles.splice(..0, facts.port_holder.clone());
+    if let Some(port_holder) = &facts.port_holder {
+        service.obstacles.insert(0, port_holder.clone());
+    }
     if facts.own_member_state.status().is_none() {
         service.lock_holder = find_lock_holder(member, &service);
     }
@@ -52,10 +54,11 @@ pub(super) async fn find_api_server_problems(
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Vec<String> {
-    let Some(member) = facts.member.as_ref().filter(|_| facts.own_status_if_serving().is_some())
-    else {
+    let Some(member) = &facts.member else { return Vec::new() };
+    if facts.own_status_if_serving().is_none() {
         return Vec::new();
-    };
+    }
+
     let peers: Vec<_> = facts.current_peers().map(|peer| &peer.member).collect();
     member.platform.api_server_problems(&peers, context.on_event).await
 }
@@ -64,6 +67,7 @@ pub(super) async fn find_api_server_problems(
 fn find_lock_holder(member: &LocalMember, service: &ServiceStatus) -> Option<(i32, String)> {
     let holder = LockHolder::of(&member.data_dir.join(DATABASE))?;
     let program = holder.program()?;
+
     // An etcd in a crash loop may have started since the service was read.
     let may_be_own = match service.pid {
         Some(pid) => pid == holder.pid,
@@ -73,7 +77,10 @@ fn find_lock_holder(member: &LocalMember, service: &ServiceStatus) -> Option<(i3
         }
     };
     // etcdr takes the lock only for a moment, to test it.
-    (!may_be_own && program != "etcdr").then_some((holder.pid, program))
+    if may_be_own || program == "etcdr" {
+        return None;
+    }
+    Some((holder.pid, program))
 }
 
 /// Returns the peer certificate and its problem, if members with the same CA would reject it.

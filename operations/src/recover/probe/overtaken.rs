@@ -14,8 +14,10 @@ const RESTORE_TERM: Term = Term(1);
 
 /// Determines whether an interrupted recovery would still replace the data, and whether it may.
 pub(super) fn find_journal_state(action: &Action, facts: &RecoveryFacts) -> JournalState {
-    let pending = facts.journal.as_ref().filter(|it| it.awaits_replacement(&facts.data_dir));
-    let Some(journal) = pending else { return JournalState::Settled };
+    let Some(journal) = &facts.journal else { return JournalState::Settled };
+    if !journal.awaits_replacement(&facts.data_dir) {
+        return JournalState::Settled;
+    }
     let Some(reason) = find_overtaking(action, facts, journal) else {
         return JournalState::Pending;
     };
@@ -41,34 +43,48 @@ pub(crate) fn find_overtaking(
             ));
         }
     }
+
     // The cluster that a host joins is expected to advance.
     if matches!(journal.origin, Origin::Cluster(_)) {
         return None;
     }
 
     let known = journal.highest_revision?.max(journal.own_revision.unwrap_or_default());
-    let mut peers =
-        facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?.revision)));
-    if let Some((peer, revision)) = peers.find(|(_, revision)| *revision > known) {
-        return Some(format!("{} has advanced to revision {revision}", peer.member.name));
+    for peer in &facts.peers {
+        let Some(status) = peer.state.status() else { continue };
+        let revision = status.revision;
+        if revision > known {
+            return Some(format!("{} has advanced to revision {revision}", peer.member.name));
+        }
     }
+
     let saved = facts.backups.recovery_points.iter().filter_map(|point| point.revision).max();
-    if let Some(revision) = saved.filter(|saved| *saved > known && !facts.are_backups_from_clone) {
+    if let Some(revision) = saved
+        && revision > known
+        && !facts.are_backups_from_clone
+    {
         return Some(format!("the backups have advanced to revision {revision}"));
     }
 
     // A command that names its source again accepts what cannot be read.
+    if *action != Action::Recover {
+        return None;
+    }
     let local = facts.database.iter().flat_map(|data| &data.skipped);
-    let mut skipped = local.chain(&facts.backups.skipped).filter(|_| *action == Action::Recover);
-    let unreadable = skipped.find(|it| it.is_unreadable() && it.may_be_newer_than(Some(known)))?;
+    let unreadable = local
+        .chain(&facts.backups.skipped)
+        .find(|skipped| skipped.is_unreadable() && skipped.may_be_newer_than(Some(known)))?;
     Some(format!("{} cannot be checked for later writes", unreadable.entry.name))
 }
 
 /// Returns the revision of this host's member, unless etcd has never run on its data.
 fn revision_if_ever_started(facts: &RecoveryFacts) -> Option<Revision> {
     // The recovery may have been killed between the restore and its receipt.
-    let term = facts.database.as_ref().and_then(|data| data.raft_position).map(|(term, _)| term);
-    if term == Some(RESTORE_TERM) && !facts.own_member_state.is_running() {
+    if let Some(data) = &facts.database
+        && let Some((term, _)) = data.raft_position
+        && term == RESTORE_TERM
+        && !facts.own_member_state.is_running()
+    {
         return None;
     }
     facts.own_highest_revision()
@@ -86,14 +102,20 @@ fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) ->
 /// Returns `true` if this host's data has been replaced, as by `etcdctl snapshot restore`. Its
 /// `revision` then says nothing about new writes, unless the database is empty.
 fn has_other_data(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
-    let Some(data) = facts.database.as_ref().filter(|_| revision > Revision::FIRST) else {
+    let Some(data) = &facts.database else { return false };
+    if revision <= Revision::FIRST {
         return false;
-    };
-    let births = journal.directory_birth.zip(data.directory_birth);
-    let is_new_directory = births.is_some_and(|(recorded, current)| recorded != current);
+    }
+
+    if let Some(recorded) = journal.directory_birth
+        && let Some(current) = data.directory_birth
+        && recorded != current
+    {
+        return true;
+    }
 
     // A database file can lag behind its WAL, so it does not prove that the revision went back.
     let is_revision_exact = facts.own_member_state.status_if_serving().is_some()
         || data.wal_replay_summary().is_some() && data.skipped.is_empty();
-    is_new_directory || is_revision_exact && Some(revision) < journal.own_revision
+    is_revision_exact && Some(revision) < journal.own_revision
 }

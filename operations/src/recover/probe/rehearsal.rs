@@ -6,7 +6,6 @@ use super::facts::RecoveryFacts;
 use crate::platform::member::LocalMember;
 use crate::platform::relocation::MoveObstacle;
 use crate::platform::this_host::has_address;
-use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::peer_address;
 
 const DATA_ONLY_ADVICE: &str = "To rehearse with only the data, see docs/how-to/rehearse.md.";
@@ -30,30 +29,41 @@ pub(crate) fn choose_host(
     requested: Option<&str>,
     is_set_up: bool,
 ) -> Result<String, MoveObstacle> {
-    let is_used = |data: &LocalDatabase| data.revision != Some(Revision::FIRST);
-    let has_data = facts.database.as_ref().is_some_and(is_used);
-    let signs = [
-        (is_set_up || facts.external_etcd.is_some(), "it is set up as a host of a cluster"),
-        (has_data, "it has etcd data"),
-        (has_production_address(facts), "it has the address of a member"),
-    ];
-    if let Some((_, sign)) = signs.into_iter().find(|(applies, _)| *applies) {
+    if let Some(sign) = find_sign_of_use(facts, is_set_up) {
         let reason = format!("a rehearsal needs a spare machine, but {sign}");
         return Err(MoveObstacle::new(reason, "Use a blank machine with another address."));
     }
 
-    let members = facts.backups.saved_hosts.iter().map(|saved| &saved.member);
-    let members: Vec<_> =
-        members.filter(|it| requested.is_none_or(|name| it.name == name)).collect();
-    match members.iter().find(|member| can_rehearse(member)) {
-        Some(member) => Ok(member.name.clone()),
-        None if members.is_empty() => Err(MoveObstacle::new(
+    let mut members: Vec<_> = facts.backups.saved_hosts.iter().map(|saved| &saved.member).collect();
+    if let Some(name) = requested {
+        members.retain(|member| member.name == name);
+    }
+    if members.is_empty() {
+        return Err(MoveObstacle::new(
             format!("no files of {} could be read", requested.unwrap_or("a member")),
             format!("Check --move-from, --repository and --identity. {DATA_ONLY_ADVICE}"),
-        )),
+        ));
+    }
+
+    match members.iter().find(|member| can_rehearse(member)) {
+        Some(member) => Ok(member.name.clone()),
         None => Err(MoveObstacle::new(
             "a rehearsal is not available for the way in which this member runs",
             DATA_ONLY_ADVICE,
         )),
     }
+}
+
+/// Returns the reason why this machine is not a spare one, as a clause.
+fn find_sign_of_use(facts: &RecoveryFacts, is_set_up: bool) -> Option<&'static str> {
+    if is_set_up || facts.external_etcd.is_some() {
+        return Some("it is set up as a host of a cluster");
+    }
+    if facts.database.as_ref().is_some_and(|data| data.revision != Some(Revision::FIRST)) {
+        return Some("it has etcd data");
+    }
+    if has_production_address(facts) {
+        return Some("it has the address of a member");
+    }
+    None
 }

@@ -64,14 +64,15 @@ impl HostReader<'_> {
         {
             return self.read_resumed(record);
         }
-        let mut proposal = None;
+
         let may_move = request.action.replaces_data() && request.action != Action::Undo;
-        if may_move && unfinished_move(request, &facts).is_none() && request.move_from.is_none() {
+        let mut host = if may_move { request.move_from.clone() } else { None };
+        let mut proposal = None;
+        if may_move && host.is_none() && unfinished_move(request, &facts).is_none() {
             proposal = Box::pin(self.propose(&facts)).await?;
+            host = proposal.as_ref().map(|proposal| proposal.host.clone());
         }
 
-        let host = request.move_from.as_ref().or(proposal.as_ref().map(|it| &it.host));
-        let host = if may_move { host.cloned() } else { None };
         if let Some(host) = &host
             && !has_own_settings(&facts)
             && self.adopt_saved_host(host)
@@ -91,12 +92,13 @@ impl HostReader<'_> {
             Some(host) => self.plan_move(&facts, host).await,
             None => self.plan_renewal(&facts).await,
         };
-        let facts = match planned {
-            Ok(Some(relocation)) => self.read_moved(relocation)?,
-            Ok(None) => facts,
-            Err(obstacle) => RecoveryFacts { move_obstacle: Some(obstacle), ..facts },
-        };
-        Ok(RecoveryFacts { proposal, ..facts })
+        match planned {
+            Ok(Some(relocation)) => facts = self.read_moved(relocation)?,
+            Ok(None) => {}
+            Err(obstacle) => facts.move_obstacle = Some(obstacle),
+        }
+        facts.proposal = proposal;
+        Ok(facts)
     }
 
     /// Returns the facts of this machine as a copy of a saved host that cannot reach its cluster.
@@ -105,7 +107,7 @@ impl HostReader<'_> {
         let is_set_up = has_own_settings(facts) || rehearsal::is_node(&request.manifests);
         let host = choose_host(facts, request.move_from.as_deref(), is_set_up)?;
         self.adopt_saved_host(&host);
-        let saved = self.backups.host_files.clone().map(|it| it.files).unwrap_or_default();
+        let saved = self.backups.saved_files().to_vec();
         self.set_saved_files(rehearsal::isolate(saved)?);
 
         let facts = self.read_with(&[])?;
@@ -115,8 +117,10 @@ impl HostReader<'_> {
         let Some(relocation) = self.plan_move(&facts, &host).await? else { return Ok(facts) };
         let facts = self.read_moved(relocation)?;
 
-        let endpoint = facts.member.as_ref().map_or("", |member| &member.connect.endpoint);
-        if let Some(address) = first_address(endpoint).filter(|address| lacks_address(*address)) {
+        if let Some(member) = &facts.member
+            && let Some(address) = first_address(&member.connect.endpoint)
+            && lacks_address(address)
+        {
             let reason = format!("the saved settings have {address} as the address for clients");
             return Err(MoveObstacle::new(reason, "See docs/how-to/rehearse.md.").into());
         }
@@ -148,14 +152,17 @@ impl HostReader<'_> {
         if request.mode == Mode::Execute && request.action != Action::Recover {
             return Ok(None);
         }
+
         if facts.member.as_ref().is_some_and(|member| member.profile.is_configured) {
-            return Ok(former_address(facts).map(|address| Proposal {
+            let Some(address) = former_address(facts) else { return Ok(None) };
+            return Ok(Some(Proposal {
                 host: facts.member_name.clone(),
                 old_address: Some(address),
                 is_bare: false,
                 alternatives: Vec::new(),
             }));
         }
+
         let has_saved_settings = !facts.backups.saved_data_dirs.is_empty();
         if has_saved_settings || facts.backups.saved_hosts.is_empty() || request.data_dir.is_some()
         {
@@ -174,7 +181,7 @@ impl HostReader<'_> {
         let hosts = &self.backups.saved_hosts;
         let Some(host) = hosts.iter().find(|host| host.member.name == name) else { return false };
         // The credentials of the newest snapshot are the least likely to have expired.
-        let etcd_credentials = hosts.iter().find_map(|it| it.files.etcd_credentials.clone());
+        let etcd_credentials = hosts.iter().find_map(|saved| saved.files.etcd_credentials.clone());
         self.backups.host_files = Some(SavedFiles { etcd_credentials, ..host.files.clone() });
         true
     }
@@ -186,9 +193,10 @@ impl HostReader<'_> {
         for SavedHost { member, .. } in self.backups.saved_hosts.clone() {
             self.adopt_saved_host(&member.name);
             let facts = self.read_with(&[])?;
-            let record = unfinished_move(self.request, &facts).filter(|it| it.host == member.name);
-            if record.is_some() {
-                return Ok(record.cloned());
+            if let Some(record) = unfinished_move(self.request, &facts)
+                && record.host == member.name
+            {
+                return Ok(Some(record.clone()));
             }
         }
         self.backups.host_files = own_files;
@@ -202,7 +210,7 @@ impl HostReader<'_> {
         host: &str,
     ) -> Result<Option<Relocation>, MoveObstacle> {
         let Some(member) = select_member(facts, host)? else { return Ok(None) };
-        let stored = facts.database.as_ref().and_then(|data| data.own_member());
+        let stored = facts.stored_member();
         let local = LocalAddresses::read().await;
         let mut record = unmoved_record(member, host);
         if record.from != NO_ADDRESS {
@@ -221,6 +229,7 @@ impl HostReader<'_> {
             }
         }
         record.is_new_machine = stored.is_none() || record.is_rehearsal;
+
         let trusts_settings = has_new_settings && record.from != record.to;
         record.peers = self.peer_changes(facts, member, trusts_settings)?;
         record.peers.remove(host);
@@ -254,8 +263,11 @@ impl HostReader<'_> {
 
         let record = unmoved_record(member, &member.name);
         let changes = self.plan_files(facts, member, &record)?;
-        let is_other = |node: &String| !node.eq_ignore_ascii_case(&self.context.host_name);
-        if changes.expired.is_empty() && !changes.node_name.as_ref().is_some_and(is_other) {
+        let has_other_node_name = match &changes.node_name {
+            Some(node) => !node.eq_ignore_ascii_case(&self.context.host_name),
+            None => false,
+        };
+        if changes.expired.is_empty() && !has_other_node_name {
             return Ok(None);
         }
         self.check_issuer(facts, member, Relocation { record, changes, is_renewal: true }).await
@@ -270,7 +282,11 @@ impl HostReader<'_> {
         let planned = facts.describe_move(member, record, (self.context.clock)());
         let mut changes = member.platform.plan_move(&planned)?;
         let agent_config = planned.saved.iter().find(|file| agent_config::is_restored_config(file));
-        changes.edited.extend(agent_config.and_then(|file| planned.readdress(file)));
+        if let Some(file) = agent_config
+            && let Some(edited) = planned.readdress(file)
+        {
+            changes.edited.push(edited);
+        }
         Ok(changes)
     }
 
@@ -295,25 +311,28 @@ impl HostReader<'_> {
         member: &LocalMember,
         trusts_settings: bool,
     ) -> Result<BTreeMap<String, AddressChange>, MoveObstacle> {
-        let old_address = |name: &str| {
-            let stored = facts.database.iter().flat_map(|data| &data.members);
-            stored.chain(&facts.backups.members).find(|it| it.name == name).and_then(peer_address)
-        };
-
         let mut changes = BTreeMap::new();
         if trusts_settings {
             for peer in member.initial_members() {
-                let change = old_address(&peer.name).zip(peer_address(&peer));
-                changes.extend(change.map(|change| (peer.name, change)));
+                if let Some(old) = listed_address(facts, &peer.name)
+                    && let Some(new) = peer_address(&peer)
+                {
+                    changes.insert(peer.name, (old, new));
+                }
             }
         }
+
         for (name, new) in &self.request.peer_addresses {
-            let Some(old) = old_address(name).filter(|old| old.is_ipv4() == new.is_ipv4()) else {
+            if let Some(old) = listed_address(facts, name)
+                && old.is_ipv4() == new.is_ipv4()
+            {
+                changes.insert(name.clone(), (old, *new));
+            } else {
                 let reason = format!("no member is named {name} and has an address like {new}");
                 return Err(MoveObstacle::new(reason, "Check the value of --peer-address."));
-            };
-            changes.insert(name.clone(), (old, *new));
+            }
         }
+
         changes.retain(|_, (old, new)| old != new);
         Ok(changes)
     }
@@ -330,7 +349,7 @@ impl HostReader<'_> {
 
     fn read_moved(&mut self, relocation: Relocation) -> Result<RecoveryFacts, Error> {
         let edited = &relocation.changes.edited;
-        let mut files = self.backups.host_files.clone().map(|it| it.files).unwrap_or_default();
+        let mut files = self.backups.saved_files().to_vec();
         overlay(&mut files, edited);
         self.set_saved_files(files);
         let mut facts = self.read_with(edited)?;
@@ -355,12 +374,18 @@ impl HostReader<'_> {
 
     fn set_saved_files(&mut self, files: Vec<HostFile>) {
         let earlier = self.backups.host_files.take();
-        // No message names the snapshot of files that a move writes.
-        let unknown = SnapshotId::new((self.context.clock)(), Revision::FIRST, 0);
-        let mut saved =
-            SavedFiles::of_move(earlier.as_ref().map_or(unknown, |it| it.snapshot), files);
-        saved.etcd_credentials =
-            earlier.and_then(|it| it.etcd_credentials).or(saved.etcd_credentials);
+        let snapshot = match &earlier {
+            Some(earlier) => earlier.snapshot,
+            // No message names the snapshot of files that a move writes.
+            None => SnapshotId::new((self.context.clock)(), Revision::FIRST, 0),
+        };
+
+        let mut saved = SavedFiles::of_move(snapshot, files);
+        if let Some(earlier) = earlier
+            && earlier.etcd_credentials.is_some()
+        {
+            saved.etcd_credentials = earlier.etcd_credentials;
+        }
         self.backups.host_files = Some(saved);
     }
 }
@@ -374,16 +399,25 @@ fn unfinished_move<'f>(
     let is_same = request.move_from.as_ref().is_none_or(|host| *host == record.host)
         && request.address.is_none_or(|address| address == record.to)
         && !lacks_address(record.to);
-    (is_same || record.is_reversed || request.action == Action::Undo).then_some(record)
+    if is_same || record.is_reversed || request.action == Action::Undo {
+        return Some(record);
+    }
+    None
 }
 
 /// Returns `true` if the member's settings are on this machine's disk.
 fn has_own_settings(facts: &RecoveryFacts) -> bool {
+    let Some(member) = &facts.member else { return false };
     let restorable = &facts.host_health.restorable_files;
-    facts.member.as_ref().is_some_and(|member| {
-        let files = member.platform.commands(None, false).settings_files;
-        member.profile.is_configured && !files.iter().any(|file| restorable.contains(file))
-    })
+    let files = member.platform.commands(None, false).settings_files;
+    member.profile.is_configured && !files.iter().any(|file| restorable.contains(file))
+}
+
+/// Returns the address of the member `name` in this host's database, or else in the backups.
+fn listed_address(facts: &RecoveryFacts, name: &str) -> Option<IpAddr> {
+    let stored = facts.database.iter().flat_map(|data| &data.members);
+    let member = stored.chain(&facts.backups.members).find(|member| member.name == name)?;
+    peer_address(member)
 }
 
 /// Returns the member that has the settings of `host`, or `None` if this machine has been set up as
@@ -392,39 +426,44 @@ fn select_member<'f>(
     facts: &'f RecoveryFacts,
     host: &str,
 ) -> Result<Option<&'f LocalMember>, MoveObstacle> {
-    if let Some(owner) = facts.database.as_ref().and_then(|data| data.own_member())
+    if let Some(owner) = facts.stored_member()
         && owner.name != host
     {
         let reason = format!("{} has the data of {}", facts.data_dir.display(), owner.name);
         return Err(MoveObstacle::new(reason, "Check --move-from, or move that directory aside."));
     }
-    let saved: Vec<_> = facts.backups.saved_hosts.iter().map(|it| &*it.member.name).collect();
+
+    if let Some(member) = &facts.member
+        && has_own_settings(facts)
+    {
+        return if member.name == host { Ok(Some(member)) } else { Ok(None) };
+    }
+    if !facts.backups.saved_hosts.iter().any(|saved| saved.member.name == host) {
+        return Err(missing_files_obstacle(&facts.backups, host));
+    }
+
     match &facts.member {
-        Some(member) if has_own_settings(facts) => Ok((member.name == host).then_some(member)),
-        Some(member) if saved.contains(&host) => Ok(Some(member)),
-        None if saved.contains(&host) => Err(MoveObstacle::new(
+        Some(member) => Ok(Some(member)),
+        None => Err(MoveObstacle::new(
             facts.unit_problem.as_deref().unwrap_or("etcdr cannot control etcd on this machine"),
             format!("Install what {host} ran etcd with."),
         )),
-        _ => {
-            let mut advice = vec!["Check --move-from, --repository and --identity".to_owned()];
-            advice.extend(
-                facts
-                    .backups
-                    .notes
-                    .iter()
-                    .cloned()
-                    .chain(facts.backups.skipped.iter().map(|it| it.entry.error.clone())),
-            );
-            if !saved.is_empty() {
-                advice.push(format!("The backups have the files of {}", saved.join(", ")));
-            }
-            Err(MoveObstacle::new(
-                format!("no files of {host} could be read"),
-                advice.join(". ") + ".",
-            ))
-        }
     }
+}
+
+/// Reports that the backups have no files of `host`, with everything that may explain why.
+fn missing_files_obstacle(backups: &AvailableBackups, host: &str) -> MoveObstacle {
+    let mut advice = vec!["Check --move-from, --repository and --identity".to_owned()];
+    advice.extend_from_slice(&backups.notes);
+    for skipped in &backups.skipped {
+        advice.push(skipped.entry.error.clone());
+    }
+
+    let saved: Vec<_> = backups.saved_hosts.iter().map(|saved| &*saved.member.name).collect();
+    if !saved.is_empty() {
+        advice.push(format!("The backups have the files of {}", saved.join(", ")));
+    }
+    MoveObstacle::new(format!("no files of {host} could be read"), advice.join(". ") + ".")
 }
 
 fn unmoved_record(member: &LocalMember, host: &str) -> MoveRecord {
@@ -455,16 +494,22 @@ async fn check_names_lead_here(
     } else {
         "Power the old machine off, and point that name to this one."
     };
-    let endpoint = is_rehearsal.then_some(member.connect.endpoint.as_str());
-    let urls = member.peer_urls.split(',').map(|url| ("peer", url));
-    let urls: Vec<_> = urls.chain(endpoint.map(|url| ("client", url))).collect();
+    let mut urls: Vec<_> = member.peer_urls.split(',').map(|url| ("peer", url)).collect();
+    if is_rehearsal {
+        urls.push(("client", &member.connect.endpoint));
+    }
 
     for (kind, url) in urls {
-        let Some((name, _)) = split_url(url).filter(|_| first_address(url).is_none()) else {
+        let Some((name, _)) = split_url(url) else { continue };
+        if first_address(url).is_some() {
             continue;
+        }
+
+        let leads_here = match tokio::net::lookup_host((name, 0)).await {
+            Ok(mut addresses) => addresses.any(|address| local.contains(address.ip())),
+            Err(_) => false,
         };
-        let mut addresses = tokio::net::lookup_host((name, 0)).await.into_iter().flatten();
-        if !addresses.any(|address| local.contains(address.ip())) {
+        if !leads_here {
             let reason =
                 format!("the member's {kind} URL has the name {name}, which does not lead here");
             return Err(MoveObstacle::new(reason, advice));

@@ -63,7 +63,8 @@ pub(crate) async fn build_database_from_wal(
 
         let is_busy = result.as_ref().is_err_and(is_file_lock_error);
         if !is_busy || !wait.sleep_before_retry(ETCD_FILE_LOCK_TIMEOUT, "the lock").await {
-            return Ok(result?.0);
+            let (opened, _) = result?;
+            return Ok(opened);
         }
     }
 }
@@ -80,9 +81,14 @@ pub(crate) fn wal_replay_warnings(opened: &OpenedSource) -> Vec<Notice> {
         NoticeKind::RevisionWentBack,
         NoticeKind::SourceUnevaluated,
     ];
-    let is_relevant =
-        |notice: &&Notice| notice.is_warning() && !covered.iter().any(|kind| notice.is(*kind));
-    opened.notices().iter().filter(is_relevant).cloned().collect()
+
+    let mut warnings = Vec::new();
+    for notice in opened.notices().iter() {
+        if notice.is_warning() && !covered.iter().any(|kind| notice.is(*kind)) {
+            warnings.push(notice.clone());
+        }
+    }
+    warnings
 }
 
 /// Replays the WAL of a stopped member on the base that recovers the most data, and stores the
@@ -92,77 +98,85 @@ pub(crate) async fn try_wal_replay(
     database: &mut LocalDatabase,
     near: Option<&Path>,
 ) {
-    let Some(replay) =
-        database.wal_replay_parameters().filter(|_| database.wal == WalReplayState::NotExamined)
-    else {
+    let Some(replay) = database.wal_replay_parameters() else { return };
+    if database.wal != WalReplayState::NotExamined {
         return;
-    };
+    }
     let read_failure = database.read_wal_metadata().await;
-    let mut errors = Vec::new();
 
+    let mut best = None;
+    let mut errors = Vec::new();
     let local_replay = WalReplay { allow_empty_base: true, ..replay.clone() };
-    let local_result = match build_database_from_wal(context, &local_replay, near).await {
+    match build_database_from_wal(context, &local_replay, near).await {
+        Ok(opened) => best = Some(opened),
         Err(error) if is_file_lock_error(&error) => {
             database.wal = WalReplayState::Locked;
             database.reopen_if_unreadable().await;
             return;
         }
-        result => result.map_err(|error| errors.push(error)).ok(),
-    };
-    let local = local_result.as_ref().and_then(OpenedSource::salvage).cloned();
+        Err(error) => errors.push(error),
+    }
+    let local = best.as_ref().and_then(OpenedSource::salvage).cloned();
     let is_complete = local.as_ref().is_some_and(is_intact_database)
-        && local_result.as_ref().is_some_and(|opened| wal_replay_warnings(opened).is_empty());
+        && best.as_ref().is_some_and(|opened| wal_replay_warnings(opened).is_empty());
 
-    let mut best = local_result.map(|opened| (opened, None));
+    let mut base_snapshot = None;
     if !is_complete {
-        let is_better = |it: &Salvage| prefers_snapshot(local.as_ref(), it.last_index);
         match Box::pin(replay_on_newest_snapshot(context, database, &replay, near)).await {
-            Ok(Some((opened, id))) if opened.salvage().is_some_and(is_better) => {
-                best = Some((opened, Some(id)));
+            Ok(Some((opened, id))) => {
+                if let Some(salvage) = opened.salvage()
+                    && prefers_snapshot(local.as_ref(), salvage.last_index)
+                {
+                    best = Some(opened);
+                    base_snapshot = Some(id);
+                }
             }
-            Ok(_) => {}
+            Ok(None) => {}
             Err(error) => errors.push(error),
         }
     }
 
-    let salvage = best.as_ref().and_then(|(opened, _)| opened.salvage());
+    let salvage = best.as_ref().and_then(OpenedSource::salvage);
     // The WAL has every write that an unreadable database can have.
     if salvage.is_some_and(reaches_end_of_wal) {
         database.skipped.clear();
-    } else {
-        database.skipped.extend(skipped_wal(&replay.wal_dir, salvage, read_failure, &errors));
+    } else if let Some(skipped) = skipped_wal(&replay.wal_dir, salvage, read_failure, &errors) {
+        database.skipped.push(skipped);
     }
 
-    let summarize = |(opened, snapshot)| Some((summarize_replay(&opened, snapshot)?, opened));
-    let Some((replayed, opened)) = best.and_then(summarize) else {
+    let (Some(opened), Some(salvage)) = (&best, salvage) else {
         database.wal = WalReplayState::Unusable;
         return;
     };
-    database.etcd_replays_more = local.as_ref().is_some_and(etcd_replays_more)
-        && opened.salvage().is_some_and(|salvage| salvage.stop.is_some());
+    database.etcd_replays_more =
+        local.as_ref().is_some_and(etcd_replays_more) && salvage.stop.is_some();
     // The page check does not find a database that contradicts its WAL.
-    let mut rejected = local.into_iter().flat_map(|local| local.rejected_bases);
-    let rejection = rejected.find(|rejected| rejected.base == SalvageBase::Database);
-    database.corruption = database.corruption.take().or(rejection.map(|it| it.reason));
+    if database.corruption.is_none()
+        && let Some(local) = local
+    {
+        database.corruption = reason_to_reject_database(local);
+    }
+
     database.load_members_and_alarms(opened.source());
-    let open = || KeySource::file(opened.written_database_path()?).ok();
-    if let Some((keys, records)) = open().zip(open()) {
+    if let Some(path) = opened.written_database_path()
+        && let Ok(keys) = KeySource::file(path)
+        && let Ok(records) = KeySource::file(path)
+    {
         database.cluster_uid = cluster_uid(keys).await;
         database.replayed_records = RecordSummary::read(records).await.ok().map(Arc::new);
     }
-    database.wal = WalReplayState::Replayed(replayed);
+    database.wal = WalReplayState::Replayed(WalReplaySummary {
+        base: salvage.base,
+        base_snapshot,
+        reached_revision: salvage.revision,
+    });
 }
 
-fn summarize_replay(
-    opened: &OpenedSource,
-    snapshot: Option<SnapshotId>,
-) -> Option<WalReplaySummary> {
-    let salvage = opened.salvage()?;
-    Some(WalReplaySummary {
-        base: salvage.base,
-        base_snapshot: snapshot,
-        reached_revision: salvage.revision,
-    })
+/// Returns the reason why a replay has rejected the member's own database as its base, if it has.
+fn reason_to_reject_database(salvage: Salvage) -> Option<String> {
+    let mut rejections = salvage.rejected_bases.into_iter();
+    let rejection = rejections.find(|rejected| rejected.base == SalvageBase::Database)?;
+    Some(rejection.reason)
 }
 
 /// Returns `true` if no acknowledged write follows the replayed ones. etcd never acknowledges a
@@ -184,10 +198,9 @@ fn skipped_wal(
         return Some(SkippedData::unreadable_file(name, error));
     }
 
-    let is_conclusive =
-        |error: &&Error| matches!(error.exit_code(), ExitCode::Damaged | ExitCode::NotCovered);
-    let failure = errors.iter().find(|error| !is_conclusive(error));
-    if let Some(error) = failure.filter(|_| !best.is_some_and(is_intact_database)) {
+    if !best.is_some_and(is_intact_database)
+        && let Some(error) = errors.iter().find(|error| !is_conclusive(error))
+    {
         return Some(match error.repository_error() {
             Some(error) => SkippedData::from_error(name, error),
             None => SkippedData::unreadable(name, error, REPLAY_SPACE_ADVICE),
@@ -195,8 +208,15 @@ fn skipped_wal(
     }
 
     let stop = best?.stop.as_ref()?;
-    matches!(stop.reason, StopReason::CorruptRecord | StopReason::DataAfterEnd)
-        .then(|| SkippedData::corrupt(name, &stop.message))
+    if matches!(stop.reason, StopReason::CorruptRecord | StopReason::DataAfterEnd) {
+        return Some(SkippedData::corrupt(name, &stop.message));
+    }
+    None
+}
+
+/// Returns `true` if a replay has failed because of the data, so that another try would fail too.
+fn is_conclusive(error: &Error) -> bool {
+    matches!(error.exit_code(), ExitCode::Damaged | ExitCode::NotCovered)
 }
 
 /// Replays the WAL on the newest snapshot of the etcd cluster that `database` belongs to. Returns
@@ -208,24 +228,23 @@ async fn replay_on_newest_snapshot(
     near: Option<&Path>,
 ) -> Result<Option<(OpenedSource, SnapshotId)>, Error> {
     let repository = &context.settings.config.repository;
-    let has_snapshots = !repository.url.is_empty() && !repository.has_files();
-    let Some(cluster_id) = database.cluster_id.filter(|_| has_snapshots) else { return Ok(None) };
+    if repository.url.is_empty() || repository.has_files() {
+        return Ok(None);
+    }
+    let Some(cluster_id) = database.cluster_id else { return Ok(None) };
     if let Some(outage) = context.repository_outage().await {
         return Err(outage);
     }
 
     let name = Reference::Name(SnapshotName::latest_of(cluster_id));
-    let id = match context
-        .resolver(context.settings)
-        .look_up(&name, Locate)
-        .await
-        .into_resolution()
-        .result
-    {
+    let resolver = context.resolver(context.settings);
+    let id = match resolver.look_up(&name, Locate).await.into_resolution().result {
         Ok(Source::Snapshot(_, snapshot)) => snapshot.id,
         Err(error) if !error.is_unknown_name() => return Err(error),
         _ => return Ok(None),
     };
+
     let replay = WalReplay { snapshot: Some(id), ..replay.clone() };
-    Ok(Some((build_database_from_wal(context, &replay, near).await?, id)))
+    let opened = build_database_from_wal(context, &replay, near).await?;
+    Ok(Some((opened, id)))
 }

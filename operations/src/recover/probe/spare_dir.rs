@@ -10,8 +10,12 @@ const MIN_ROOM_BYTES: u64 = 1 << 20;
 
 /// Returns the data directory if only its disk has room, and `None` for the temporary directory.
 pub(super) fn find_spare_dir(context: &Context<'_>, facts: &RecoveryFacts) -> Option<PathBuf> {
-    let has_room = |near| has_ample_room(context, facts, near);
-    (!has_room(None) && has_room(Some(&facts.data_dir))).then(|| facts.data_dir.clone())
+    if !has_ample_room(context, facts, None)
+        && has_ample_room(context, facts, Some(&facts.data_dir))
+    {
+        return Some(facts.data_dir.clone());
+    }
+    None
 }
 
 /// Returns `true` if temporary files `near` a directory can hold a base and the replayed database.
@@ -20,9 +24,17 @@ pub(crate) fn has_ample_room(
     facts: &RecoveryFacts,
     near: Option<&Path>,
 ) -> bool {
-    let files = facts.database.iter().chain(&facts.requested_database);
-    let on_disk = files.flat_map(|data| data.path.metadata()).map(|file| file.len());
-    let saved = facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.db_size);
-    let bytes = on_disk.chain(saved).max().unwrap_or_default().saturating_mul(2);
-    (context.new_file)(near).is_ok_and(|file| file.require_room(bytes.max(MIN_ROOM_BYTES)).is_ok())
+    let mut largest_bytes = 0;
+    for data in facts.database.iter().chain(&facts.requested_database) {
+        if let Ok(metadata) = data.path.metadata() {
+            largest_bytes = metadata.len().max(largest_bytes);
+        }
+    }
+    if let Some(manifest) = &facts.backups.snapshot_manifest {
+        largest_bytes = manifest.db_size.max(largest_bytes);
+    }
+
+    let needed_bytes = largest_bytes.saturating_mul(2).max(MIN_ROOM_BYTES);
+    let Ok(file) = (context.new_file)(near) else { return false };
+    file.require_room(needed_bytes).is_ok()
 }

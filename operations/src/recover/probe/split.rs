@@ -60,47 +60,35 @@ impl Split {
     /// Compares two sides. Also returns `true` if they are known to share a history without a
     /// break.
     pub(crate) fn between(first: &ObservedSide<'_>, second: &ObservedSide<'_>) -> (Self, bool) {
-        let records = first.records.zip(second.records);
-        let evidence = records.map_or_else(RecordEvidence::default, |(a, b)| a.compare(b));
-        let states = [first, second].map(|side| match side.records {
-            Some(records) => records.state(side.state.clone()),
-            None => side.state.clone(),
-        });
-        let [earlier, later] = &states;
-        let verdict = evidence.relate(earlier, later);
+        let evidence = match (first.records, second.records) {
+            (Some(first), Some(second)) => first.compare(second),
+            _ => RecordEvidence::default(),
+        };
+        let earlier = first.state_with_records();
+        let later = second.state_with_records();
+        let verdict = evidence.relate(&earlier, &later);
 
         // A new control plane may not have created its `kube-system` namespace yet.
         let is_reset = verdict.evidence == Evidence::KubernetesUid
-            || verdict.break_kind(earlier, later) == Some(BreakKind::Reset)
+            || verdict.break_kind(&earlier, &later) == Some(BreakKind::Reset)
             || verdict.is_break()
                 && earlier.fingerprint.kube_system != later.fingerprint.kube_system
                 && evidence.matched < Some(MIN_KUBERNETES_REVISION);
-        let shared = records.and_then(|(a, b)| a.shared_until(b, evidence)).filter(|_| !is_reset);
-        let is_empty = |state: &State| state.revision <= Revision::FIRST;
-        let is_one_lineage =
-            !verdict.is_break() && (shared.is_some() || states.iter().any(is_empty));
 
-        let to_side = |side: &ObservedSide<'_>| {
-            let since = shared.unwrap_or(Revision::FIRST);
-            let changes = side.records.filter(|_| is_reset || records.is_some());
-            let changes = changes.map(|records| records.changes_after(since));
-            let has_client_writes = match side.records {
-                Some(records) if is_reset => records.last_client_write.is_some(),
-                _ => changes != Some(0) && !is_empty(&side.state),
-            };
-            Side {
-                holder: side.holder.clone(),
-                revision: side.records.map_or(side.state.revision, RecordSummary::last_revision),
-                keys: side.records.and_then(RecordSummary::key_count),
-                changes,
-                has_client_writes,
-                last_key: side
-                    .records
-                    .and_then(|records| records.last_key.as_deref())
-                    .map(key_text),
-            }
-        };
-        (Self { shared_until: shared, sides: [first, second].map(to_side) }, is_one_lineage)
+        let mut shared_until = None;
+        let mut changed_since = None;
+        if is_reset {
+            changed_since = Some(Revision::FIRST);
+        } else if let (Some(first), Some(second)) = (first.records, second.records) {
+            shared_until = first.shared_until(second, evidence);
+            changed_since = Some(shared_until.unwrap_or(Revision::FIRST));
+        }
+
+        let is_one_lineage = !verdict.is_break()
+            && (shared_until.is_some() || is_empty(&earlier) || is_empty(&later));
+        let sides =
+            [first.to_side(changed_since, is_reset), second.to_side(changed_since, is_reset)];
+        (Self { shared_until, sides }, is_one_lineage)
     }
 
     /// Returns `true` if each side has writes that choosing the other would discard.
@@ -125,6 +113,50 @@ impl Split {
     }
 }
 
+impl ObservedSide<'_> {
+    /// Returns the state, with what the records add to it.
+    fn state_with_records(&self) -> State {
+        match self.records {
+            Some(records) => records.state(self.state.clone()),
+            None => self.state.clone(),
+        }
+    }
+
+    /// Summarizes this side. `changed_since` is the revision after which its changes count, or
+    /// `None` if that is unknown.
+    fn to_side(&self, changed_since: Option<Revision>, is_reset: bool) -> Side {
+        let Some(records) = self.records else {
+            return Side {
+                holder: self.holder.clone(),
+                revision: self.state.revision,
+                keys: None,
+                changes: None,
+                has_client_writes: !is_empty(&self.state),
+                last_key: None,
+            };
+        };
+
+        let changes = changed_since.map(|since| records.changes_after(since));
+        let has_client_writes = if is_reset {
+            records.last_client_write.is_some()
+        } else {
+            changes != Some(0) && !is_empty(&self.state)
+        };
+        Side {
+            holder: self.holder.clone(),
+            revision: records.last_revision(),
+            keys: records.key_count(),
+            changes,
+            has_client_writes,
+            last_key: records.last_key.as_deref().map(key_text),
+        }
+    }
+}
+
+fn is_empty(state: &State) -> bool {
+    state.revision <= Revision::FIRST
+}
+
 impl Side {
     /// Returns a noun phrase for the side's holder.
     pub(crate) fn name(&self) -> String {
@@ -136,13 +168,17 @@ impl Side {
 
     /// Returns a noun phrase for the changes that only this side has.
     pub(crate) fn describe_changes(&self) -> String {
-        self.changes
-            .map_or_else(|| "an unknown number of changes".to_owned(), |n| counted(n, "change"))
+        match self.changes {
+            Some(count) => counted(count, "change"),
+            None => "an unknown number of changes".to_owned(),
+        }
     }
 
     fn describe(&self) -> String {
-        let keys =
-            self.keys.map_or_else(|| "an unknown number of keys".to_owned(), |n| counted(n, "key"));
+        let keys = match self.keys {
+            Some(count) => counted(count, "key"),
+            None => "an unknown number of keys".to_owned(),
+        };
         let mut text = format!(
             "On {}: {keys}, and {} that the other side lacks. The last change is revision {}",
             self.name(),

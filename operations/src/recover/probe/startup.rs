@@ -25,24 +25,32 @@ pub(crate) async fn wait_for_own_member(
     connect: &ConnectOptions,
     facts: &RecoveryFacts,
 ) -> (Option<LocalDatabase>, Option<bool>) {
-    let reachable = facts.peers.iter().filter(|it| it.state != MemberState::Unreachable).count();
+    let reachable =
+        facts.peers.iter().filter(|peer| peer.state != MemberState::Unreachable).count();
     let may_serve = 2 * (reachable + 1) > facts.peers.len() + 1
         && !matches!(facts.own_member_state, MemberState::Serving(_) | MemberState::Unqueryable(_))
         && !facts.is_held
         && facts.moving().is_none()
         && facts.host_health.lost_address.is_none();
-    let (Some(member), Some(mut data), true) = (&facts.member, facts.database.clone(), may_serve)
-    else {
+    if !may_serve {
         return (facts.database.clone(), None);
-    };
+    }
+    let Some(member) = &facts.member else { return (facts.database.clone(), None) };
+    let Some(mut data) = facts.database.clone() else { return (None, None) };
+
     data.check_integrity().await;
     if data.corruption.is_some() {
         return (Some(data), None);
     }
 
-    let is_serving = || async { query_member_state(connect).await.status_if_serving().is_some() };
     let process = &member.profile.process;
-    (Some(data), wait_while_starting(context.on_event, "etcd", process, is_serving).await)
+    let is_still_starting =
+        wait_while_starting(context.on_event, "etcd", process, || is_serving(connect)).await;
+    (Some(data), is_still_starting)
+}
+
+async fn is_serving(connect: &ConnectOptions) -> bool {
+    query_member_state(connect).await.status_if_serving().is_some()
 }
 
 /// Waits for an election if a majority of the members is running. Returns `true` if the members
@@ -78,22 +86,27 @@ pub(crate) async fn wait_for_election(
 /// Returns the longest wait for an election, or `None` if none can change the diagnosis.
 pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
     let own = &facts.own_member_state;
-    let states = || facts.current_peers().map(|peer| &peer.state).chain([own]);
-    let running_count = states().filter(|state| state.is_running()).count();
+    let states: Vec<_> = facts.current_peers().map(|peer| &peer.state).chain([own]).collect();
+    let mut running_count = states.iter().filter(|state| state.is_running()).count();
     // Members that dial each other's old addresses elect nobody.
-    let moved_count =
-        facts.moving().map_or(0, |record| record.peers.len() + usize::from(own.is_running()));
-    let running_count = running_count.saturating_sub(moved_count);
+    if let Some(record) = facts.moving() {
+        let moved_count = record.peers.len() + usize::from(own.is_running());
+        running_count = running_count.saturating_sub(moved_count);
+    }
+
     // A member that is still starting has been waited for already.
-    if 2 * running_count <= states().count() || facts.is_own_member_starting {
+    if 2 * running_count <= states.len() || facts.is_own_member_starting {
         return None;
     }
 
-    if states().any(|state| state.status_if_serving().is_some()) {
-        may_be_electing(own).then_some(LEADER_CONTACT_TIMEOUT)
-    } else {
-        states().any(may_be_electing).then_some(ELECTION_TIMEOUT)
+    let has_leader = states.iter().any(|state| state.status_if_serving().is_some());
+    if has_leader && may_be_electing(own) {
+        return Some(LEADER_CONTACT_TIMEOUT);
     }
+    if !has_leader && states.into_iter().any(may_be_electing) {
+        return Some(ELECTION_TIMEOUT);
+    }
+    None
 }
 
 const fn may_be_electing(state: &MemberState) -> bool {

@@ -6,13 +6,13 @@ use etcdr_schemas::manifest::Member;
 use super::declarations::StopDeclarations;
 use super::facts::RecoveryFacts;
 use super::identity;
-use crate::platform::member::LocalMember;
 use crate::platform::status::StartObstacle;
 use crate::platform::this_host;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
+use crate::recover::host::relocation::MoveRecord;
 use crate::recover::request::RecoveryRequest;
-use crate::restore::members::{self, MemberState, Peer, is_same_host};
+use crate::restore::members::{self, MemberState, MemberStatus, Peer, is_same_host};
 use crate::support::file_stamp::changed_file_error;
 use crate::support::peer_addresses::PeerAddresses;
 use crate::support::skipped::SkippedData;
@@ -29,12 +29,13 @@ pub(super) struct MemberSurvey {
 
 impl MemberSurvey {
     /// Returns the facts with these answers, and the listed members.
-    pub(super) fn add_to(self, facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
-        let Self { own_state: own_member_state, port_holder, peers, stop_declarations, listed } =
-            self;
-        let database = facts.database.map(|data| complete_if_changing(data, &own_member_state));
-        let facts = RecoveryFacts { database, own_member_state, port_holder, ..facts };
-        (RecoveryFacts { peers, stop_declarations, ..facts }, listed)
+    pub(super) fn add_to(self, mut facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
+        facts.database = facts.database.map(|data| complete_if_changing(data, &self.own_state));
+        facts.own_member_state = self.own_state;
+        facts.port_holder = self.port_holder;
+        facts.peers = self.peers;
+        facts.stop_declarations = self.stop_declarations;
+        (facts, self.listed)
     }
 }
 
@@ -47,75 +48,116 @@ pub(super) async fn read_members(
     connect: &ConnectOptions,
     facts: &RecoveryFacts,
 ) -> MemberSurvey {
-    let is_own = |member: &Member| match &facts.member {
-        Some(host) => identity::is_own_member(facts, host, member),
-        None => is_on_this_host(&context.host_name, connect, member),
-    };
-
-    // A rehearsal is a cluster of its own, and contacts no member of production.
-    let is_peer = |member: &Member| !facts.is_rehearsal() && !is_own(member);
-
-    let readdress = |member| match facts.moving() {
-        Some(record) => record.readdress(member),
-        None => member,
-    };
-    let snapshot = facts.backups.snapshot_manifest.as_ref();
-    let in_snapshot = facts.backups.members.clone();
-    let on_disk = facts.database.as_ref().map(|data| data.members.clone()).unwrap_or_default();
-    let mut listed =
-        members::merge_member_lists(in_snapshot.into_iter().chain(on_disk).map(readdress));
-    if listed.is_empty() {
-        listed = facts.member.as_ref().map(LocalMember::initial_members).unwrap_or_default();
+    let mut recorded = facts.backups.members.clone();
+    if let Some(data) = &facts.database {
+        recorded.extend_from_slice(&data.members);
+    }
+    let mut listed = members::merge_member_lists(readdress(facts, recorded));
+    if listed.is_empty()
+        && let Some(host) = &facts.member
+    {
+        listed = host.initial_members();
     }
 
-    let in_journal = facts.journal.iter().flat_map(|journal| journal.peers.clone());
-    let mut others =
-        members::merge_member_lists(listed.iter().cloned().chain(in_journal.map(readdress)));
+    let mut others = listed.clone();
+    if let Some(journal) = &facts.journal {
+        others.extend(readdress(facts, journal.peers.clone()));
+    }
+    let mut others = members::merge_member_lists(others);
     let known = PeerAddresses::of(&others).with_urls(facts.own_peer_urls());
-    others.retain(is_peer);
+    others.retain(|member| is_peer(context, connect, facts, member));
 
-    let (own_state, mut peers) = tokio::join!(
+    let (mut own_state, mut peers) = tokio::join!(
         query_own_member(request, connect, facts),
         members::query_peers(connect, others, &known, &request.give_up)
     );
     let port_holder = Box::pin(identity::find_impostor(facts, connect, &own_state)).await;
-    let own_state = if port_holder.is_some() { MemberState::ConnectionRefused } else { own_state };
+    if port_holder.is_some() {
+        own_state = MemberState::ConnectionRefused;
+    }
     if identity::may_meet_strangers(facts) {
         identity::dismiss_strangers(facts, connect, &mut peers).await;
     }
 
     // Running members also list the members that were added after the last snapshot.
     let states = std::iter::once(&own_state).chain(peers.iter().map(|peer| &peer.state));
-    let live = states.filter_map(MemberState::status).flat_map(|status| status.members.clone());
-    listed = members::merge_member_lists(listed.into_iter().chain(live.map(readdress)));
-    let is_new = |member: &&Member| {
-        is_peer(member) && !peers.iter().any(|peer| is_same_host(&peer.member, member))
-    };
-    let added = listed.iter().filter(is_new).cloned().collect();
-    let known = known.with_urls(listed.iter().flat_map(|it| &it.peer_urls).map(String::as_str));
+    for status in states.filter_map(MemberState::status) {
+        listed.extend(readdress(facts, status.members.clone()));
+    }
+    let listed = members::merge_member_lists(listed);
+
+    let mut added = Vec::new();
+    for member in &listed {
+        if is_peer(context, connect, facts, member)
+            && !peers.iter().any(|peer| is_same_host(&peer.member, member))
+        {
+            added.push(member.clone());
+        }
+    }
+    let listed_urls = listed.iter().flat_map(|member| &member.peer_urls);
+    let known = known.with_urls(listed_urls.map(String::as_str));
     peers.extend(members::query_peers(connect, added, &known, &request.give_up).await);
 
     // On a host whose member is unknown, the peers may include this host's member under
     // another address.
-    let own_ids = own_state.status().map(|status| (status.cluster_id, status.member_id));
-    peers.retain(|peer| {
-        peer.state
-            .status()
-            .is_none_or(|status| Some((status.cluster_id, status.member_id)) != own_ids)
-    });
+    if let Some(own) = own_state.status() {
+        peers.retain(|peer| !answers_as(peer, own));
+    }
     // A member whose data has moved here has left nothing at its old address to give up.
-    if let Some(record) = facts.moving().filter(|record| !record.is_new_machine) {
-        let is_clone = |peer: &Peer| peer.state.is_running() && !record.is_old_address_reused();
-        peers.retain(|peer| peer.member.name != record.host || is_clone(peer));
+    if let Some(record) = facts.moving()
+        && !record.is_new_machine
+    {
+        peers.retain(|peer| peer.member.name != record.host || is_clone_of_moved(peer, record));
     }
     peers.sort_by(|first, second| first.member.name.cmp(&second.member.name));
 
+    let saved_id = facts.backups.snapshot_manifest.as_ref().and_then(|saved| saved.cluster_id);
+    let running_id = own_state.status().map(|status| status.cluster_id);
     let stop_declarations = StopDeclarations {
-        cluster_id: snapshot.and_then(|snapshot| snapshot.cluster_id).or(own_ids.map(|ids| ids.0)),
-        own_member: listed.iter().find(|member| is_own(member)).cloned(),
+        cluster_id: saved_id.or(running_id),
+        own_member: listed.iter().find(|member| is_own(context, connect, facts, member)).cloned(),
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
     MemberSurvey { own_state, port_holder, peers, stop_declarations, listed }
+}
+
+/// Returns the `members` with the addresses that they have after this run's move, if there is one.
+fn readdress(facts: &RecoveryFacts, members: Vec<Member>) -> Vec<Member> {
+    let Some(record) = facts.moving() else { return members };
+    members.into_iter().map(|member| record.readdress(member)).collect()
+}
+
+fn is_own(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+    member: &Member,
+) -> bool {
+    match &facts.member {
+        Some(host) => identity::is_own_member(facts, host, member),
+        None => is_on_this_host(&context.host_name, connect, member),
+    }
+}
+
+fn is_peer(
+    context: &Context<'_>,
+    connect: &ConnectOptions,
+    facts: &RecoveryFacts,
+    member: &Member,
+) -> bool {
+    // A rehearsal is a cluster of its own, and contacts no member of production.
+    !facts.is_rehearsal() && !is_own(context, connect, facts, member)
+}
+
+/// Returns `true` if a peer responds with the IDs of the member that has the status `own`.
+fn answers_as(peer: &Peer, own: &MemberStatus) -> bool {
+    let Some(status) = peer.state.status() else { return false };
+    status.cluster_id == own.cluster_id && status.member_id == own.member_id
+}
+
+/// Returns `true` if a copy of the moved member still runs as `peer`, at the old address.
+fn is_clone_of_moved(peer: &Peer, record: &MoveRecord) -> bool {
+    peer.state.is_running() && !record.is_old_address_reused()
 }
 
 async fn query_own_member(
@@ -123,12 +165,18 @@ async fn query_own_member(
     connect: &ConnectOptions,
     facts: &RecoveryFacts,
 ) -> MemberState {
-    if facts.member.as_ref().is_some_and(|it| identity::leads_elsewhere(it, &connect.endpoint)) {
+    if let Some(host) = &facts.member
+        && identity::leads_elsewhere(host, &connect.endpoint)
+    {
         return MemberState::ConnectionRefused;
     }
-    let listed = facts.database.as_ref().map_or(&[][..], |data| &data.members);
-    members::query_member_state(&members::own_probe_options(connect, listed, &request.give_up))
-        .await
+
+    let listed: &[Member] = match &facts.database {
+        Some(data) => &data.members,
+        None => &[],
+    };
+    let options = members::own_probe_options(connect, listed, &request.give_up);
+    members::query_member_state(&options).await
 }
 
 /// Takes the metadata of a database that changed too fast to be opened from its `member`.
@@ -147,27 +195,39 @@ fn complete_if_changing(data: LocalDatabase, member: &MemberState) -> LocalDatab
 
 /// Returns `true` if a member uses the configured client port on an address of this host.
 fn is_on_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -> bool {
-    let port = |url: &str| url.rsplit_once(':').map(|(_, port)| port.to_owned());
-    let has_own_port = |url: &String| port(url) == port(&connect.endpoint);
-    member.client_urls.iter().any(|url| has_own_port(url) && this_host::has_url(host_name, url))
+    let own_port = port_text(&connect.endpoint);
+    member
+        .client_urls
+        .iter()
+        .any(|url| port_text(url) == own_port && this_host::has_url(host_name, url))
+}
+
+fn port_text(url: &str) -> Option<&str> {
+    url.rsplit_once(':').map(|(_, port)| port)
 }
 
 /// Returns the peers, with a mark on those that have left the cluster. The member list of a serving
 /// cluster takes precedence over the `listed` members.
 pub(super) fn with_former_members(facts: &RecoveryFacts, listed: Vec<Member>) -> Vec<Peer> {
-    let peer_status = facts.serving_peer().map(|(_, status)| status);
-    let mut current_members = peer_status
-        .or(facts.own_status_if_serving())
-        .map_or(listed, |status| status.members.clone());
-    if let Some(record) = facts.moving() {
-        current_members = current_members.into_iter().map(|it| record.readdress(it)).collect();
-    }
+    let current_members = if let Some((_, status)) = facts.serving_peer() {
+        status.members.clone()
+    } else if let Some(status) = facts.own_status_if_serving() {
+        status.members.clone()
+    } else {
+        listed
+    };
+
+    let current_members = readdress(facts, current_members);
     facts.peers.iter().map(|peer| mark_if_former(peer, &current_members)).collect()
 }
 
 fn mark_if_former(peer: &Peer, current_members: &[Member]) -> Peer {
-    let is_member = current_members.iter().any(|member| is_same_host(member, &peer.member));
-    Peer { is_former_member: !is_member, ..peer.clone() }
+    Peer { is_former_member: !has_host_of(current_members, &peer.member), ..peer.clone() }
+}
+
+/// Returns `true` if one of the `listed` members runs on the host of `member`.
+fn has_host_of(listed: &[Member], member: &Member) -> bool {
+    listed.iter().any(|other| is_same_host(other, member))
 }
 
 /// Returns the peers of this host's own cluster if the backups come from a clone, or else `None`.
@@ -177,23 +237,29 @@ fn mark_if_former(peer: &Peer, current_members: &[Member]) -> Peer {
 /// revisions.
 pub(super) fn peers_apart_from_clone(facts: &RecoveryFacts) -> Option<Vec<Peer>> {
     let snapshot = facts.backups.snapshot_manifest.as_ref()?;
-    let data = facts.database.as_ref().filter(|_| facts.moving().is_none())?;
-    let uid =
-        facts.own_member_state.status().map_or(&data.cluster_uid, |status| &status.cluster_uid);
-    let last_move = facts.journal.as_ref().and_then(|journal| journal.moved.as_ref());
-    let has_moved_since = last_move
-        .is_some_and(|moved| snapshot.members.iter().any(|it| it.peer_urls == moved.old_peer_urls));
-    let in_journal = facts.journal.iter().flat_map(|journal| &journal.peers);
-    let own_members: Vec<_> = data.members.iter().chain(in_journal).collect();
-    let is_own_member = |member: &Member| own_members.iter().any(|own| is_same_host(own, member));
+    let data = facts.database.as_ref()?;
+    if facts.moving().is_some() || !facts.has_uid_of_backups() {
+        return None;
+    }
 
-    let is_clone = uid.is_some()
-        && !has_moved_since
-        && *uid == facts.backups.cluster_uid
-        && !own_members.is_empty()
-        && !snapshot.members.is_empty()
-        && !snapshot.members.iter().any(is_own_member);
+    // The backups are this host's own, from before its last move.
+    if let Some(moved) = facts.last_move()
+        && snapshot.members.iter().any(|member| member.peer_urls == moved.old_peer_urls)
+    {
+        return None;
+    }
 
-    let own_peers = facts.peers.iter().filter(|peer| is_own_member(&peer.member));
-    is_clone.then(|| own_peers.map(|peer| mark_if_former(peer, &data.members)).collect())
+    let mut own_members = data.members.clone();
+    if let Some(journal) = &facts.journal {
+        own_members.extend_from_slice(&journal.peers);
+    }
+    if own_members.is_empty()
+        || snapshot.members.is_empty()
+        || snapshot.members.iter().any(|member| has_host_of(&own_members, member))
+    {
+        return None;
+    }
+
+    let own_peers = facts.peers.iter().filter(|peer| has_host_of(&own_members, &peer.member));
+    Some(own_peers.map(|peer| mark_if_former(peer, &data.members)).collect())
 }

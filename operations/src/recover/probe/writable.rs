@@ -20,33 +20,56 @@ pub(super) fn refuses_writes(directory: &Path) -> bool {
     let (sender, receiver) = sync_channel(1);
     let directory = directory.to_owned();
     let probe = thread::Builder::new().spawn(move || sender.send(has_failed(&directory)));
-    probe.is_ok()
-        && matches!(receiver.recv_timeout(SYNC_TIMEOUT), Ok(true) | Err(RecvTimeoutError::Timeout))
+    if probe.is_err() {
+        return false;
+    }
+
+    match receiver.recv_timeout(SYNC_TIMEOUT) {
+        Ok(has_failed) => has_failed,
+        Err(RecvTimeoutError::Timeout) => true,
+        Err(RecvTimeoutError::Disconnected) => false,
+    }
 }
 
 fn has_failed(directory: &Path) -> bool {
-    let Some(existing) = directory.ancestors().find(|it| it.is_dir()) else { return false };
-    let error_in = |dir| write_file(dir).err().as_ref().and_then(Errno::from_io_error);
-    let device = |dir: &Path| dir.metadata().map(|it| it.dev()).ok();
-    match error_in(existing) {
+    let Some(existing) = directory.ancestors().find(|ancestor| ancestor.is_dir()) else {
+        return false;
+    };
+    match write_error(existing) {
         Some(Errno::ROFS) => true,
-        // If only this directory is damaged, a restore can replace it.
         Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG) => {
-            let parent = existing.parent().filter(|parent| device(parent) == device(existing));
-            parent.is_none_or(|parent| error_in(parent).is_some())
+            // If only this directory is damaged, a restore can replace it.
+            let Some(parent) = existing.parent() else { return true };
+            device_of(parent) != device_of(existing) || write_error(parent).is_some()
         }
         _ => false,
     }
 }
 
+fn device_of(directory: &Path) -> Option<u64> {
+    Some(directory.metadata().ok()?.dev())
+}
+
+/// Returns the error number with which a write in `directory` fails, if any.
+fn write_error(directory: &Path) -> Option<Errno> {
+    let error = write_file(directory).err()?;
+    Errno::from_io_error(&error)
+}
+
 /// Creates, writes and syncs a temporary file.
 fn write_file(directory: &Path) -> io::Result<()> {
     let path = directory.join("write-test");
-    let unnamed = OutFile::create_unnamed(&path).transpose();
-    let file = unnamed.unwrap_or_else(|| OutFile::create(&path)).map_err(|error| match error {
-        Error::Local { source, .. } => source,
-        error => io::Error::other(error),
-    })?;
+    let created = match OutFile::create_unnamed(&path) {
+        Ok(Some(file)) => Ok(file),
+        Ok(None) => OutFile::create(&path),
+        Err(error) => Err(error),
+    };
+    let file = match created {
+        Ok(file) => file,
+        Err(Error::Local { source, .. }) => return Err(source),
+        Err(error) => return Err(io::Error::other(error)),
+    };
+
     fs::write(file.current_path(), "\n")?;
     durable::sync(&file.current_path())
 }

@@ -26,7 +26,11 @@ impl LiveCluster {
     ) -> Vec<Self> {
         let mut clusters = Vec::new();
         for snapshot in snapshots {
-            let Some(id) = snapshot.cluster_id.filter(|id| live.contains(id)) else { continue };
+            let Some(id) = snapshot.cluster_id else { continue };
+            if !live.contains(&id) {
+                continue;
+            }
+
             let mut backups = AvailableBackups::default();
             Box::pin(backups.read_newest_point_of_cluster(finder, snapshot)).await;
             let Some(point) = backups.pinned_recovery_points().pop() else { continue };
@@ -41,6 +45,6 @@ impl LiveCluster {
 
     /// Returns `true` if this host's membership does not single out one of several `clusters`.
     pub(crate) fn need_choice(clusters: &[Self]) -> bool {
-        clusters.len() > 1 && clusters.iter().filter(|it| it.has_this_host).count() != 1
+        clusters.len() > 1 && clusters.iter().filter(|cluster| cluster.has_this_host).count() != 1
     }
 }

@@ -19,14 +19,14 @@ impl AvailableBackups {
         finder: &Finder<'_>,
     ) {
         let (wanted, chosen) = match &request.action {
-            Action::RestoreBackup(name) => (name.clone(), Some(name.clone())),
+            Action::RestoreBackup(name) => (name.clone(), name.clone()),
             Action::Recover => {
-                let first = self.recovery_points.first();
-                (SnapshotName::now(), first.and_then(|point| point.name.parse().ok()))
+                let Some(first) = self.recovery_points.first() else { return };
+                let Ok(name) = first.name.parse() else { return };
+                (SnapshotName::now(), name)
             }
             _ => return,
         };
-        let Some(chosen) = chosen else { return };
 
         self.unverified = Query::new(&chosen, false).find_unverified(finder).await;
         if let Some(unverified) = &mut self.unverified {
@@ -40,13 +40,15 @@ impl AvailableBackups {
         &mut self,
         request: &RecoveryRequest,
         context: &Context<'_>,
-        (finder, verifying): (&Finder<'_>, &VerifyingRepository),
+        finder: &Finder<'_>,
+        verifying: &VerifyingRepository,
         snapshots: &[SnapshotId],
         host: Option<&LocalMember>,
     ) -> Result<(), Error> {
         if self.unverified.is_some() && request.action != Action::Recover {
             return Ok(());
         }
+
         let Finder { cluster, identities, now, .. } = *finder;
         let repository = &verifying.repository;
         let used: Vec<_> = self.saved_directories.keys().copied().collect();
@@ -58,6 +60,7 @@ impl AvailableBackups {
         let mut verified = self.clone();
         let finder = Finder::new(repository, cluster, identities, now);
         verified.read_host_files(request, context, &finder, &signed, host).await?;
+
         if verified.saved_hosts.is_empty() && verified.host_files.is_none() {
             let text = format!("no signed snapshot has host files: {}", rejected.reason);
             context.report_notice(&NoticeKind::SnapshotUnverified.with(text));
