@@ -40,8 +40,12 @@ pub(crate) struct Checks {
 impl Checks {
     /// Returns the effects of `task` on clients. A journal already has the decisions about them.
     pub(crate) fn impact_of(&self, task: &RecoveryTask) -> ClientImpact {
-        let source = self.source.as_ref().filter(|_| matches!(task, RecoveryTask::Restore(_)));
-        source.map(|checked| checked.impact.clone()).unwrap_or_default()
+        if let RecoveryTask::Restore(_) = task
+            && let Some(checked) = &self.source
+        {
+            return checked.impact.clone();
+        }
+        ClientImpact::default()
     }
 
     /// Combines the `result` of the checks with the plan. For a restore, a single verified source
@@ -54,12 +58,18 @@ impl Checks {
         result: Result<Option<CheckedSource>, Error>,
         in_source: &[SkippedData],
     ) -> (RecoveryPlan, Self) {
-        if let (RecoveryTask::Restore(sources), Ok(Some(checked))) = (&mut plan.task, &result) {
+        if let RecoveryTask::Restore(sources) = &mut plan.task
+            && let Ok(Some(checked)) = &result
+        {
             *sources = vec![checked.source.clone()];
         }
+
         let omissions = plan.task.omissions(request, facts, in_source);
-        let (source, failure) = result.map_or_else(|error| (None, Some(error)), |it| (it, None));
-        (plan, Self { source, failure, omissions })
+        let checks = match result {
+            Ok(source) => Self { source, failure: None, omissions },
+            Err(error) => Self { source: None, failure: Some(error), omissions },
+        };
+        (plan, checks)
     }
 }
 
@@ -72,7 +82,7 @@ pub(crate) async fn run_preflight_checks(
 ) -> (RecoveryPlan, Checks) {
     // A run with `--yes` may write to the data disk, and so needs less temporary space.
     let may_write = request.mode == Mode::Execute && facts.proposal.is_none();
-    let data_dir = may_write.then_some(facts.data_dir.as_path());
+    let data_dir = if may_write { Some(facts.data_dir.as_path()) } else { None };
     let mut search = SourceSearch { context, facts, data_dir, skipped: Vec::new() };
 
     let result = if !plan.needs_checks(request) {
@@ -106,13 +116,14 @@ async fn check_task(
     }
 
     check_replaceable(&host.restore_target()?)?;
-    let (mut checked, checks_space) = if let RecoveryTask::ResumeInterrupted(journal) = task {
-        // After the stop, the restore checks for itself, once it has removed its leftovers.
-        (search.source_of(journal).await?, facts.own_member_state.is_running())
-    } else {
-        (search.first_usable(&request.action, task.sources().to_vec()).await?, true)
+    let mut checked = match task {
+        RecoveryTask::ResumeInterrupted(journal) => search.source_of(journal).await?,
+        _ => search.first_usable(&request.action, task.sources().to_vec()).await?,
     };
-    if checks_space {
+
+    // After the stop, the restore checks for itself, once it has removed its leftovers.
+    let is_resumed = matches!(task, RecoveryTask::ResumeInterrupted(_));
+    if !is_resumed || facts.own_member_state.is_running() {
         check_space_for_restore(request, host, &checked)?;
         checked.verified.push("the disk space");
     }
@@ -134,7 +145,8 @@ async fn check_join(
         return Ok(());
     }
 
-    let (connect, removable) = (connect.with_endpoint(url), removable_members(request, facts));
+    let connect = connect.with_endpoint(url);
+    let removable = removable_members(request, facts);
     server_token::token_of_cluster(context, facts, host, &connect).await?;
     lost_members::find_members_to_remove(&connect, host, &removable, context.on_event).await?;
     Ok(())

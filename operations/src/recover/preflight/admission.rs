@@ -31,10 +31,15 @@ pub(crate) async fn check_can_join_cluster(
     let connect = connect.with_endpoint(url);
     connect.check()?;
     expectation.check_request(host, url)?;
+
     if expectation.join_options.wait {
         let state = members::query_member_state(&connect).await;
-        let checked = state.status().map_or(Ok(()), |it| expectation.check_not_a_neighbor(it));
-        return Ok(checked.map_err(|rejection| expectation.rejection_error(rejection, url))?);
+        if let Some(status) = state.status()
+            && let Err(rejection) = expectation.check_not_a_neighbor(status)
+        {
+            return Err(expectation.rejection_error(rejection, url).into());
+        }
+        return Ok(());
     }
 
     let target = identify_cluster(&connect, expectation, on_event).await?;
@@ -44,12 +49,11 @@ pub(crate) async fn check_can_join_cluster(
             Ok((others, own_member)) => others.next_step_once_stopped(&own_member).err(),
             Err(obstacle) => Some(obstacle),
         };
-        match obstacle {
-            None | Some(Obstacle::AnotherLearner(_)) => return Ok(()),
-            Some(obstacle) => {
-                wait_out_obstacle(&mut wait, PREFLIGHT_TIMEOUT, url, &obstacle).await?;
-            }
+        let Some(obstacle) = obstacle else { return Ok(()) };
+        if matches!(obstacle, Obstacle::AnotherLearner(_)) {
+            return Ok(());
         }
+        wait_out_obstacle(&mut wait, PREFLIGHT_TIMEOUT, url, &obstacle).await?;
     }
 }
 
@@ -63,44 +67,48 @@ pub(crate) async fn identify_cluster(
     let url = &connect.endpoint;
     let is_waiting = expectation.join_options.wait;
     let timeout = if is_waiting { RESTORED_CLUSTER_TIMEOUT } else { PREFLIGHT_TIMEOUT };
+    let cluster = if is_waiting { "the restored cluster" } else { "the cluster" };
+    // The restored cluster may accept a password that the old one rejects.
+    let may_accept_login_later = is_waiting && connect.user.is_some();
 
     let mut wait = PollTimer::start(on_event);
     loop {
-        let (reason, is_final) = match members::query_member_state(connect).await {
+        let reason = match members::query_member_state(connect).await {
             MemberState::Serving(status) => match compact_revision(connect).await {
-                Err(error) => (error.to_string(), false),
+                Err(error) => error.to_string(),
                 Ok(compacted) => match expectation.check_cluster(&status, compacted) {
                     Ok(()) => return Ok(status),
-                    Err(JoinRejection::WrongCluster(reason)) if is_waiting => (reason, false),
+                    Err(JoinRejection::WrongCluster(reason)) if is_waiting => reason,
                     Err(rejection) => {
                         return Err(expectation.rejection_error(rejection, url).into());
                     }
                 },
             },
-            // The restored cluster may accept a password that the old one rejects.
             MemberState::Unqueryable(reason)
-                if !(is_waiting && connect.user.is_some()) && rejects_login(connect).await =>
+                if !may_accept_login_later && rejects_login(connect).await =>
             {
                 return Err(RecoverError::LoginRejected(reason).into());
             }
             state => {
-                let is_down = !state.is_running();
-                (format!("the member at that URL {}", state.describe()), is_down && !is_waiting)
+                let reason = format!("the member at that URL {}", state.describe());
+                if !state.is_running() && !is_waiting {
+                    return Err(cannot_join_error(url, reason));
+                }
+                reason
             }
         };
 
-        let cluster = if is_waiting { "the restored cluster" } else { "the cluster" };
-        if is_final
-            || !wait.sleep_before_retry(timeout, &format!("{cluster} at {url}: {reason}")).await
-        {
+        if !wait.sleep_before_retry(timeout, &format!("{cluster} at {url}: {reason}")).await {
             return Err(cannot_join_error(url, reason));
         }
     }
 }
 
 async fn rejects_login(connect: &ConnectOptions) -> bool {
-    let read = async { Client::connect(connect).await?.current_revision().await };
-    read.await.is_err_and(|error| error.is_auth_error())
+    match Client::connect(connect).await {
+        Ok(client) => client.current_revision().await.is_err_and(|error| error.is_auth_error()),
+        Err(error) => error.is_auth_error(),
+    }
 }
 
 async fn compact_revision(connect: &ConnectOptions) -> Result<Option<Revision>, etcdr_node::Error> {
@@ -124,10 +132,12 @@ pub(crate) async fn query_membership(
 
     let mut own_member =
         RejoiningMember { name: host.name.clone(), peer_urls, lost: None, cluster_id };
-    let previous = others
-        .member_with_peer_urls(&own_member)
-        .filter(|member| !member.learner || !member.name.is_empty());
-    own_member.lost = previous.map(|member| member.id);
+    if let Some(previous) = others.member_with_peer_urls(&own_member) {
+        let is_unstarted_learner = previous.learner && previous.name.is_empty();
+        if !is_unstarted_learner {
+            own_member.lost = Some(previous.id);
+        }
+    }
     Ok((others, own_member))
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use etcdr_restore_engine::check::v2_store::v2_keys_warning;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::message::quote;
@@ -43,10 +44,12 @@ impl ApiServers {
         has_local_api_server: bool,
         has_server_without_member: bool,
     ) -> Self {
-        match (has_local_api_server && !has_server_without_member, is_kubernetes) {
-            (true, _) => Self::WithMembers,
-            (false, true) => Self::Elsewhere,
-            (false, false) => Self::None,
+        if has_local_api_server && !has_server_without_member {
+            Self::WithMembers
+        } else if is_kubernetes {
+            Self::Elsewhere
+        } else {
+            Self::None
         }
     }
 }
@@ -73,7 +76,7 @@ impl ClientImpact {
     /// Its journal records whether the data is that of a plain etcd.
     pub(crate) fn without_source(facts: &RecoveryFacts) -> Self {
         let has_api_server = facts.has_api_server();
-        if has_api_server && facts.control_plane().is_some_and(|it| it.member_label.is_some()) {
+        if has_api_server && member_label(facts).is_some() {
             return Self::with_api_servers(ApiServers::Unknown);
         }
         let is_kubernetes = facts.has_remote_clients() || facts.cluster_uid().is_some();
@@ -87,20 +90,21 @@ impl ClientImpact {
         keys: impl Future<Output = Result<KeySource, Error>>,
     ) -> Result<Self, Error> {
         let has_api_server = facts.has_api_server();
-        let member_label = facts.control_plane().and_then(|it| it.member_label);
+        let member_label = member_label(facts);
         if has_api_server && member_label.is_none() {
             return Ok(Self::default());
         }
 
         let keys = keys.await?;
         let has_remote_clients = facts.has_remote_clients();
-        let saved = facts.backups.snapshot_manifest.as_ref().is_some_and(|it| it.source.v2_keys);
+        let manifest = facts.backups.snapshot_manifest.as_ref();
+        let has_saved_v2_keys = manifest.is_some_and(|manifest| manifest.source.v2_keys);
         let data_dir = facts.data_dir.clone();
         let wal_dir = facts.member.as_ref().and_then(|member| member.wal_dir.clone());
         let is_last_state = is_last_state(facts, source);
         let is_rehearsal = facts.is_rehearsal();
 
-        let scan = move || {
+        spawn_blocking(move || {
             let mut impact = scan_records(&keys, has_api_server, member_label)?;
             if is_rehearsal {
                 // No client uses the copy.
@@ -111,17 +115,18 @@ impl ClientImpact {
             if !has_remote_clients {
                 return Ok(Self::with_api_servers(impact.api_servers));
             }
+
             if impact.api_servers != ApiServers::None || is_last_state {
                 impact.leased_keys.clear();
             }
             if is_last_state {
                 impact.patroni_sync_keys.clear();
             }
-            let find = etcdr_restore_engine::check::v2_store::v2_keys_warning;
-            impact.has_v2_keys = saved || find(&data_dir, wal_dir.as_deref()).is_some();
+            impact.has_v2_keys =
+                has_saved_v2_keys || v2_keys_warning(&data_dir, wal_dir.as_deref()).is_some();
             Ok(impact)
-        };
-        spawn_blocking(scan).await?
+        })
+        .await?
     }
 
     /// Returns `true` if the source is known not to belong to Kubernetes.
@@ -143,8 +148,13 @@ impl ClientImpact {
 
     /// Returns the clients that must be stopped before the restore, if any.
     pub(crate) fn clients_to_stop(&self, request: &RecoveryRequest) -> Option<&'static str> {
-        let holders = self.drops_leased_keys(request).then_some("every client that holds a lease");
-        self.has_api_servers_elsewhere().then_some("every kube-apiserver").or(holders)
+        if self.has_api_servers_elsewhere() {
+            Some("every kube-apiserver")
+        } else if self.drops_leased_keys(request) {
+            Some("every client that holds a lease")
+        } else {
+            None
+        }
     }
 
     /// Returns the task that follows a restore of Kubernetes data, if API servers may be stopped.
@@ -162,10 +172,14 @@ impl ClientImpact {
 
     /// Lists the prefixes of the leased keys, each with its number of keys.
     pub(crate) fn describe_leased_keys(&self) -> String {
-        let listed = self.leased_keys.iter().take(MAX_LISTED_PREFIXES);
-        let listed = listed.map(|(prefix, count)| format!("{} ({count})", escape(prefix)));
-        let more = self.leased_keys.len() > MAX_LISTED_PREFIXES;
-        listed.chain(more.then(|| "and more".to_owned())).collect::<Vec<_>>().join(", ")
+        let mut listed = Vec::new();
+        for (prefix, count) in self.leased_keys.iter().take(MAX_LISTED_PREFIXES) {
+            listed.push(format!("{} ({count})", escape(prefix)));
+        }
+        if self.leased_keys.len() > MAX_LISTED_PREFIXES {
+            listed.push("and more".to_owned());
+        }
+        listed.join(", ")
     }
 
     /// Returns the tasks that keep Patroni from promoting a standby that lacks commits.
@@ -196,6 +210,11 @@ impl ClientImpact {
     }
 }
 
+/// Returns the label that marks the Nodes with a member, if the platform has one.
+fn member_label(facts: &RecoveryFacts) -> Option<&'static str> {
+    facts.control_plane()?.member_label
+}
+
 /// Returns `true` if `source` has all of this host's data, and nothing newer is known. A backup
 /// alone proves nothing, because the cluster may have continued after it.
 fn is_last_state(facts: &RecoveryFacts, source: &RestoreSource) -> bool {
@@ -209,11 +228,38 @@ fn is_last_state(facts: &RecoveryFacts, source: &RestoreSource) -> bool {
 
 /// Returns `true` if a record is that of a control-plane Node without the label of a member.
 fn is_server_without_member(record: &KeyValue<'_>, member_label: Option<&str>) -> bool {
-    let Some(member_label) = member_label.filter(|_| record.key.starts_with(NODE_PREFIX)) else {
+    let Some(member_label) = member_label else { return false };
+    if !record.key.starts_with(NODE_PREFIX) {
         return false;
-    };
+    }
+
     let node = String::from_utf8_lossy(record.value);
     node.contains(CONTROL_PLANE_LABEL) && !node.contains(member_label)
+}
+
+/// The properties of one version of a key that matter to clients.
+struct ScannedRecord {
+    key: Vec<u8>,
+    is_leased: bool,
+    is_kubernetes: bool,
+    /// `true` if it is Patroni's record of a synchronous standby.
+    is_sync: bool,
+    /// `true` if it is a control-plane Node without a member.
+    is_server: bool,
+}
+
+impl ScannedRecord {
+    fn new(row_key: RowKey, record: &KeyValue<'_>, member_label: Option<&str>) -> Self {
+        Self {
+            key: record.key.to_vec(),
+            is_leased: record.lease != 0 && !row_key.tombstone,
+            is_kubernetes: record.value.starts_with(b"k8s\0")
+                || record.value.starts_with(b"k8s:enc:"),
+            is_sync: record.key.ends_with(b"/sync")
+                && String::from_utf8_lossy(record.value).contains("\"sync_standby\""),
+            is_server: is_server_without_member(record, member_label),
+        }
+    }
 }
 
 fn scan_records(
@@ -222,16 +268,7 @@ fn scan_records(
     member_label: Option<&str>,
 ) -> Result<ClientImpact, Error> {
     let describe = |row_key: RowKey, record: &KeyValue<'_>| {
-        let is_kubernetes =
-            record.value.starts_with(b"k8s\0") || record.value.starts_with(b"k8s:enc:");
-        let is_leased = record.lease != 0 && !row_key.tombstone;
-        let is_sync = record.key.ends_with(b"/sync")
-            && String::from_utf8_lossy(record.value).contains("\"sync_standby\"");
-        let is_server = is_server_without_member(record, member_label);
-        Some((
-            (record.key.to_vec(), is_leased, is_kubernetes, is_sync, is_server),
-            record.key.len(),
-        ))
+        Some((ScannedRecord::new(row_key, record, member_label), record.key.len()))
     };
 
     // Records arrive in revision order, so the last one of each key decides.
@@ -239,13 +276,16 @@ fn scan_records(
     let mut leased = HashMap::new();
     let mut servers = BTreeSet::new();
     let mut has_objects = false;
-    keys.open_mvcc_records()?.select(&describe, &mut |described| {
-        let (key, is_leased, is_kubernetes, is_sync, is_server) = described;
+    keys.open_mvcc_records()?.select(&describe, &mut |record| {
+        let ScannedRecord { key, is_leased, is_kubernetes, is_sync, is_server } = record;
+        has_objects |= is_kubernetes;
+
         if !is_server {
             servers.remove(&key);
         } else if servers.len() < MAX_SERVERS {
             servers.insert(key.clone());
         }
+
         if key.ends_with(b"/sync") {
             let key = String::from_utf8_lossy(&key).into_owned();
             impact.patroni_sync_keys.remove(&key);
@@ -253,14 +293,12 @@ fn scan_records(
                 impact.patroni_sync_keys.insert(key);
             }
         }
-        has_objects |= is_kubernetes;
+
         if !is_leased {
             leased.remove(&key);
         } else if leased.len() < MAX_LEASED_KEYS {
-            let text = String::from_utf8_lossy(&key);
-            let prefix: String = text.split_inclusive('/').take(3).collect();
-            leased
-                .insert(key, prefix.rfind('/').map_or(prefix.clone(), |end| prefix[..=end].into()));
+            let prefix = listed_prefix(&key);
+            leased.insert(key, prefix);
         }
     })?;
 
@@ -269,6 +307,15 @@ fn scan_records(
         *impact.leased_keys.entry(prefix).or_default() += 1;
     }
     Ok(impact)
+}
+
+/// Returns `key` up to the last of its first three slashes, or all of it if it has no slash.
+fn listed_prefix(key: &[u8]) -> String {
+    let mut prefix: String = String::from_utf8_lossy(key).split_inclusive('/').take(3).collect();
+    if let Some(last_slash) = prefix.rfind('/') {
+        prefix.truncate(last_slash + 1);
+    }
+    prefix
 }
 
 #[cfg(test)]

@@ -21,15 +21,20 @@ const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
 /// Reads the API server's `EncryptionConfiguration` from this host, or from the saved files if the
 /// file is missing. Returns the default if the API server does not use one.
 pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<EncryptionConfig, Error> {
-    let path = facts.control_plane().and_then(|it| it.encryption_config.clone());
-    let Some(path) = path else { return Ok(EncryptionConfig::default()) };
-
-    let saved = facts.backups.host_files.as_ref().and_then(|saved| saved.content(&path));
-    let config = match saved.filter(|_| !path.exists()) {
-        Some(bytes) => EncryptionConfig::parse(&String::from_utf8_lossy(bytes)),
-        None => EncryptionConfig::read(&path),
+    let Some(control_plane) = facts.control_plane() else { return Ok(EncryptionConfig::default()) };
+    let Some(path) = &control_plane.encryption_config else {
+        return Ok(EncryptionConfig::default());
     };
-    config.map_err(host_file_error(&path))
+
+    let config = if let Some(saved) = &facts.backups.host_files
+        && let Some(bytes) = saved.content(path)
+        && !path.exists()
+    {
+        EncryptionConfig::parse(&String::from_utf8_lossy(bytes))
+    } else {
+        EncryptionConfig::read(path)
+    };
+    config.map_err(host_file_error(path))
 }
 
 /// Returns a note if the backups lack a key that API servers on other hosts need for `keys`.
@@ -42,17 +47,22 @@ pub(crate) async fn unsaved_keys_note(
     let (needs, scan) = spawn_blocking(move || (scan(&[]), scan)).await?;
     let mut needs = needs?;
     needs.retain(Need::is_irreplaceable);
+
     if !needs.is_empty() && !settings.config.repository.has_files() {
-        let (repository, identities) = (&settings.open().await?, &settings.identities()?);
+        let repository = &settings.open().await?;
+        let identities = &settings.identities()?;
         let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
         needs = search.provide(needs, revision, scan).await?.missing;
     }
-    Ok((!needs.is_empty()).then(|| {
-        NoticeKind::RecoverKeysNotSaved.with(format!(
-            "the API servers need {} for this data, and the backups have no copy",
-            needs::describe(&needs)
-        ))
-    }))
+    if needs.is_empty() {
+        return Ok(None);
+    }
+
+    let text = format!(
+        "the API servers need {} for this data, and the backups have no copy",
+        needs::describe(&needs)
+    );
+    Ok(Some(NoticeKind::RecoverKeysNotSaved.with(text)))
 }
 
 /// Checks that `config` can decrypt every current value in `keys`. Each value is actually
@@ -64,40 +74,45 @@ pub(crate) async fn check_decryptable(
     config: EncryptionConfig,
     keys: KeySource,
 ) -> Result<(), Error> {
-    let scan = move || {
-        let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
-            let needed_key = if row_key.tombstone {
-                None
-            } else {
-                missing_encryption_key(&config, record.key, record.value)
-            };
-            Some(((record.key.to_vec(), needed_key), record.key.len()))
-        };
-
-        // Records arrive in revision order, so a newer version of a key replaces an unreadable
-        // older one.
-        let mut unreadable = BTreeMap::new();
-        keys.open_mvcc_records()?.select(
-            &check_record,
-            &mut |(key, needed_key)| match needed_key {
-                Some(needed_key) if unreadable.len() < MAX_UNDECRYPTABLE_OBJECTS => {
-                    unreadable.insert(key, needed_key);
-                }
-                Some(_) => {}
-                None => drop(unreadable.remove(&key)),
-            },
-        )?;
-        Ok::<_, Error>(unreadable)
-    };
-
+    let unreadable = spawn_blocking(move || find_undecryptable(&config, &keys)).await??;
     let mut counts = BTreeMap::<String, usize>::new();
-    for needed_key in spawn_blocking(scan).await??.into_values() {
+    for needed_key in unreadable.into_values() {
         *counts.entry(needed_key).or_default() += 1;
     }
 
     let missing: Vec<_> =
         counts.iter().take(10).map(|(key, count)| format!("{key} ({count} values)")).collect();
     if missing.is_empty() { Ok(()) } else { Err(Error::UnknownKeys(missing)) }
+}
+
+/// Returns the etcd keys whose current value `config` cannot decrypt, each with the encryption key
+/// that it needs.
+fn find_undecryptable(
+    config: &EncryptionConfig,
+    keys: &KeySource,
+) -> Result<BTreeMap<Vec<u8>, String>, Error> {
+    let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
+        let needed_key = if row_key.tombstone {
+            None
+        } else {
+            missing_encryption_key(config, record.key, record.value)
+        };
+        Some(((record.key.to_vec(), needed_key), record.key.len()))
+    };
+
+    // Records arrive in revision order, so a newer version of a key replaces an unreadable older
+    // one.
+    let mut unreadable = BTreeMap::new();
+    keys.open_mvcc_records()?.select(&check_record, &mut |(key, needed_key)| {
+        let Some(needed_key) = needed_key else {
+            unreadable.remove(&key);
+            return;
+        };
+        if unreadable.len() < MAX_UNDECRYPTABLE_OBJECTS {
+            unreadable.insert(key, needed_key);
+        }
+    })?;
+    Ok(unreadable)
 }
 
 /// Returns the provider and the encryption key that a value needs, or `None` if `config` can read

@@ -52,31 +52,34 @@ async fn examine_cluster(
     host: &LocalMember,
     removable: &[String],
 ) -> Result<Vec<MemberId>, String> {
-    let (others, _) = query_membership(connect, host, None).await.map_err(|it| it.to_string())?;
+    let (others, _) =
+        query_membership(connect, host, None).await.map_err(|obstacle| obstacle.to_string())?;
     let (own, peers): (Vec<_>, Vec<_>) =
-        others.members().iter().partition(|it| has_any_peer_url(it, &host.peer_urls));
-    let is_serving = |member: &Member| others.serving_ids().contains(&member.id);
-    let is_plain_rejoin = !own.is_empty() && removable.is_empty();
-    let connected = if is_plain_rejoin || peers.iter().all(|it| is_serving(it)) {
-        None
-    } else {
-        others.connected_to_leader().await
-    };
+        others.members().iter().partition(|member| has_any_peer_url(member, &host.peer_urls));
+    let is_listed = !own.is_empty();
+    let serving_ids = others.serving_ids();
+
+    let is_plain_rejoin = is_listed && removable.is_empty();
+    let are_all_serving = peers.iter().all(|peer| serving_ids.contains(&peer.id));
+    let connected =
+        if is_plain_rejoin || are_all_serving { None } else { others.connected_to_leader().await };
 
     let mut members = Vec::new();
     for member in peers {
-        let liveness = match &connected {
-            _ if is_serving(member) => Liveness::Serving,
-            Some(ids) if ids.contains(&member.id) => Liveness::Alive,
-            _ if removable.contains(&member.name) && answers(connect, member).await => {
-                Liveness::Alive
-            }
-            Some(_) => Liveness::Disconnected,
-            None => Liveness::Silent,
+        let is_connected = connected.as_ref().is_some_and(|ids| ids.contains(&member.id));
+        let is_removable = removable.contains(&member.name);
+        let liveness = if serving_ids.contains(&member.id) {
+            Liveness::Serving
+        } else if is_connected || is_removable && answers(connect, member).await {
+            Liveness::Alive
+        } else if connected.is_some() {
+            Liveness::Disconnected
+        } else {
+            Liveness::Silent
         };
         members.push((member, liveness));
     }
-    choose_members_to_remove(&members, (&host.name, !own.is_empty()), removable)
+    choose_members_to_remove(&members, &host.name, is_listed, removable)
 }
 
 async fn answers(connect: &ConnectOptions, member: &Member) -> bool {
@@ -88,7 +91,8 @@ async fn answers(connect: &ConnectOptions, member: &Member) -> bool {
 /// Chooses among the `others`, given this host's name and whether the cluster lists its peer URL.
 fn choose_members_to_remove(
     others: &[(&Member, Liveness)],
-    (own_name, is_listed): (&str, bool),
+    own_name: &str,
+    is_listed: bool,
     removable: &[String],
 ) -> Result<Vec<MemberId>, String> {
     let mut ids = Vec::new();
@@ -112,9 +116,9 @@ fn choose_members_to_remove(
         }
     }
 
-    let voters = || others.iter().filter(|(member, _)| !member.learner);
-    let serving = voters().filter(|(_, liveness)| *liveness == Liveness::Serving).count();
-    if !ids.is_empty() && 2 * serving <= voters().count() {
+    let voters: Vec<_> = others.iter().filter(|(member, _)| !member.learner).collect();
+    let serving = voters.iter().filter(|(_, liveness)| *liveness == Liveness::Serving).count();
+    if !ids.is_empty() && 2 * serving <= voters.len() {
         return Err("the voting members that answer do not form a quorum".to_owned());
     }
     Ok(ids)
@@ -146,9 +150,11 @@ mod tests {
             ([Serving, Serving, Serving], ("e3", false), "", Err("is running")),
             ([Serving, Alive, Disconnected], ("new", false), "e3", Err("quorum")),
         ];
-        for (row, (states, own, given_up, expected)) in cases.into_iter().enumerate() {
+        for (row, (states, (name, is_listed), given_up, expected)) in cases.into_iter().enumerate()
+        {
             let others: Vec<_> = members.iter().zip(states).collect();
-            match (choose_members_to_remove(&others, own, &[given_up.into()]), expected) {
+            let chosen = choose_members_to_remove(&others, name, is_listed, &[given_up.into()]);
+            match (chosen, expected) {
                 (Err(reason), Err(part)) => assert!(reason.contains(part), "row {row}: {reason}"),
                 (actual, expected) => assert_eq!(actual.ok(), expected.ok(), "row {row}"),
             }

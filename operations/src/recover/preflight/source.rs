@@ -20,7 +20,7 @@ use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
 use crate::lookup::key_reader::KeySource;
-use crate::lookup::{self, BuildOptions, Locate, Reference};
+use crate::lookup::{self, BuildOptions, Locate, Reference, Resolver};
 use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recover::context::Context;
 use crate::recover::host::journal::Journal;
@@ -113,9 +113,12 @@ impl SourceSearch<'_> {
         let source = RestoreSource::from_journal(journal).ok_or(RecoverError::NoSource)?;
         let secondary = journal.secondary_settings(context.settings);
         let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
+
         let mut skipped = Vec::new();
         let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
-        skipped.iter().for_each(|it| context.report_notice(&it.notice()));
+        for data in &skipped {
+            context.report_notice(&data.notice());
+        }
         checked
     }
 
@@ -131,7 +134,7 @@ impl SourceSearch<'_> {
         let Self { context, facts, data_dir, .. } = *self;
         let is_automatic = *action == Action::Recover;
         let wants_newest =
-            is_automatic || matches!(action, Action::RestoreBackup(it) if means_newest(it));
+            is_automatic || matches!(action, Action::RestoreBackup(name) if means_newest(name));
         let mut first_error = None;
         let mut tried = Vec::new();
 
@@ -149,9 +152,11 @@ impl SourceSearch<'_> {
 
             match self.record_failure(&source, &error, skipped) {
                 Some(SkipReason::Corrupt) if is_automatic => {
-                    sources.extend(older_backup(context, &source, &error).await);
-                    let text = format!("skipping {}: {error}", source.name());
+                    if let Some(older) = older_backup(context, &source, &error).await {
+                        sources.push(older);
+                    }
                     if !sources.is_empty() {
+                        let text = format!("skipping {}: {error}", source.name());
                         context.report_notice(&NoticeKind::RecoverSourceSkipped.with(text));
                     }
                 }
@@ -160,6 +165,7 @@ impl SourceSearch<'_> {
                 }
                 _ => return Err(error),
             }
+
             first_error.get_or_insert(error);
             tried.push(source.location);
             sources.retain(|source| !tried.contains(&source.location));
@@ -182,17 +188,19 @@ impl SourceSearch<'_> {
                 && !skipped.is_empty();
         if is_at_fault && skipped.is_empty() {
             let failed = SkippedData::from_error(source.name(), error);
-            let reaches = source.revision.filter(|_| !failed.is_unreadable());
+            let reaches = if failed.is_unreadable() { None } else { source.revision };
             skipped.push(failed.reaching(reaches));
         }
 
         let is_unreadable = skipped.iter().any(SkippedData::is_unreadable);
         self.skipped.extend(skipped);
-        is_at_fault.then_some(if is_unreadable {
-            SkipReason::Unreadable
+        if !is_at_fault {
+            None
+        } else if is_unreadable {
+            Some(SkipReason::Unreadable)
         } else {
-            SkipReason::Corrupt
-        })
+            Some(SkipReason::Corrupt)
+        }
     }
 
     /// Returns the backups that may be readable although `failed` is not. They are only offered to
@@ -201,21 +209,29 @@ impl SourceSearch<'_> {
         let Context { settings, clock, .. } = self.context;
         let SourceLocation::Backup(name) = &failed.location else { return Vec::new() };
         let Ok(repository) = settings.open().await else { return Vec::new() };
-        let (cluster, identities) = (&settings.config.cluster, Identities::none());
+        let cluster = &settings.config.cluster;
+        let identities = Identities::none();
         let cluster_id = name.cluster_id().or(self.facts.backups.cluster_id);
 
-        let mut names = Vec::new();
+        let mut sources = Vec::new();
         if name.is_now() {
             let finder = Finder::new(&repository, cluster, &identities, clock());
-            names.extend(
-                finder.newest_point_without(cluster_id, &self.skipped).await.ok().flatten(),
-            );
+            if let Ok(Some(point)) = finder.newest_point_without(cluster_id, &self.skipped).await {
+                sources.push(RestoreSource::from_name(point));
+            }
         }
-        let snapshot = match name.part().and_then(|id| id.parse().ok()) {
-            Some(id) => previous_snapshot(&repository, cluster, &id, clock()).await.ok().flatten(),
-            None => self.facts.backups.snapshot_manifest.as_ref().map(|manifest| manifest.id),
-        };
-        names.into_iter().chain(snapshot.map(Into::into)).map(RestoreSource::from_name).collect()
+
+        if let Some(part) = name.part()
+            && let Ok(id) = part.parse()
+        {
+            if let Ok(Some(previous)) = previous_snapshot(&repository, cluster, &id, clock()).await
+            {
+                sources.push(RestoreSource::from_name(previous.into()));
+            }
+        } else if let Some(manifest) = &self.facts.backups.snapshot_manifest {
+            sources.push(RestoreSource::from_name(manifest.id.into()));
+        }
+        sources
     }
 }
 
@@ -232,7 +248,10 @@ async fn older_backup(
     let scratch = std::env::temp_dir();
     let has_older = fallback.step_back(context.settings, error, &scratch, (context.clock)()).await;
     context.report_warnings(&fallback.notices());
-    has_older.ok()?.then(|| RestoreSource::from_name(fallback.name))
+    match has_older {
+        Ok(true) => Some(RestoreSource::from_name(fallback.name)),
+        Ok(false) | Err(_) => None,
+    }
 }
 
 /// Verifies a source, or only resolves its name if the operator restores it manually.
@@ -254,13 +273,19 @@ async fn check_source(
     if let SourceLocation::Backup(name) = &mut source.location {
         let resolver = context.resolver(context.settings);
         let lookup = Box::pin(resolver.look_up(&Reference::Name(name.clone()), Locate)).await;
-        source.revision = lookup.position().map(|it| it.revision).or(source.revision);
-        // Only a time lets the restore choose between snapshots that differ in their accounts.
-        let is_settled = |point: &FoundMoment| name.time().is_none_or(|it| point.base.time() < it);
+        if let Some(position) = lookup.position() {
+            source.revision = Some(position.revision);
+        }
         let found = lookup.record_in(skipped).result?;
-        if !matches!(&found, lookup::Source::PointInTime(_, point) if !is_settled(point))
-            && let Some(pinned) = pinned_name(&found, |point| point)
-        {
+
+        // Only a time lets the restore choose between snapshots that differ in their accounts.
+        let keeps_time = match &found {
+            lookup::Source::PointInTime(_, point) => {
+                name.time().is_some_and(|time| point.base.time() >= time)
+            }
+            _ => false,
+        };
+        if !keeps_time && let Some(pinned) = pinned_name(&found, |point| point) {
             *name = pinned;
         }
     }
@@ -276,14 +301,12 @@ async fn verify_source_or_copy(
     data_dir: Option<&Path>,
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
-    let mut verify = async |source: &RestoreSource| {
-        Box::pin(verify_source(context, facts, source, data_dir, skipped)).await
-    };
     let SourceLocation::Database { file, directory, .. } = &source.location else {
-        return verify(source).await;
+        return Box::pin(verify_source(context, facts, source, data_dir, skipped)).await;
     };
+
     let stamp = FileStamp::of(file);
-    let result = verify(source).await;
+    let result = Box::pin(verify_source(context, facts, source, data_dir, skipped)).await;
     if result.is_ok() || !stamp.has_changed() {
         return result;
     }
@@ -297,7 +320,8 @@ async fn verify_source_or_copy(
         directory: directory.clone(),
         replay: None,
     };
-    let mut checked = verify(&RestoreSource { location, revision: source.revision }).await?;
+    let copied = RestoreSource { location, revision: source.revision };
+    let mut checked = Box::pin(verify_source(context, facts, &copied, data_dir, skipped)).await?;
     checked.source.location = source.location.clone();
     // The restore copies the whole file, including the space that etcd has preallocated.
     checked.file_bytes = file.metadata()?.len();
@@ -310,20 +334,20 @@ async fn check_keys(
     context: &Context<'_>,
     facts: &RecoveryFacts,
     data: impl Future<Output = Result<KeySource, Error>>,
-) -> Result<(Option<&'static str>, Option<Token>), Error> {
+) -> Result<(Vec<&'static str>, Option<Token>), Error> {
     // With its token, such a server takes the keys of the Secrets from the data itself.
     if let Some(tokens) = facts.tokens() {
         let data = data.await?;
         let keys = BootstrapKeys::of_database(move || data.open_mvcc_records()).await?;
         let token = find_token(context, facts, tokens, &keys).await?;
-        return Ok((Some("the server token"), Some(token)));
+        return Ok((vec!["the server token"], Some(token)));
     }
     if !facts.has_api_server() {
-        return Ok((None, None));
+        return Ok((Vec::new(), None));
     }
     let config = encryption::load_encryption_config(facts)?;
     encryption::check_decryptable(config, data.await?).await?;
-    Ok((Some("the encryption keys"), None))
+    Ok((vec!["the encryption keys"], None))
 }
 
 /// Verifies every record of a source, and checks the encryption keys. Returns the source with its
@@ -361,49 +385,70 @@ async fn verify_source(
     let resolution = lookup.record_in(skipped);
     context.report_warnings(&resolution.notices);
     let built = resolution.result?;
-    let pinned = pinned_name(&built, |built| &built.found).map(SourceLocation::Backup);
-
-    let report = verify_records(context, source, &built, &new_file).await?;
-
-    let reference = built.snapshot_id().map_or(reference, |id| Reference::Name(id.into()));
-    let open_keys = || async {
-        if let lookup::Source::PointInTime(_, built) = &built {
-            return Ok(KeySource::from_file(built.written.reader()?));
-        }
-        let resolved = resolver.look_up(&reference, Locate).await.into_resolution().result?;
-        resolver.unchecked_keys(resolved, &new_file).await.map(|keys| keys.source)
+    let location = match pinned_name(&built, |built| &built.found) {
+        Some(pinned) => SourceLocation::Backup(pinned),
+        None => source.location.clone(),
     };
 
-    let (verified, token) = Box::pin(check_keys(context, facts, open_keys())).await?;
+    let report = verify_records(context, source, &built, &new_file).await?;
     let revision = match source.location {
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
     };
-    let source =
-        RestoreSource { location: pinned.unwrap_or_else(|| source.location.clone()), revision };
-    let impact = Box::pin(ClientImpact::read(facts, &source, open_keys())).await?;
+    let source = RestoreSource { location, revision };
+
+    let reference = match built.snapshot_id() {
+        Some(id) => Reference::Name(id.into()),
+        None => reference,
+    };
+    // Each check opens the keys only if it needs them.
+    let keys = open_keys(&resolver, &built, &reference, &new_file);
+    let (verified, token) = Box::pin(check_keys(context, facts, keys)).await?;
+    let keys = open_keys(&resolver, &built, &reference, &new_file);
+    let impact = Box::pin(ClientImpact::read(facts, &source, keys)).await?;
+
     let is_backup = matches!(source.location, SourceLocation::Backup(_));
     if is_backup && impact.has_api_servers_elsewhere() && token.is_none() {
-        let revision = revision.unwrap_or_default();
-        let note = encryption::unsaved_keys_note(context.settings, open_keys().await?, revision);
+        let keys = open_keys(&resolver, &built, &reference, &new_file).await?;
+        let note =
+            encryption::unsaved_keys_note(context.settings, keys, revision.unwrap_or_default());
         // The API servers may have the keys, so host files that cannot be read prevent nothing.
-        Box::pin(note).await.ok().flatten().inspect(|note| context.report_notice(note));
+        if let Ok(Some(note)) = Box::pin(note).await {
+            context.report_notice(&note);
+        }
     }
+
     let is_point_in_time = matches!(built, lookup::Source::PointInTime(..));
     let is_reusable = data_dir.is_some() && is_point_in_time;
     let accounts_warning = accounts_warning(&built)?;
     Ok(CheckedSource {
         token,
-        verified: Vec::from_iter(verified),
+        verified,
         source,
         impact,
-        built: is_reusable.then_some(built),
+        built: if is_reusable { Some(built) } else { None },
         accounts_warning,
         file_bytes: report.plain_size.unwrap_or_default(),
         used_bytes: if let Reference::Path(path) = &reference { used_bytes_of(path) } else { None },
         is_point_in_time,
-        is_complete_file: replayed.is_some_and(|it| it.written_database_path().is_none()),
+        is_complete_file: replayed.is_some_and(|opened| opened.written_database_path().is_none()),
     })
+}
+
+/// Opens the keys of the verified source `built`, to which `reference` refers.
+async fn open_keys(
+    resolver: &Resolver<'_>,
+    built: &lookup::Source<BuiltMoment>,
+    reference: &Reference,
+    new_file: &MakeFile<'_>,
+) -> Result<KeySource, Error> {
+    if let lookup::Source::PointInTime(_, built) = built {
+        return Ok(KeySource::from_file(built.written.reader()?));
+    }
+
+    let resolved = resolver.look_up(reference, Locate).await.into_resolution().result?;
+    let keys = resolver.unchecked_keys(resolved, new_file).await?;
+    Ok(keys.source)
 }
 
 /// Returns the reference to a source, or to the database that its `replayed` WAL has produced.
@@ -430,14 +475,14 @@ async fn verify_records(
         return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
     }
 
-    let message_of = |kind: FindingKind| {
-        report.findings.iter().find(|it| it.code == kind.code).map(|it| it.message.clone())
-    };
-    if let Some(description) = message_of(kinds::CONTENTS_UNKNOWN) {
-        let backup = matches!(source.location, SourceLocation::Backup(_)).then(|| source.name());
+    if let Some(description) = finding_message(&report, kinds::CONTENTS_UNKNOWN) {
+        let backup = match source.location {
+            SourceLocation::Backup(_) => Some(source.name()),
+            SourceLocation::Database { .. } => None,
+        };
         return Err(EngineError::UnknownContents { description, backup }.into());
     }
-    if let Some(text) = message_of(kinds::VERSION_UNTESTED) {
+    if let Some(text) = finding_message(&report, kinds::VERSION_UNTESTED) {
         context.report_notice(&NoticeKind::RestoreUntestedVersion.with(text));
     }
     Ok(report)
@@ -464,7 +509,7 @@ async fn replay_wal(
         return Ok(None);
     };
     let database =
-        facts.requested_database.iter().chain(&facts.database).find(|it| it.path == *file);
+        facts.requested_database.iter().chain(&facts.database).find(|data| data.path == *file);
     if database.is_some_and(|database| database.wal_replay_summary().is_none()) {
         return Ok(None);
     }
@@ -477,6 +522,11 @@ async fn replay_wal(
 
 fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
     report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
+}
+
+fn finding_message(report: &VerifyReport, kind: FindingKind) -> Option<String> {
+    let finding = report.findings.iter().find(|finding| finding.code == kind.code)?;
+    Some(finding.message.clone())
 }
 
 /// Returns a name that keeps referring to the same data, unlike `now` and `latest`. Returns `None`

@@ -48,8 +48,14 @@ pub(super) fn check_space_for_restore(
 
     if host.profile.copies_database {
         // The copy includes the old data that is kept inside the data directory.
-        let old = databases(&host.data_dir).into_iter().filter(|it| it.starts_with(&host.data_dir));
-        let old_bytes: u64 = old.filter_map(|path| Some(path.metadata().ok()?.len())).sum();
+        let mut old_bytes = 0;
+        for path in databases(&host.data_dir) {
+            if path.starts_with(&host.data_dir)
+                && let Ok(metadata) = path.metadata()
+            {
+                old_bytes += metadata.len();
+            }
+        }
         let bytes = used_bytes.unwrap_or(*file_bytes).saturating_add(old_bytes);
         space.add(&host.data_dir.with_file_name("etcd-tmp"), bytes)?;
     }
@@ -67,9 +73,11 @@ pub(super) fn check_space_for_restore(
 /// Tries to link `file` on the mount that has or will have `target`. Device numbers do not show
 /// whether that works, because Linux refuses a link between two mounts of one file system.
 fn can_link(file: &Path, target: &Path) -> bool {
-    let Some(directory) = target.ancestors().find(|it| it.is_dir()) else { return false };
+    let Some(directory) = target.ancestors().find(|ancestor| ancestor.is_dir()) else {
+        return false;
+    };
     let link = directory.join(".etcdr-link-test");
     // Only a run that was killed here leaves the link behind.
     let _ = fs::remove_file(&link);
-    fs::hard_link(file, &link).and_then(|()| fs::remove_file(&link)).is_ok()
+    fs::hard_link(file, &link).is_ok() && fs::remove_file(&link).is_ok()
 }
