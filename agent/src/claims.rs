@@ -536,7 +536,10 @@ mod order_tests {
 
     #[test]
     fn healthy_up_to_date_followers_rank_first() {
-        let down = ObservedMember { state: Err(ProbeError::Unreachable("gone".to_owned())), ..member(1, |_| {}) };
+        let down = ObservedMember {
+            state: Err(ProbeError::Unreachable("gone".to_owned())),
+            ..member(1, |_| {})
+        };
         let members = [
             down,
             member(2, |state| state.leader = true),
@@ -556,7 +559,10 @@ mod order_tests {
 
     #[test]
     fn member_without_a_leader_ranks_after_every_member_that_may_have_one() {
-        let silent = |id| ObservedMember { state: Err(ProbeError::Unreachable("gone".to_owned())), ..member(id, |_| {}) };
+        let silent = |id| ObservedMember {
+            state: Err(ProbeError::Unreachable("gone".to_owned())),
+            ..member(id, |_| {})
+        };
         let cut_off = |id| member(id, |state| state.knows_leader = false);
         let cases = [
             ("sees nobody", [cut_off(1), silent(2), silent(3)], 2),

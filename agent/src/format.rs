@@ -135,19 +135,6 @@ pub fn problem(kind: ProblemKind) -> String {
     kind.name().replace('_', " ")
 }
 
-/// Formats a byte count in binary units, such as `1.5 KiB`.
-#[must_use]
-pub fn bytes(count: u64) -> String {
-    let mut value = count as f64;
-    for unit in ["B", "KiB", "MiB", "GiB"] {
-        if value < 1024.0 {
-            return if unit == "B" { format!("{count} B") } else { format!("{value:.1} {unit}") };
-        }
-        value /= 1024.0;
-    }
-    format!("{value:.1} TiB")
-}
-
 /// Formats a timestamp as `2026-11-24 12:00:00 UTC`.
 #[must_use]
 pub fn moment(at: DateTime<Utc>) -> String {
@@ -189,11 +176,6 @@ mod tests {
 
         for (number, text) in [(0, "0"), (999, "999"), (1_234_567, "1\u{a0}234\u{a0}567")] {
             assert_eq!(grouped(number), text);
-        }
-
-        for (count, text) in [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 40, "5.0 TiB")]
-        {
-            assert_eq!(bytes(count), text);
         }
     }
 }

@@ -325,7 +325,9 @@ fn log_snapshot(captured: &CapturedSnapshot) {
     let mut warnings: Vec<_> = captured.notices.iter().map(|notice| &notice.text).collect();
     match &captured.lineage {
         Some(notice) if notice.is_warning() => warnings.push(&notice.text),
-        Some(Notice { text: note, .. }) => info!(id = %manifest.id, note, "note on the etcd cluster"),
+        Some(Notice { text: note, .. }) => {
+            info!(id = %manifest.id, note, "note on the etcd cluster")
+        }
         None => {}
     }
     for warning in warnings {

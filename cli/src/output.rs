@@ -224,11 +224,6 @@ impl io::Write for RedactingWriter {
     }
 }
 
-/// Formats a byte count with binary units, such as `1.50 MiB`.
-pub(crate) fn format_bytes(count: u64) -> String {
-    indicatif::BinaryBytes(count).to_string()
-}
-
 /// Renders a table that fits the terminal. If necessary, the columns with the highest drop order
 /// are omitted first.
 pub(crate) fn render_table<const N: usize>(

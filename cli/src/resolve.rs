@@ -6,8 +6,8 @@ use std::path::Path;
 use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{
-    self, BuildOptions, DATABASE, Locate, Lookup, Reference, Resolution, Resolver,
-    Scope, Selection, Source,
+    self, BuildOptions, DATABASE, Locate, Lookup, Reference, Resolution, Resolver, Scope,
+    Selection, Source,
 };
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
@@ -159,8 +159,12 @@ impl<'a> RecoveryPointLookup<'a> {
         file: &MakeFile<'_>,
     ) -> Result<Lookup<Source<BuiltMoment>>> {
         self.require_repository(reference)?;
-        let options =
-            BuildOptions { purpose: Purpose::Read, history: History::All, file, progress: &self.resolver.progress };
+        let options = BuildOptions {
+            purpose: Purpose::Read,
+            history: History::All,
+            file,
+            progress: &self.resolver.progress,
+        };
         Ok(self.resolver.look_up(reference, options).await)
     }
 

@@ -58,7 +58,7 @@ pub(crate) fn run(data: &[u8]) {
     );
 
     let _ = facts(&db);
-    let _ = key_space(&db, None);
+    let _ = key_space(&db, None, 2);
     let _ = status(&db, 2);
     let examined = examine(data, None, 1, &NoProgress).expect("memory does not fail");
     assert_eq!(examined.structure.is_damaged(), is_corrupt || facts(&db).is_err());

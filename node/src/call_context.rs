@@ -172,7 +172,8 @@ mod tests {
         let denied_without_code = status_error(Code::Unknown, "auth: permission denied");
         assert!(matches!(denied_without_code, Error::Denied { .. }));
         assert!(
-            denied.to_string().contains("bob") && denied.diagnosis().next.to_string().contains("root role")
+            denied.to_string().contains("bob")
+                && denied.diagnosis().next.to_string().contains("root role")
         );
 
         assert!(

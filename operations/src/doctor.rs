@@ -12,7 +12,7 @@ use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
-use etcdr_schemas::{Notice, Diagnose, Message, Subcommand, message};
+use etcdr_schemas::{Diagnose, Message, Notice, Subcommand, message};
 
 use crate::Clock;
 use crate::platform::detect::server_token_file;
@@ -114,12 +114,7 @@ impl ConfigChecker<'_> {
     }
 
     fn record_failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
-        self.record_result(
-            name,
-            Checked::Failed,
-            error.to_string(),
-            Some(error.diagnosis().next),
-        );
+        self.record_result(name, Checked::Failed, error.to_string(), Some(error.diagnosis().next));
     }
 
     async fn check_keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {
@@ -208,7 +203,9 @@ impl ConfigChecker<'_> {
     /// Reports the recipients that snapshots are encrypted to, and the source of that list.
     fn check_recipients(&mut self, chosen: &RecipientChoice) {
         const NAME: &str = "keys.recipients";
-        if let Some(Notice { text: warning, .. }) = chosen.notices.iter().find(|notice| notice.is_warning()) {
+        if let Some(Notice { text: warning, .. }) =
+            chosen.notices.iter().find(|notice| notice.is_warning())
+        {
             let advice = message![
                 "Run ",
                 Subcommand::RepositoryShow,

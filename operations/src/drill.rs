@@ -265,4 +265,3 @@ fn evaluate_defect_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutco
 fn drill_not_started_error(error: Error) -> Error {
     Error::NoDrill(Box::new(error))
 }
-

@@ -67,7 +67,7 @@ pub async fn hold_folded(
         "the snapshot is held. To let the retention policy delete it, run ",
         Subcommand::SnapshotHold.command().value(snapshot).args(["--release"])
     ]));
-        Ok(hold)
+    Ok(hold)
 }
 
 impl Target<'_> {

@@ -178,8 +178,7 @@ impl Resolver<'_> {
             }
         };
 
-        let (Selection { secondary, name, mut notices }, left_behind) =
-            self.select(name).await;
+        let (Selection { secondary, name, mut notices }, left_behind) = self.select(name).await;
         let lookup = if self.settings.config.repository.has_files() {
             match Box::pin(self.fetch_external_snapshot(&name, &mut notices)).await {
                 Ok(file) => external_lookup(file),
@@ -244,7 +243,9 @@ impl Resolver<'_> {
         let fetcher = Fetcher { repository, settings, scratch, progress };
         let fetched = fetcher.fetch_by_name(&cluster, name).await?;
 
-        notices.extend(fetched.notices.iter().filter(|notice| !is_about_skipped_data(notice)).cloned());
+        notices.extend(
+            fetched.notices.iter().filter(|notice| !is_about_skipped_data(notice)).cloned(),
+        );
         let description = fetched.file.describe();
         notices
             .push(NoticeKind::ExternalResolved.with(format!("{name} resolves to {description}")));

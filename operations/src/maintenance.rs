@@ -461,7 +461,9 @@ impl Members {
     async fn query_state(&self, member: &Member) -> Result<MemberState, ProbeError> {
         let reached =
             save::health::probe_member(member, &self.connect_options, ETCD_QUERY_TIMEOUT).await;
-        reached.map(|reached| state_from_status(reached.status)).map_err(|error| ProbeError::Unreachable(error.to_string()))
+        reached
+            .map(|reached| state_from_status(reached.status))
+            .map_err(|error| ProbeError::Unreachable(error.to_string()))
     }
 
     /// Connects to the given member.

@@ -54,7 +54,7 @@ pub use briefing::{Briefing, BriefingSection};
 pub use context::{AgentFailure, Context, NewFile, SaveWithAgent};
 pub use host::local::database_in;
 pub use probe::backups::skip_unresponsive_primary;
-pub use request::{Action, JoinOptions, LeaseChoice, Mode, RecoveryRequest};
+pub use request::{Action, JoinOptions, LeaseChoice, Mode, Request};
 
 use assessment::assess;
 use decision::{Case, Decision, OLD_CLUSTER_RUNS, Refusal, decide};
@@ -89,7 +89,7 @@ pub struct Outcome {
 /// # Errors
 /// Returns an error if the host cannot be examined, or if a step of the recovery fails. After a
 /// failed step, repeating the request resumes the recovery from the journal.
-pub async fn run(request: &RecoveryRequest, context: &Context<'_>) -> Result<Outcome, Error> {
+pub async fn run(request: &Request, context: &Context<'_>) -> Result<Outcome, Error> {
     // The diagnosis, the preflight checks and the restore all read the same backup.
     let settings = context.settings.with_shared_downloads();
     let context = &context.with_settings(&settings);
@@ -112,13 +112,10 @@ pub async fn run(request: &RecoveryRequest, context: &Context<'_>) -> Result<Out
 }
 
 /// Runs the pipeline once. Also returns `true` if it has only set another installation aside.
-async fn run_once(
-    request: &RecoveryRequest,
-    context: &Context<'_>,
-) -> Result<(Outcome, bool), Error> {
+async fn run_once(request: &Request, context: &Context<'_>) -> Result<(Outcome, bool), Error> {
     let (facts, recovery) = &Box::pin(probe::gather_facts(request, context)).await?;
     let assessment = assess(facts);
-    let request = &RecoveryRequest {
+    let request = &Request {
         manual_stop: facts.manual_control().map(|control| control.stop.clone()),
         ..request.with_proposal(facts.proposal.as_ref().map(|proposal| &proposal.host))
     };

@@ -30,9 +30,7 @@ use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::HistoryId;
-use etcdr_schemas::{
-    ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId,
-};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
@@ -494,7 +492,14 @@ impl PlannedRestore {
         let work = move || {
             // Keep the temporary file until the restore has finished.
             let _source_file = temporary_file;
-            engine::restore(&Disk::default(), &plan, bytes, written_records.as_deref(), &*clock, &progress)
+            engine::restore(
+                &Disk::default(),
+                &plan,
+                bytes,
+                written_records.as_deref(),
+                &*clock,
+                &progress,
+            )
         };
         let result = spawn_blocking(work).await?.map_err(Error::from);
         match stamp {

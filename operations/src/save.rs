@@ -545,39 +545,37 @@ impl Gate for AlwaysCommit {
 /// Returns the notice about other etcd clusters under the name of a snapshot that has just been
 /// committed. A switch to another cluster is expected after a restore, and is reported only once.
 fn lineage_notice(manifest: &Manifest, succession: &Succession) -> Option<Notice> {
-        let name = &manifest.cluster;
-        let cluster_id = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
+    let name = &manifest.cluster;
+    let cluster_id = manifest.cluster_id.map_or("?".to_owned(), |id| id.to_string());
 
-        match succession {
-            Succession::Same => None,
-            Succession::Switched { from } => {
-                Some(NoticeKind::ClusterSwitched.with(format!(
-                    "{name} now refers to etcd cluster {cluster_id} instead of {from}. This is \
+    match succession {
+        Succession::Same => None,
+        Succession::Switched { from } => Some(NoticeKind::ClusterSwitched.with(format!(
+            "{name} now refers to etcd cluster {cluster_id} instead of {from}. This is \
                      expected after a restore. Otherwise, two clusters are sharing one name, and \
                      each needs its own --cluster name."
-                )))
-            }
-            Succession::Interleaved { clusters } => {
-                let other_ids = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
-                let other_ids: Vec<_> = other_ids.map(ToString::to_string).collect();
-                Some(NoticeKind::ClusterInterleaved.with(message![
-                    format!(
-                        "more than one etcd cluster is backed up under the name {name}: \
+        ))),
+        Succession::Interleaved { clusters } => {
+            let other_ids = clusters.iter().filter(|id| Some(**id) != manifest.cluster_id);
+            let other_ids: Vec<_> = other_ids.map(ToString::to_string).collect();
+            Some(NoticeKind::ClusterInterleaved.with(message![
+                format!(
+                    "more than one etcd cluster is backed up under the name {name}: \
                          {cluster_id} (this one) and {}. If etcd restarted empty after losing its \
                          data, ",
-                        other_ids.join(", "),
-                    ),
-                    Subcommand::Timeline,
-                    " shows the last point before that. If a recovery replaced one of them, run ",
-                    Subcommand::Recover,
-                    ". Otherwise, give each its own --cluster name, or set ",
-                    Message::code("cluster"),
-                    " in its configuration. Until then, ",
-                    Message::code("latest"),
-                    format!(" is rejected as ambiguous, so use latest@{cluster_id}.")
-                ]))
-            }
+                    other_ids.join(", "),
+                ),
+                Subcommand::Timeline,
+                " shows the last point before that. If a recovery replaced one of them, run ",
+                Subcommand::Recover,
+                ". Otherwise, give each its own --cluster name, or set ",
+                Message::code("cluster"),
+                " in its configuration. Until then, ",
+                Message::code("latest"),
+                format!(" is rejected as ambiguous, so use latest@{cluster_id}.")
+            ]))
         }
+    }
 }
 
 // Parts of a manifest.

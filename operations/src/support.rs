@@ -2,7 +2,6 @@
 
 pub(crate) mod alternative;
 pub(crate) mod at_rest;
-pub(crate) mod byte_size;
 pub(crate) mod download_cache;
 pub(crate) mod fan_out;
 pub(crate) mod file_stamp;

@@ -476,7 +476,7 @@ fn check_database(
         let scratch_dir = options.scratch_dir.as_deref();
         return semantic::examine_with(&image, manifest, budget, scratch_dir, progress);
     }
-    let structure = engine::structure_with(image, workers, progress)?;
+    let structure = engine::structure(image, workers, progress)?;
     Ok(DatabaseVerdict { structure, semantic: None })
 }
 

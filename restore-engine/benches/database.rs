@@ -63,7 +63,7 @@ fn main() -> Result<()> {
             Ok(keys)
         })?;
         measure("hash_kv", db.size(), || hash_kv(&db, None, 2).map(|hash| u64::from(hash.hash)))?;
-        measure("key_space", db.size(), || key_space(&db, None).map(|space| space.live_keys))?;
+        measure("key_space", db.size(), || key_space(&db, None, 2).map(|space| space.live_keys))?;
         measure("sha256", db.size(), || hash_file(&path))?;
         measure("scanner", db.size(), || scan_stream(&path))?;
     }

@@ -21,7 +21,7 @@ pub mod v2_store;
 pub use data_dir::{DataDir, data_dir};
 pub use file::{Content, FileVerdict, content, content_and_outline, file};
 pub use status::{Records, records};
-pub use structure::{Outline, Structure, structure, structure_with};
+pub use structure::{Outline, Structure, structure};
 
 /// Converts an error that indicates corruption into a finding. Any other error is returned as is.
 fn error_to_finding(error: Error) -> Result<Finding> {

@@ -8,7 +8,9 @@ use std::path::{Component, Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan, Salvage};
+use etcdr_schemas::report::{
+    History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan, Salvage,
+};
 use etcdr_schemas::{
     EtcdVersion, HasNotices as _, Notice, NoticeKind, Revision, Sha256Digest, TargetVersion,
 };
@@ -710,7 +712,9 @@ pub(crate) fn require_convertible(
     goal: VersionGoal,
 ) -> Result<()> {
     match parse_version(text) {
-        Some(version) if version.major > 3 || version.is_untested() && goal == VersionGoal::Convert => {
+        Some(version)
+            if version.major > 3 || version.is_untested() && goal == VersionGoal::Convert =>
+        {
             Err(Error::Newer { what, version: version.to_string(), newest: TargetVersion::NEWEST })
         }
         _ => Ok(()),

@@ -23,7 +23,7 @@ pub(crate) mod rows;
 mod select;
 pub(crate) mod table;
 
-pub use hash::{KeySpace, hash_kv, hash_kv_before_bump, key_space, key_space_with, live_keys};
+pub use hash::{KeySpace, hash_kv, hash_kv_before_bump, key_space, live_keys};
 pub use rows::{Row, VisitRow};
 pub use select::{Changes, Choose, Rows};
 
@@ -98,7 +98,7 @@ impl<'a, R: ReadAt> View<'a, R> {
     /// # Errors
     /// See [`Self::state`].
     pub fn key_space(&self, at: Option<Revision>) -> Result<KeySpace> {
-        key_space_with(self.db, at, self.workers)
+        key_space(self.db, at, self.workers)
     }
 
     /// Calls `visit` for each record up to `range.revision` whose index is accepted by `is_wanted`.

@@ -48,7 +48,13 @@ impl NoticeKind {
     /// Creates a notice of this kind.
     pub fn with(self, message: impl Into<Message>) -> Notice {
         let (text, text_parts) = message.into().into_fields();
-        Notice { code: self.code().to_owned(), level: self.level(), text, text_parts, unevaluated: None }
+        Notice {
+            code: self.code().to_owned(),
+            level: self.level(),
+            text,
+            text_parts,
+            unevaluated: None,
+        }
     }
 }
 

@@ -151,10 +151,11 @@ impl Diagnose for Error {
 
 /// Converts an error to a gRPC status, with its diagnosis in the status details.
 pub(super) fn to_grpc_status(error: &dyn Diagnose) -> Status {
-    let Diagnosis { permanent, code, safe, next, next_parts } = error.diagnosis();
+    let Diagnosis { permanent, code, safe, next } = error.diagnosis();
+    let (next, next_parts) = next.into_fields();
     let failure = pb::Failure {
         safe: safe.into_owned(),
-        next: next.into_owned(),
+        next,
         exit_code: code as u32,
         next_parts_json: serde_json::to_string(&next_parts).unwrap_or_default(),
     };

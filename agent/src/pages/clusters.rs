@@ -12,9 +12,10 @@ use etcdr_schemas::report::{
     ClusterStatus, ClustersReport, Named as _, ProblemKind, Upkeep, UpkeepTask,
 };
 
-use super::format::{bytes, clusters_summary, moment, problem, relative, span, upkeep_run};
+use super::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use super::html::Html;
 use crate::metrics;
+use etcdr_schemas::units::format_bytes;
 
 /// A callback that returns the current report on all clusters, or `None` before the repositories
 /// have been listed.
@@ -173,7 +174,7 @@ fn write_cluster_rows(
         html.push_text_between("<td class=\"wide\">", upkeep_run(upkeep.last(task), now), "</td>");
     }
     html.push_text_between("<td class=\"num wide\">", cluster.snapshots, "</td>");
-    html.push_text_between("<td class=\"num wide\">", bytes(cluster.bytes), "</td></tr>");
+    html.push_text_between("<td class=\"num wide\">", format_bytes(cluster.bytes), "</td></tr>");
 
     for finding in &cluster.problems {
         html.push_text_between(

@@ -8,10 +8,11 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{Subcommand, message};
 
-use super::format::{bytes, grouped, moment, relative, seconds, span};
+use super::format::{grouped, moment, relative, seconds, span};
 use super::html::{
     CROSS_MARKER, DIAMOND_MARKER, DOT_MARKER, Html, SQUARE_MARKER, round_coordinate, write_message,
 };
+use etcdr_schemas::units::format_bytes;
 
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
@@ -178,7 +179,7 @@ fn write_headline_figures(html: &mut Html, proven: &ProvenRestore) {
     let snapshot = &proven.snapshot;
     let taken = snapshot.taken_at.map(|time| time.format("%b %-d, %H:%M UTC").to_string());
     let taken = taken.unwrap_or_else(|| "Unknown".to_owned());
-    let detail = format!("{}, revision {}", bytes(snapshot.db_size), snapshot.revision);
+    let detail = format!("{}, revision {}", format_bytes(snapshot.db_size), snapshot.revision);
     write_card(html, "Snapshot time", &taken, &detail);
     html.push_markup("</div>");
 }

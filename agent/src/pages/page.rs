@@ -4,11 +4,12 @@
 use etcdr_operations::save::parse_alarm;
 use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
 
-use super::format::{bytes, moment, relative, span, upkeep_run};
+use super::format::{moment, relative, span, upkeep_run};
 use super::headline;
 use super::html::Html;
 use super::{changes, chart};
 use crate::status::health;
+use etcdr_schemas::units::format_bytes;
 
 /// Renders the status page as a complete HTML document, with a table of the `breaks` between
 /// lineages.
@@ -107,7 +108,7 @@ fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
             "</td>",
         );
         html.push_markup("<td class=\"num wide\">");
-        html.push_text(entry.stored_size.map_or("–".to_owned(), bytes));
+        html.push_text(entry.stored_size.map_or("–".to_owned(), format_bytes));
         let duration =
             entry.seconds.map_or("–".to_owned(), |duration| format!("{duration:.1} s"));
         html.push_text_between("</td><td class=\"num wide\">", duration, "</td></tr>");
@@ -177,10 +178,13 @@ fn write_repository_card(html: &mut Html, report: &StatusReport) {
         Some(stored) => {
             let noun = if stored.snapshots == 1 { "snapshot" } else { "snapshots" };
             let value = format!("{} {noun}", stored.snapshots);
-            let mut detail =
-                format!("{}, listed {}", bytes(stored.bytes), relative(stored.at, report.at));
+            let mut detail = format!(
+                "{}, listed {}",
+                format_bytes(stored.bytes),
+                relative(stored.at, report.at)
+            );
             if stored.unlisted_images > 0 {
-                let size = bytes(stored.unlisted_bytes);
+                let size = format_bytes(stored.unlisted_bytes);
                 detail =
                     format!("{detail}; plus {size} from deleted snapshots or unfinished uploads");
             }
@@ -252,8 +256,8 @@ fn write_quota_card(html: &mut Html, report: &StatusReport) {
     html.push_text_between("<section><h2>etcd quota</h2><b>", value, "</b><p>");
     html.push_text(format!(
         "{} of {}, {percent_used:.0}\u{a0}%",
-        bytes(quota.size),
-        bytes(quota.quota)
+        format_bytes(quota.size),
+        format_bytes(quota.quota)
     ));
 
     html.push_text_between(
@@ -306,9 +310,13 @@ fn write_member_rows(html: &mut Html, member: &MemberStatus, report: &StatusRepo
         member.version.as_deref().unwrap_or("–"),
         "</td>",
     );
-    html.push_text_between("<td class=\"num\">", member.db_size.map_or("–".to_owned(), bytes), "");
+    html.push_text_between(
+        "<td class=\"num\">",
+        member.db_size.map_or("–".to_owned(), format_bytes),
+        "",
+    );
     if let Some(used) = member.db_size_in_use {
-        html.push_text_between("<br><span class=\"soft\">", bytes(used), " in use</span>");
+        html.push_text_between("<br><span class=\"soft\">", format_bytes(used), " in use</span>");
     }
     let revision = member.revision.map_or("–".to_owned(), |revision| revision.to_string());
     html.push_text_between("</td><td class=\"num wide\">", revision, "</td></tr>");

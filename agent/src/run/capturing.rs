@@ -483,7 +483,8 @@ async fn save_snapshot(
         (shared.primary_repository_state.recipients(&settings)?, Vec::new())
     } else {
         let chosen = trust::resolve_recipients(shared, &settings, repository).await?;
-        let warnings = chosen.notices_at(NoticeLevel::Warning);
+        let warnings: Vec<_> =
+            chosen.notices.iter().filter(|notice| notice.is_warning()).cloned().collect();
         (chosen.recipients, warnings)
     };
 
@@ -494,8 +495,7 @@ async fn save_snapshot(
     snapshot_source::choose_source(shared, &settings, &mut request)?;
     let failures = shared.upkeep.failed_ancestor_checks.clone();
     let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
-    let save =
-        save::save(repository, request, Some(&check), &*shared.clock, progress, gate);
+    let save = save::save(repository, request, Some(&check), &*shared.clock, progress, gate);
     let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;
 
     for snapshot in &saved {
@@ -512,7 +512,7 @@ async fn save_snapshot(
 
     // The status page reports these warnings separately. Attach them here for the requester.
     if let Some(first) = saved.first_mut() {
-        first.add_notices(warnings);
+        first.notices.extend(warnings);
     }
     Ok(saved)
 }
@@ -534,7 +534,7 @@ fn emit_snapshot_saved(
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
-        notices: saved.notices_at(NoticeLevel::Warning),
+        notices: saved.notices.iter().filter(|notice| notice.is_warning()).cloned().collect(),
         lineage: saved.lineage(),
         without_quorum: saved.without_quorum,
         failed_over,

@@ -20,8 +20,9 @@ use super::{SharedState, heartbeat};
 use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
-use crate::maintenance::{self, Members, Probe, ProbeError};
+use crate::maintenance::{self, Members, Probe};
 use crate::schedule::Schedule;
+use etcdr_operations::maintenance::ProbeError;
 
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,7 +88,9 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
             return members;
         }
         Ok(Err(error)) => ProbeError::from(&error),
-        Err(_) => ProbeError::Unreachable(format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs())),
+        Err(_) => {
+            ProbeError::Unreachable(format!("timed out after {} s", MEMBER_PROBE_TIMEOUT.as_secs()))
+        }
     };
 
     // The local member did not respond. Probe the others at their previously known addresses.
@@ -284,7 +287,7 @@ impl ReportedClusterHealth {
                 Err(reason) => {
                     if self.unreachable_members.insert(member.id) {
                         let member = member.clone();
-                        let reason = reason.clone();
+                        let reason = reason.to_string();
                         events.push(Event::MemberSilent { member, reason });
                     }
                 }
@@ -449,7 +452,7 @@ mod tests {
         let state = if is_reachable {
             Ok(crate::event::MemberState::default())
         } else {
-            Err("refused".to_owned())
+            Err(ProbeError::Unreachable("refused".to_owned()))
         };
         ObservedMember {
             id: MemberId(id),

@@ -150,7 +150,7 @@ mod tests {
                 client_urls: vec![format!("m{id}")],
                 state: knows_leader
                     .map(|knows_leader| MemberState { knows_leader, ..MemberState::default() })
-                    .ok_or_else(String::new),
+                    .ok_or(etcdr_operations::maintenance::ProbeError::Unreachable(String::new())),
             };
             let members: Vec<_> = (1..).zip(states).map(observe).collect();
             let outvoted = outvoted.iter().map(|id| (MemberId(*id), Revision(1))).collect();

@@ -196,13 +196,14 @@ fn members_without_agent(
 /// storage failures have their own events.
 fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, SettingsError>) {
     let (used, changed, note) = match chosen {
-        Ok(chosen @ RecipientChoice { recipients, note, .. }) => {
+        Ok(RecipientChoice { recipients, notices, .. }) => {
             let used = recipients
                 .as_ref()
                 .map(|recipients| recipients.texts().to_vec())
                 .unwrap_or_default();
-            let warning = chosen.notices_at(NoticeLevel::Warning).first().map(Notice::message);
-            (Some(used), warning, note.clone())
+            let warning = notices.iter().find(|notice| notice.is_warning());
+            let note = notices.iter().find(|notice| !notice.is_warning());
+            (Some(used), warning.map(Notice::message), note.map(|note| note.text.clone()))
         }
         Err(SettingsError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
             (None, Some(error.to_string().into()), None)

@@ -622,7 +622,7 @@ fn member_status(state: &ObservedState, member: &ObservedMember) -> MemberStatus
         revision: response.map(|response| response.revision),
         errors: match &member.state {
             Ok(response) => response.errors.clone(),
-            Err(error) => vec![error.clone()],
+            Err(error) => vec![error.to_string()],
         },
         dissents: state.inconsistent_members.contains(&member.id),
     }

@@ -319,7 +319,9 @@ impl ObservedState {
         self.last_consistency_check_at =
             captured.manifest.last_full().map(|last| last.at).max(self.last_consistency_check_at);
 
-        if let Some(warning) = &captured.lineage && warning.is_warning() {
+        if let Some(warning) = &captured.lineage
+            && warning.is_warning()
+        {
             self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
         }
         if !captured.failed_over {

@@ -156,7 +156,8 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     let error = client.defragment(false).await.unwrap_err();
     assert_eq!(error.exit_code(), ExitCode::Usage);
     assert!(
-        matches!(error, Error::Refused { .. }) && error.diagnosis().next.to_string().contains("--endpoints"),
+        matches!(error, Error::Refused { .. })
+            && error.diagnosis().next.to_string().contains("--endpoints"),
         "{error}"
     );
 
@@ -165,7 +166,8 @@ async fn every_rpc_works_over_an_owner_only_unix_socket() {
     let error =
         Client::connect(&socket_config(&path).listen, &Credentials::default()).await.unwrap_err();
     assert!(
-        matches!(error, Error::NotRunning { .. }) && error.diagnosis().next.to_string().contains("--config"),
+        matches!(error, Error::NotRunning { .. })
+            && error.diagnosis().next.to_string().contains("--config"),
         "{error}"
     );
 }

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause, ObservedMember};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::ArchiveProgress;
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
@@ -26,7 +26,10 @@ use crate::samples::{
 fn members_down(indexes: &[usize]) -> Event {
     let mark_if_down = |(index, member): (usize, ObservedMember)| {
         if indexes.contains(&index) {
-            ObservedMember { state: Err(ProbeError::Unreachable("connection refused".into())), ..member }
+            ObservedMember {
+                state: Err(ProbeError::Unreachable("connection refused".into())),
+                ..member
+            }
         } else {
             member
         }

@@ -1,10 +1,10 @@
 //! Tests the status reports that result from sequences of events.
 
 use chrono::TimeDelta;
-use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{
     ClaimOutcome, Event, FailureCause, ListedSnapshot, ObservedMember, ScheduleState,
 };
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::pause::SharedPause;
@@ -402,9 +402,10 @@ fn readiness_follows_etcd_and_the_store() {
     let report = status.report(noon());
     assert!(report.ready && warning_codes(&report).contains(&"member.own_down"), "{report:#?}");
 
-    let polled = members()
-        .into_iter()
-        .map(|member| ObservedMember { state: Err(ProbeError::Unreachable("refused".into())), ..member });
+    let polled = members().into_iter().map(|member| ObservedMember {
+        state: Err(ProbeError::Unreachable("refused".into())),
+        ..member
+    });
     status.apply(&Event::Members(polled.collect()), noon());
     let reason = "all etcd members are unreachable; local member: refused";
     assert_eq!(status.report(noon()).not_ready, [reason]);

@@ -13,6 +13,7 @@ use etcdr_operations::setup::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::Span;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId};
 
 use crate::exit::CliError;
@@ -350,7 +351,7 @@ fn render_text(report: &CopyReport) -> String {
             let reason = snapshot.reason.clone().unwrap_or_default();
             [
                 ids.abbreviate(&snapshot.id),
-                output::format_bytes(snapshot.stored_size),
+                format_bytes(snapshot.stored_size),
                 copy_status_text(snapshot, report.dry_run),
                 reason,
             ]
@@ -364,7 +365,7 @@ fn render_text(report: &CopyReport) -> String {
         let columns = [("ID", 0), ("STORED", 1), ("STATUS", 0), ("REASON", 0)];
         text = output::render_table(columns, &rows) + "\n\n";
     }
-    let size = output::format_bytes(totals.copied_bytes);
+    let size = format_bytes(totals.copied_bytes);
     text += &format!(
         "{} {verb_prefix}copied ({size}), {} already present",
         totals.copied, totals.there
@@ -374,7 +375,7 @@ fn render_text(report: &CopyReport) -> String {
         if changes.segments > 0 {
             text += &format!(
                 "\n{} of archived changes {verb_prefix}copied",
-                output::format_bytes(changes.bytes)
+                format_bytes(changes.bytes)
             );
         }
         for key in &changes.damaged {

@@ -11,6 +11,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
 };
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
@@ -244,7 +245,7 @@ async fn prune_backups(
 fn render_text(report: &PruneReport) -> String {
     let ids = ShortSnapshotIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = report.snapshots.iter().map(|snapshot| {
-        let size = output::format_bytes(snapshot.stored_size);
+        let size = format_bytes(snapshot.stored_size);
         [
             ids.abbreviate(&snapshot.id),
             size,
@@ -263,12 +264,12 @@ fn render_text(report: &PruneReport) -> String {
 
     if let Some(archive) = &report.stream {
         let would = if report.dry_run { "would be " } else { "" };
-        let kept = output::format_bytes(archive.kept_bytes);
-        let deleted = output::format_bytes(archive.deleted_bytes);
+        let kept = format_bytes(archive.kept_bytes);
+        let deleted = format_bytes(archive.deleted_bytes);
         // Writing to a String cannot fail.
         let _ = write!(text, "\nchange archive: {kept} kept, {deleted} {would}deleted");
         if archive.held > 0 {
-            let held = output::format_bytes(archive.held_bytes);
+            let held = format_bytes(archive.held_bytes);
             let _ = write!(text, "\n{held} of archived changes kept only because of holds");
         }
         if archive.withheld > 0 {
@@ -319,9 +320,9 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     let mut text = format!(
         "{} kept ({}), {} {would}deleted ({})",
         totals.kept,
-        output::format_bytes(totals.kept_bytes),
+        format_bytes(totals.kept_bytes),
         totals.deleted,
-        output::format_bytes(totals.deleted_bytes),
+        format_bytes(totals.deleted_bytes),
     );
 
     // Writing to a String cannot fail.
@@ -330,12 +331,12 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     }
     if totals.swept > 0 {
         let count = counted(totals.swept, "orphaned object");
-        let size = output::format_bytes(totals.swept_bytes);
+        let size = format_bytes(totals.swept_bytes);
         let _ = write!(text, "\n{count} {would}removed ({size})");
     }
     if totals.waiting > 0 {
         let count = counted(totals.waiting, "orphaned object");
-        let size = output::format_bytes(totals.waiting_bytes);
+        let size = format_bytes(totals.waiting_bytes);
         let _ = write!(text, "\n{count} still within the grace period ({size})");
     }
     if totals.withheld > 0 {

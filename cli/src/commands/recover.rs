@@ -15,7 +15,7 @@ use etcdr_agent::admin::{Client, Credentials};
 use etcdr_operations::lookup::LeftBehind;
 use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::{
-    self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Outcome, RecoveryRequest,
+    self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Outcome, Request,
 };
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
@@ -503,7 +503,7 @@ impl Args {
         }
     }
 
-    fn into_request(self, global: &Global, left_behind: LeftBehind) -> Result<RecoveryRequest> {
+    fn into_request(self, global: &Global, left_behind: LeftBehind) -> Result<Request> {
         let mode = if self.yes {
             Mode::Execute
         } else if self.dry_run {
@@ -518,7 +518,7 @@ impl Args {
         };
 
         let global_arguments = global.to_arguments().into_iter();
-        Ok(RecoveryRequest {
+        Ok(Request {
             action: self.action(),
             mode,
             force: self.restore,

@@ -514,7 +514,8 @@ impl Args {
         // A dry run must not create anything at the target, not even a directory.
         let data_dir = (!self.dry_run).then(|| self.targets.first_output_dir()).transpose()?;
         let create_file = || scratch::create_file_near_data_dir(data_dir.as_deref());
-        let options = BuildOptions { purpose: Purpose::Restore,
+        let options = BuildOptions {
+            purpose: Purpose::Restore,
             history: self.revision_history_to_keep(true),
             file: if self.dry_run { &scratch::create_encrypted_file } else { &create_file },
             progress: &resolver.progress,

@@ -13,6 +13,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask,
 };
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -256,11 +257,11 @@ fn render_storage_usage(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
     let mut lines =
-        vec![format!("stored               {snapshots}, {}", output::format_bytes(stored.bytes))];
+        vec![format!("stored               {snapshots}, {}", format_bytes(stored.bytes))];
 
     if stored.unlisted_images > 0 {
         let count = counted(stored.unlisted_images, "object");
-        let size = output::format_bytes(stored.unlisted_bytes);
+        let size = format_bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
         lines.push(format!("{:VALUE_START_COLUMN$}{text}", ""));
     }
@@ -334,9 +335,8 @@ fn render_latest_checks(report: &StatusReport) -> Vec<String> {
 /// Renders the database size relative to its quota, and the estimated time until it is full.
 fn render_quota_usage(report: &StatusReport) -> Option<String> {
     let usage = report.quota.as_ref();
-    let usage = usage.map(|quota| {
-        format!("{} of {}, ", output::format_bytes(quota.size), output::format_bytes(quota.quota))
-    });
+    let usage = usage
+        .map(|quota| format!("{} of {}, ", format_bytes(quota.size), format_bytes(quota.quota)));
 
     let state = if report.refuses_writes() {
         format!("WRITES ARE REJECTED: run {}", Subcommand::Recover.args(["--reclaim-space"]))
@@ -396,8 +396,8 @@ fn render_members_table(report: &StatusReport) -> String {
             member.id.to_string(),
             state.to_owned(),
             member.version.clone().unwrap_or_else(|| "-".to_owned()),
-            member.db_size.map_or("-".to_owned(), output::format_bytes),
-            member.db_size_in_use.map_or("-".to_owned(), output::format_bytes),
+            member.db_size.map_or("-".to_owned(), format_bytes),
+            member.db_size_in_use.map_or("-".to_owned(), format_bytes),
         ]
     };
 

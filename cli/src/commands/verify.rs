@@ -300,7 +300,8 @@ async fn run_verification(
 
     let resolver = &lookup.resolver;
     let create_file = &scratch::create_file_in_temp_dir;
-    let options = BuildOptions { purpose: Purpose::Read,
+    let options = BuildOptions {
+        purpose: Purpose::Read,
         history: History::All,
         file: &scratch::create_encrypted_file,
         progress: &resolver.progress,

@@ -14,7 +14,7 @@ use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::request::Limits;
-use crate::support::byte_size::ByteSize;
+use etcdr_schemas::units::format_bytes;
 
 /// The memory that an etcd member uses with an empty database.
 const IDLE_MEMBER_MEMORY_BYTES: u64 = 64 << 20;
@@ -75,8 +75,8 @@ impl ResourceEstimate {
         };
 
         if let Some(max) = limits.db_size.filter(|max| self.db_size > *max) {
-            let expected = format!("a database of at most {}", ByteSize(max));
-            let found = format!("a database of {}", ByteSize(self.db_size));
+            let expected = format!("a database of at most {}", format_bytes(max));
+            let found = format!("a database of {}", format_bytes(self.db_size));
             return abort(names::SIZE, expected, found, "Increase --max-size.");
         }
 
@@ -86,29 +86,29 @@ impl ResourceEstimate {
                 0 => String::new(),
                 bytes => format!(
                     ", of which {} is reserved for the live etcd on that disk",
-                    ByteSize(bytes)
+                    format_bytes(bytes)
                 ),
             };
-            let found = format!("{} free{reserved_text}", ByteSize(host.free_disk_bytes));
+            let found = format!("{} free{reserved_text}", format_bytes(host.free_disk_bytes));
             let advice = "Use --sandbox DIR to choose a directory on another disk, or \
                         run the drill with one member.";
             return abort(
                 names::SPACE,
-                format!("{} of disk space for the sandbox", ByteSize(self.disk_bytes)),
+                format!("{} of disk space for the sandbox", format_bytes(self.disk_bytes)),
                 found,
                 advice,
             );
         }
 
-        let expected = format!("{} of memory", ByteSize(self.memory_bytes));
+        let expected = format!("{} of memory", format_bytes(self.memory_bytes));
         if let Some(max) = limits.memory.filter(|max| self.memory_bytes > *max) {
-            let found = format!("a limit of {}", ByteSize(max));
+            let found = format!("a limit of {}", format_bytes(max));
             return abort(names::MEMORY, expected, found, "Increase --max-memory.");
         }
         if let Some(free) = host.free_memory_bytes.filter(|free| self.memory_bytes > *free) {
             let advice =
                 "Run the drill on a host with more memory, or run it with only one member.";
-            return abort(names::MEMORY, expected, format!("{} free", ByteSize(free)), advice);
+            return abort(names::MEMORY, expected, format!("{} free", format_bytes(free)), advice);
         }
 
         if self.duration > limits.time {
@@ -123,8 +123,8 @@ impl ResourceEstimate {
     pub(super) fn describe(&self) -> String {
         format!(
             "the drill needs up to {} of disk space, {} of memory and {} s",
-            ByteSize(self.disk_bytes),
-            ByteSize(self.memory_bytes),
+            format_bytes(self.disk_bytes),
+            format_bytes(self.memory_bytes),
             self.duration.as_secs()
         )
     }
@@ -240,13 +240,6 @@ mod tests {
         for (limits, host, name) in cases {
             let abort = estimate.check_within_limits(&limits, &host).unwrap_err();
             assert_eq!(abort.check_name, name, "{abort:?}");
-        }
-    }
-
-    #[test]
-    fn byte_size_uses_binary_units() {
-        for (bytes, text) in [(0, "0 bytes"), (1536, "1.5 KiB"), (200 << 30, "200 GiB")] {
-            assert_eq!(ByteSize(bytes).to_string(), text);
         }
     }
 }

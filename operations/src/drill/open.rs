@@ -185,4 +185,3 @@ impl Error {
         Self::Unfit { what: problem.into(), next: advice.into() }
     }
 }
-

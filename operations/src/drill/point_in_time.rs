@@ -96,7 +96,12 @@ impl ScenarioRunner<'_> {
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");
         let file = &|| Ok(OutFile::create(&path)?.temporary()?);
-        let build = BuildOptions { purpose: Purpose::Restore, history: History::Current, file, progress: self.progress() };
+        let build = BuildOptions {
+            purpose: Purpose::Restore,
+            history: History::Current,
+            file,
+            progress: self.progress(),
+        };
         let finder = self.recovery_point_finder(now).without_summary();
         let mut opened = restore::open(&finder, Restorable::Moment(point, build)).await;
         // An agent has merged the short segments since they were located.

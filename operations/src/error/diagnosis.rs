@@ -437,9 +437,7 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
-            Self::Unfit { next, .. } => {
-                permanent_diagnosis(Failed, SANDBOX_REMOVED, next.clone())
-            }
+            Self::Unfit { next, .. } => permanent_diagnosis(Failed, SANDBOX_REMOVED, next.clone()),
             Self::NoPlan { key, .. } => transient_diagnosis(
                 Damaged,
                 ETCD_NOT_STARTED,

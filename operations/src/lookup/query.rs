@@ -15,7 +15,7 @@ use crate::archive::{
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 use crate::setup::trust::memory::Missing;
 use crate::support::alternative::{Alternative, PinnedPoint};
-use crate::support::byte_size::ByteSize;
+use etcdr_schemas::units::format_bytes;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
@@ -353,7 +353,7 @@ pub(crate) fn describe_point_in_time(name: &SnapshotName, found: &FoundMoment) -
     } else {
         let count = found.segments();
         let noun = if count == 1 { "segment" } else { "segments" };
-        format!(" and {} of changes in {count} {noun}", ByteSize(found.changed_bytes()))
+        format!(" and {} of changes in {count} {noun}", format_bytes(found.changed_bytes()))
     };
     let doubt = if found.is_base_unproved && found.segments() > 0 {
         ". No record of that snapshot could be compared with the changes"

@@ -421,7 +421,10 @@ mod tests {
         let cases: [(Change, Refusal); 8] = [
             (|members| members[0].name.clear(), Refusal::NotStarted(MemberId(9))),
             (
-                |members| members[2].state = Err(crate::maintenance::ProbeError::Unreachable("gone".into())),
+                |members| {
+                    members[2].state =
+                        Err(crate::maintenance::ProbeError::Unreachable("gone".into()))
+                },
                 Refusal::Unreachable(MemberId(5), "gone".into()),
             ),
             (

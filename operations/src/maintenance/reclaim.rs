@@ -21,8 +21,8 @@ use crate::Error;
 use crate::maintenance::{
     self, Members, ObservedMember, Refusal, RoundConditions, RoundEvent, plan,
 };
-use crate::support::byte_size::ByteSize;
 use crate::support::stop::StopFlag;
+use etcdr_schemas::units::format_bytes;
 
 mod failure;
 mod usage;
@@ -223,8 +223,8 @@ async fn defragment_cluster(
             match result {
                 Ok((before, after)) => progress(format!(
                     "Defragmented {member}: {} to {}",
-                    ByteSize(before),
-                    ByteSize(after)
+                    format_bytes(before),
+                    format_bytes(after)
                 )),
                 Err(cause) => failure = Some(Failure::Defragment { member, cause }),
             }

@@ -50,8 +50,12 @@ impl PointInTimeImport<'_> {
         let path = self.room.join(format!(".etcdr-moment-{:08x}", self.nonce));
         let create_file = || Ok(OutFile::create(&path)?);
 
-        let options =
-            BuildOptions { purpose: Purpose::Restore, history: History::All, file: &create_file, progress: &self.progress };
+        let options = BuildOptions {
+            purpose: Purpose::Restore,
+            history: History::All,
+            file: &create_file,
+            progress: &self.progress,
+        };
         let BuiltMoment { found: point, written: mut database, .. } =
             match query.build(finder, options, notices).await? {
                 Stored::Snapshot(snapshot) => return Ok(snapshot.id),

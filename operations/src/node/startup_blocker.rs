@@ -4,8 +4,8 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use etcdr_schemas::address::socket_of;
 use etcdr_restore_engine::restore::free_space;
+use etcdr_schemas::address::socket_of;
 
 use super::etcd_settings::EtcdSettings;
 

@@ -7,7 +7,7 @@ use super::context::Context;
 use super::outcomes::{FollowUp, Outcomes};
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
-use super::request::RecoveryRequest;
+use super::request::Request;
 use super::step::{Place, Step};
 use crate::Error;
 use crate::platform::agent_config;
@@ -36,7 +36,7 @@ pub(super) async fn find_living_ancestor(
 /// Returns both ways to give a restored copy backups, if it has a living ancestor. `outcomes` are
 /// those of an execution. A failed search returns nothing, because every writer repeats it.
 pub(super) async fn find_backup_choices(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     outcomes: Option<&Outcomes>,
@@ -60,7 +60,7 @@ pub(super) async fn find_backup_choices(
     backup_choices(request, &found, &context.settings.config.agent.admin.listen)
 }
 
-fn backup_choices(request: &RecoveryRequest, found: &LivingAncestor, agent: &str) -> Vec<Step> {
+fn backup_choices(request: &Request, found: &LivingAncestor, agent: &str) -> Vec<Step> {
     let rehearse = format!(
         "This cluster is not being backed up: {found}. For a rehearsal, leave it so, or give its \
          agent another cluster name. See {REHEARSAL_GUIDE}."

@@ -15,14 +15,14 @@ use super::plan::stages::{Stage, list_stages};
 use super::plan::{RecoveryPlan, SourceChoiceReason, TaskObjection};
 use super::preflight::Checks;
 use super::probe::facts::RecoveryFacts;
-use super::request::{Action, Mode, RecoveryRequest};
+use super::request::{Action, Mode, Request};
 use super::step::{Place, Step};
 use crate::exit_code::with_warnings;
 
 /// A request, with the facts and their assessment. All advice is derived from these three.
 #[derive(Clone, Copy)]
 pub(crate) struct Case<'a> {
-    pub(crate) request: &'a RecoveryRequest,
+    pub(crate) request: &'a Request,
     pub(crate) facts: &'a RecoveryFacts,
     pub(crate) assessment: &'a Assessment,
 }
@@ -248,7 +248,7 @@ impl Case<'_> {
     }
 
     /// Returns the request for a new diagnosis.
-    fn diagnosis(self) -> RecoveryRequest {
+    fn diagnosis(self) -> Request {
         self.request.follow_up(Action::Recover)
     }
 

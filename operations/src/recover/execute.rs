@@ -35,7 +35,7 @@ use super::preflight::source::CheckedSource;
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
 use super::report::findings::describe_restore_source;
-use super::request::{Action, RecoveryRequest};
+use super::request::{Action, Request};
 use super::step::{Place, Step};
 use crate::Error;
 use crate::archive::BuiltMoment;
@@ -51,7 +51,7 @@ use crate::support::wait::{Event, POD_START_STOP_TIMEOUT, PollTimer};
 
 /// A recovery that is being executed (`--yes`).
 pub(crate) struct RecoveryRun<'a> {
-    request: &'a RecoveryRequest,
+    request: &'a Request,
     context: &'a Context<'a>,
     facts: &'a RecoveryFacts,
     host_control: &'a Recovery,
@@ -99,7 +99,7 @@ pub(crate) async fn record_abandonment(
 
 impl<'a> RecoveryRun<'a> {
     pub(crate) fn new(
-        request: &'a RecoveryRequest,
+        request: &'a Request,
         context: &'a Context<'a>,
         facts: &'a RecoveryFacts,
         recovery: &'a Recovery,
@@ -369,7 +369,7 @@ impl<'a> RecoveryRun<'a> {
             context.report_notice(&NoticeKind::RecoverStopNotRecorded.with(text));
         }
 
-        let restore = RecoveryRequest {
+        let restore = Request {
             others_stopped: !declared.unwrap_or(false),
             ..request.follow_up(Action::Recover).confirmed()
         };
@@ -418,7 +418,7 @@ impl<'a> RecoveryRun<'a> {
 }
 
 /// Leaves the start of etcd to the operator, who then makes the `next` request.
-fn hand_over(host: &LocalMember, next: &RecoveryRequest) -> Done {
+fn hand_over(host: &LocalMember, next: &Request) -> Done {
     let Some(control) = &host.profile.manual_control else { return Done::default() };
     Done::leaving([FollowUp::Required(Step::start_manually(control, next))])
 }

@@ -20,7 +20,7 @@ use super::omissions::Omissions;
 use super::probe::backups::LiveCluster;
 use super::probe::facts::{JournalState, RecoveryFacts};
 use super::probe::split::{Holder, Side, Split};
-use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
+use super::request::{Action, JoinOptions, Mode, Request};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::restore::members::Peer;
@@ -125,7 +125,7 @@ pub(crate) enum SourceLocation {
 
 impl RecoveryPlan {
     /// Returns `true` if the operator may act on the result of the checks.
-    pub(crate) fn needs_checks(&self, request: &RecoveryRequest) -> bool {
+    pub(crate) fn needs_checks(&self, request: &Request) -> bool {
         self.objection.is_none() || request.mode == Mode::DryRun
     }
 }
@@ -195,7 +195,7 @@ impl RecoveryTask {
     /// Returns the data that the task omits. `in_source` is the data that its checks have skipped.
     pub(crate) fn omissions(
         &self,
-        request: &RecoveryRequest,
+        request: &Request,
         facts: &RecoveryFacts,
         in_source: &[SkippedData],
     ) -> Omissions {
@@ -343,7 +343,7 @@ impl RestoreSource {
 
 /// Chooses the task for the request, and determines any objection to it.
 pub(crate) fn plan_recovery(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     assessment: &Assessment,
 ) -> Result<RecoveryPlan, Error> {
@@ -369,7 +369,7 @@ pub(crate) fn plan_recovery(
 }
 
 fn find_objection(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     problem: Problem,
     task: &RecoveryTask,
@@ -405,7 +405,7 @@ fn find_objection(
 }
 
 fn find_objection_to_restore(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     problem: Problem,
     sources: &[RestoreSource],
@@ -429,11 +429,7 @@ fn find_objection_to_restore(
 }
 
 /// Returns `true` if etcdr has chosen a backup that may be forged.
-fn is_unverified(
-    request: &RecoveryRequest,
-    facts: &RecoveryFacts,
-    sources: &[RestoreSource],
-) -> bool {
+fn is_unverified(request: &Request, facts: &RecoveryFacts, sources: &[RestoreSource]) -> bool {
     let Some(unverified) = &facts.backups.unverified else { return false };
     match &request.action {
         Action::RestoreBackup(name) => unverified.prevents(name),
@@ -456,7 +452,7 @@ fn replaces_newest_data(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
 }
 
 /// Returns the task that the request selects. Resuming a matching journal takes precedence.
-fn choose_task(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
+fn choose_task(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask, Error> {
     if let Some(journal) = journal_to_continue(request, facts) {
         return Ok(RecoveryTask::ResumeInterrupted(Box::new(journal)));
     }
@@ -555,7 +551,7 @@ fn has_only_moved(facts: &RecoveryFacts) -> bool {
 }
 
 /// Returns the journal of an interrupted recovery, if the request resumes it and it can be resumed.
-fn journal_to_continue(request: &RecoveryRequest, facts: &RecoveryFacts) -> Option<Journal> {
+fn journal_to_continue(request: &Request, facts: &RecoveryFacts) -> Option<Journal> {
     let journal = facts.unfinished_journal()?;
     if journal.moved.as_ref() != facts.moving() {
         return None;
@@ -693,7 +689,7 @@ fn source_choice_reason(
 
 /// Returns the options with which the other hosts join a cluster restored from `source`.
 pub(crate) fn join_options(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     source: &RestoreSource,
 ) -> JoinOptions {
@@ -711,7 +707,7 @@ pub(crate) fn join_options(
 }
 
 /// Returns the members that a join may remove if they block it.
-pub(crate) fn removable_members(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<String> {
+pub(crate) fn removable_members(request: &Request, facts: &RecoveryFacts) -> Vec<String> {
     let mut names = request.give_up.clone();
     if let Some(record) = facts.moving()
         && !record.is_new_machine
@@ -726,7 +722,7 @@ pub(crate) fn removable_members(request: &RecoveryRequest, facts: &RecoveryFacts
 
 /// Returns `true` if a peer must still be declared stopped before this host may restore.
 pub(crate) fn needs_stop_declaration(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     peer: &Peer,
 ) -> bool {
@@ -740,7 +736,7 @@ pub(crate) fn needs_stop_declaration(
 /// A peer that does not respond must still be declared stopped, because it may be running behind a
 /// network partition. A peer that responds is an error even if it has been declared stopped.
 pub(crate) fn check_no_split_brain(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     task: &RecoveryTask,
 ) -> Result<(), Error> {

@@ -22,7 +22,7 @@ use super::plan::vetoes::find_vetoes;
 use super::plan::{RecoveryPlan, RecoveryTask, removable_members};
 use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
-use super::request::{JoinOptions, Mode, RecoveryRequest};
+use super::request::{JoinOptions, Mode, Request};
 use crate::Error;
 use crate::platform::member::LocalMember;
 use crate::support::skipped::SkippedData;
@@ -52,7 +52,7 @@ impl Checks {
     /// replaces the candidates, under a name that keeps referring to the same data. `in_source` is
     /// the data that the checks have skipped.
     pub(crate) fn conclude(
-        request: &RecoveryRequest,
+        request: &Request,
         facts: &RecoveryFacts,
         mut plan: RecoveryPlan,
         result: Result<Option<CheckedSource>, Error>,
@@ -75,7 +75,7 @@ impl Checks {
 
 /// Checks that a plan can succeed, unless it has an objection and no dry run was asked for.
 pub(crate) async fn run_preflight_checks(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     plan: RecoveryPlan,
@@ -97,7 +97,7 @@ pub(crate) async fn run_preflight_checks(
 
 /// Runs the checks that need more than the facts.
 async fn check_task(
-    request: &RecoveryRequest,
+    request: &Request,
     search: &mut SourceSearch<'_>,
     task: &RecoveryTask,
 ) -> Result<Option<CheckedSource>, Error> {
@@ -131,7 +131,7 @@ async fn check_task(
 }
 
 async fn check_join(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     facts: &RecoveryFacts,
     host: &LocalMember,

@@ -43,7 +43,7 @@ use self::facts::{JournalState, RecoveryFacts};
 pub(crate) use self::search::member_search;
 use super::context::Context;
 use super::host::host_control::Recovery;
-use super::request::{Action, RecoveryRequest};
+use super::request::{Action, Request};
 use crate::Error;
 use crate::platform::detect::{MemberSearch, detect};
 use crate::platform::layout::HostLayout;
@@ -53,7 +53,7 @@ use crate::support::wait::PollTimer;
 
 /// The inputs of the rounds that query the members.
 struct Probe<'a> {
-    request: &'a RecoveryRequest,
+    request: &'a Request,
     context: &'a Context<'a>,
     connect: &'a ConnectOptions,
     layout: &'a HostLayout,
@@ -62,7 +62,7 @@ struct Probe<'a> {
 
 /// Examines this host, the backups and the members, and returns the results.
 pub(crate) async fn gather_facts(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
 ) -> Result<(RecoveryFacts, Recovery), Error> {
     // Revisions only increase. Query the members after reading the backups, so that a healthy
@@ -88,10 +88,7 @@ pub(crate) async fn gather_facts(
     Ok((facts, recovery))
 }
 
-async fn read_backups(
-    request: &RecoveryRequest,
-    context: &Context<'_>,
-) -> Result<AvailableBackups, Error> {
+async fn read_backups(request: &Request, context: &Context<'_>) -> Result<AvailableBackups, Error> {
     let mut wait = PollTimer::start(context.on_event);
     // A unit cannot be read without the saved files, because a package's defaults look valid.
     let search = MemberSearch { units: None, ..member_search(request, context) };
@@ -103,7 +100,7 @@ async fn read_backups(
 
 /// Reads this host's settings, files and journal, and the database that the request names.
 async fn host_round(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     backups: AvailableBackups,
 ) -> Result<RecoveryFacts, Error> {
@@ -120,7 +117,7 @@ async fn host_round(
     Ok(facts.without_foreign_backups())
 }
 
-fn check_requested_move(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<(), Error> {
+fn check_requested_move(request: &Request, facts: &RecoveryFacts) -> Result<(), Error> {
     let is_requested = request.move_from.is_some() || request.rehearsal;
     if is_requested && let Some(obstacle) = &facts.move_obstacle {
         return Err(obstacle.clone().into());

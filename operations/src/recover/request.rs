@@ -15,7 +15,7 @@ use crate::platform::detect::MANIFESTS;
 /// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
-pub struct RecoveryRequest {
+pub struct Request {
     /// The action that the operator selected.
     pub action: Action,
     /// The mode, which determines whether the action is executed or only previewed.
@@ -167,7 +167,7 @@ impl Action {
     }
 }
 
-impl RecoveryRequest {
+impl Request {
     /// Returns a diagnosis or a preview of `action`, with only this run's repository and paths.
     /// A rehearsal remains one.
     pub(crate) fn follow_up(&self, action: Action) -> Self {

@@ -2,7 +2,7 @@
 
 use etcdr_schemas::report::RecoverInstruction;
 
-use super::request::{Action, Mode, RecoveryRequest};
+use super::request::{Action, Mode, Request};
 use crate::platform::profile::ManualControl;
 
 /// Commands for one machine, with their explanation.
@@ -12,7 +12,7 @@ pub(crate) struct Step {
     pub(crate) why: String,
     pub(crate) commands: Vec<String>,
     /// The request that the commands make, if they run `etcdr recover`.
-    pub(crate) request: Option<Box<RecoveryRequest>>,
+    pub(crate) request: Option<Box<Request>>,
 }
 
 /// The machine on which a step is typed.
@@ -56,7 +56,7 @@ impl Step {
     }
 
     /// Creates a step that runs `etcdr recover`, after any stop that is the operator's task.
-    pub(crate) fn recover(place: Place, why: impl Into<String>, request: RecoveryRequest) -> Self {
+    pub(crate) fn recover(place: Place, why: impl Into<String>, request: Request) -> Self {
         let mut why = why.into();
         let mut command = request.render();
         let needs_stop = request.mode == Mode::Execute
@@ -67,7 +67,7 @@ impl Step {
             if matches!(place, Place::Member(_) | Place::Described) {
                 let why =
                     format!("{}. This prints that host's commands:", why.trim_end_matches(':'));
-                let diagnosis = RecoveryRequest { mode: Mode::Diagnose, ..request };
+                let diagnosis = Request { mode: Mode::Diagnose, ..request };
                 return Self::recover(place, why, diagnosis);
             }
             if request.action == Action::Stop {
@@ -83,7 +83,7 @@ impl Step {
     }
 
     /// Creates the step in which the operator starts etcd, and then makes the `next` request.
-    pub(crate) fn start_manually(control: &ManualControl, next: &RecoveryRequest) -> Self {
+    pub(crate) fn start_manually(control: &ManualControl, next: &Request) -> Self {
         if control.start.is_empty() {
             return Self::here("Start etcd, and then continue:", next.render());
         }
@@ -117,7 +117,7 @@ impl Step {
     }
 
     /// Returns the request that this step executes on this host, unless it is only an option.
-    pub(crate) fn request_to_execute_here(&self) -> Option<&RecoveryRequest> {
+    pub(crate) fn request_to_execute_here(&self) -> Option<&Request> {
         let request = self.request.as_deref()?;
         if request.mode == Mode::Execute && self.place == Place::ThisHost {
             return Some(request);

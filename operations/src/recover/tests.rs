@@ -22,7 +22,7 @@ use super::preflight::Checks;
 use super::preflight::source::CheckedSource;
 use super::probe::facts::RecoveryFacts;
 use super::report::findings::describe_restore_source;
-use super::request::{Action, JoinOptions, Mode, RecoveryRequest};
+use super::request::{Action, JoinOptions, Mode, Request};
 use super::{Outcome, report};
 use crate::Error;
 use crate::archive::MassDeletion;
@@ -145,8 +145,8 @@ fn facts_with(changes: &[FactsChange]) -> RecoveryFacts {
     facts
 }
 
-fn request(action: Action) -> RecoveryRequest {
-    RecoveryRequest { action, manifests: MANIFESTS.into(), ..RecoveryRequest::default() }
+fn request(action: Action) -> Request {
+    Request { action, manifests: MANIFESTS.into(), ..Request::default() }
 }
 
 fn pki_paths(name: &str) -> Vec<PathBuf> {
@@ -205,7 +205,7 @@ fn diagnose(facts: &RecoveryFacts) -> Problem {
     assess(facts).problem
 }
 
-fn plan_recovery(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryPlan, Error> {
+fn plan_recovery(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryPlan, Error> {
     super::plan::plan_recovery(request, facts, &assess(facts))
 }
 
@@ -221,25 +221,25 @@ fn check(case: Case<'_>, plan: RecoveryPlan) -> (RecoveryPlan, Checks) {
 }
 
 /// Returns the report of a run that changes nothing.
-fn preview(request: &RecoveryRequest, facts: &RecoveryFacts) -> Outcome {
+fn preview(request: &Request, facts: &RecoveryFacts) -> Outcome {
     let case = Case { request, facts, assessment: &assess(facts) };
     let (plan, checks) = check(case, plan_recovery(request, facts).unwrap());
     let decision = decide(case, &plan, &checks);
     report::of_preview(case, (&plan, checks), &decision, &[])
 }
 
-fn instructions(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
+fn instructions(request: &Request, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
     preview(request, facts).report.instructions
 }
 
 /// Returns the steps for the diagnosed problem, which are none if it needs a restore.
-fn advise(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
+fn advise(request: &Request, facts: &RecoveryFacts) -> Vec<RecoverInstruction> {
     let case = Case { request, facts, assessment: &assess(facts) };
     report::to_instructions(case, &case.advise(case.assessment.problem))
 }
 
 /// Returns the advice as lines of `host: command`.
-fn advice(facts: &RecoveryFacts, request: &RecoveryRequest) -> String {
+fn advice(facts: &RecoveryFacts, request: &Request) -> String {
     let instructions = advise(request, facts);
     let lines = instructions.iter().flat_map(|step| {
         let host = step.host.as_deref().unwrap_or("?");
@@ -470,8 +470,7 @@ fn kubeadm_init_is_never_printed() {
     ];
     for (index, (changes, others_stopped)) in cases.into_iter().enumerate() {
         let facts = facts_with(&[&[ONLY_SHARED_FILES], changes].concat());
-        let commands =
-            advice(&facts, &RecoveryRequest { others_stopped, ..request(Action::Recover) });
+        let commands = advice(&facts, &Request { others_stopped, ..request(Action::Recover) });
         assert!(!commands.contains("kubeadm init"), "row {index}: {commands}");
         assert!(commands.contains("kubeadm join"), "row {index}: {commands}");
     }
@@ -573,7 +572,7 @@ fn errors_after_the_stop_do_not_claim_that_nothing_changed() {
 
 #[test]
 fn dry_run_on_healthy_cluster_tests_backups() {
-    let request = RecoveryRequest { mode: Mode::DryRun, ..request(Action::Recover) };
+    let request = Request { mode: Mode::DryRun, ..request(Action::Recover) };
     let planned = plan_recovery(&request, &healthy_facts()).unwrap();
     assert_eq!(planned.objection, Some(TaskObjection::WrongRemedy));
     let RecoveryTask::Restore(sources) = planned.task else { panic!() };
@@ -596,7 +595,7 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
         let facts = facts_with(changes);
         let global_arguments = vec!["--repository".into(), "a b".into()];
         let force = changes.is_empty();
-        let request = RecoveryRequest { global_arguments, force, ..request(action) };
+        let request = Request { global_arguments, force, ..request(action) };
         let planned = plan_recovery(&request, &facts).unwrap();
 
         let printed = instructions(&request, &facts).into_iter();
@@ -617,8 +616,8 @@ fn restore_prints_one_command_per_host_with_pinned_source() {
 
 #[test]
 fn restore_requires_peers_to_be_down_and_declared_stopped() {
-    let declared = RecoveryRequest { others_stopped: true, ..request(Action::Recover) };
-    let check = |request: &RecoveryRequest, facts: &RecoveryFacts| {
+    let declared = Request { others_stopped: true, ..request(Action::Recover) };
+    let check = |request: &Request, facts: &RecoveryFacts| {
         check_no_split_brain(request, facts, &RecoveryTask::Restore(vec![]))
     };
 
@@ -639,7 +638,7 @@ fn restore_requires_peers_to_be_down_and_declared_stopped() {
         let mut facts = facts_with(&[DOWN, peers_not_running]);
         check(&declared, &facts).unwrap();
 
-        let partly = RecoveryRequest { give_up: vec!["cp2".into()], ..request(Action::Recover) };
+        let partly = Request { give_up: vec!["cp2".into()], ..request(Action::Recover) };
         let result = check(&partly, &facts);
         assert!(matches!(result, Err(Error::OthersUnconfirmed(names)) if names == ["cp3"]));
         facts.members_declared_stopped = vec![MemberId(3)];
@@ -819,7 +818,7 @@ fn manual_steps_match_platform() {
             data_dir: data_dir.into(),
             ..facts_with(&[NO_DATA, PEERS_DOWN])
         };
-        let request = RecoveryRequest {
+        let request = Request {
             data_dir: Some(data_dir.into()),
             unit: Some("e1".into()),
             ..request(Action::Recover)

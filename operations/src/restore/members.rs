@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_restore_engine::kubernetes::Metadata;
+use etcdr_schemas::address::{Address, host_of};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::future::join_all;
-use etcdr_schemas::address::{Address, host_of};
 use tokio::net::TcpStream;
 
 use crate::lookup::records::RecordEvidence;

@@ -79,7 +79,8 @@ pub async fn open(
         Restorable::Moment(moment, BuildOptions { history, file, progress, .. }) => {
             let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
             let built = BuiltMoment::new(moment.clone(), written);
-            notices = [base_snapshot_warnings(finder, moment).await?, built.found.notices()].concat();
+            notices =
+                [base_snapshot_warnings(finder, moment).await?, built.found.notices()].concat();
             Stored::PointInTime(built)
         }
     };
@@ -198,11 +199,10 @@ impl Fallback {
     /// notice replaces any earlier notices.
     fn fall_back_from_archive(&mut self, description: &str, name: SnapshotName, error: &Error) {
         self.name = name;
-        self.notices = vec![
-            NoticeKind::FallbackEarlierRevision.with(format!(
+        self.notices =
+            vec![NoticeKind::FallbackEarlierRevision.with(format!(
                 "restoring {description} instead, so later changes are lost: {error}"
-            )),
-        ];
+            ))];
     }
 
     /// Lists the external snapshots in the order in which they are tried.

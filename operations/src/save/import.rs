@@ -139,7 +139,13 @@ pub async fn import(
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
     let notices = import_warnings(form, &manifest.id).into_iter().chain(notes).collect();
-    Ok(SaveOutcome { manifest, notices, succession, without_quorum: false, stages: Stages::default() })
+    Ok(SaveOutcome {
+        manifest,
+        notices,
+        succession,
+        without_quorum: false,
+        stages: Stages::default(),
+    })
 }
 
 /// Builds a manifest for an imported file, containing only the information found in the file

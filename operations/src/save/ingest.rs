@@ -97,9 +97,8 @@ pub(crate) async fn store_snapshot_stream<E: Into<Error>>(
     };
 
     let start = Instant::now();
-    let mut upload = repository
-        .begin_image(cluster, encoding_options, started_at, nonce, tap, size)
-        .await?;
+    let mut upload =
+        repository.begin_image(cluster, encoding_options, started_at, nonce, tap, size).await?;
     let copy = write_stream_to_upload(&mut upload, stream, progress, pace);
     let copy_result = match pace {
         Some(pace) => pace.with_time_limit(copy).await,

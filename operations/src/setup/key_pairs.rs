@@ -104,7 +104,8 @@ async fn check_decryption_keys(
     settings: &Settings,
     recipients: Option<&Recipients>,
 ) -> Option<KeyFault> {
-    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Encryption, text: text, next: advice });
+    let fault =
+        |text, advice| Some(KeyFault { pair: KeyPair::Encryption, text: text, next: advice });
     let identities = match settings.identities() {
         Ok(identities) => identities,
         Err(error) => {

@@ -176,8 +176,10 @@ async fn upload_aborted_at_any_offset_leaves_no_objects() {
     for length in (0..data.len()).step_by(1_000) {
         let tap = FailingTap { remaining_bytes: u64::MAX, fails_at_end: false };
         let options = test_seal_options(&fixture.keys);
-        let started =
-            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0).await;
+        let started = fixture
+            .repository
+            .begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0)
+            .await;
         let mut upload = started.unwrap();
         for chunk in data[..length].chunks(7_000) {
             upload.write(Bytes::copy_from_slice(chunk)).await.unwrap();
@@ -202,8 +204,10 @@ async fn tap_error_at_any_offset_leaves_no_objects() {
     for tap in failing_midway.chain([FailingTap { remaining_bytes: u64::MAX, fails_at_end: true }])
     {
         let options = test_seal_options(&fixture.keys);
-        let started =
-            fixture.repository.begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0).await;
+        let started = fixture
+            .repository
+            .begin_image(&cluster, options, id_at_hour(1).time(), 1, tap, 0)
+            .await;
         let mut upload = started.unwrap();
         let mut outcome = Ok(());
         for chunk in data.chunks(7_000) {

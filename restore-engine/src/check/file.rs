@@ -44,7 +44,7 @@ pub fn file<R: ReadAt>(image: R, level: Level, progress: &dyn Progress) -> Resul
     let content = content(chunks_of(&image), None, progress)?;
     let is_intact = content.findings.iter().all(|finding| finding.severity < Severity::Damage);
     let structure = match level {
-        Level::Structure | Level::Semantic if is_intact => Some(structure(&image, progress)?),
+        Level::Structure | Level::Semantic if is_intact => Some(structure(&image, 1, progress)?),
         _ => None,
     };
     Ok(FileVerdict { content, structure })

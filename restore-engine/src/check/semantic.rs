@@ -106,11 +106,11 @@ pub fn examine_with(
 ) -> Result<DatabaseVerdict> {
     let db = match Db::open(image) {
         Ok(db) => db.with_scratch_dir(scratch_dir),
-        Err(_) => return Ok(structure_only_verdict(structure(image, progress)?)),
+        Err(_) => return Ok(structure_only_verdict(structure(image, 1, progress)?)),
     };
     // If the metadata cannot be read, the structural check reports the cause.
     let Ok(metadata) = DatabaseMetadata::read(&db) else {
-        return Ok(structure_only_verdict(structure(image, progress)?));
+        return Ok(structure_only_verdict(structure(image, 1, progress)?));
     };
 
     let meta_checker = MetaBucketChecker { facts: &metadata.facts, manifest };

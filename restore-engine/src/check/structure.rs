@@ -469,19 +469,11 @@ pub struct Structure {
 }
 
 /// Verifies a database at the `structure` level: checks the page graph, and that etcd's metadata
-/// records are readable.
+/// records are readable. It reads the database on `workers` threads.
 ///
 /// # Errors
 /// Returns [`Error::Read`](crate::Error::Read) if the database cannot be read.
-pub fn structure<R: ReadAt>(image: R, progress: &dyn Progress) -> Result<Structure> {
-    structure_with(image, 1, progress)
-}
-
-/// Like [`structure`], but reads the database on `workers` threads.
-///
-/// # Errors
-/// See [`structure`].
-pub fn structure_with<R: ReadAt>(
+pub fn structure<R: ReadAt>(
     image: R,
     workers: usize,
     progress: &dyn Progress,

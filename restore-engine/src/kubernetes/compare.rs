@@ -187,7 +187,7 @@ mod tests {
     fn counts_do_not_depend_on_table_capacity() {
         let file = || LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap();
         let rows = || Rows::open(file(), None, 2);
-        let live = key_space(&Db::open(file()).unwrap(), None).unwrap().live_keys;
+        let live = key_space(&Db::open(file()).unwrap(), None, 2).unwrap().live_keys;
         assert!(live > 2);
         for capacity in [1, 2, MAX_KEYS_PER_PASS] {
             let run = |keeps| compare_states_in_passes(&rows, &rows, &|_| keeps, capacity);

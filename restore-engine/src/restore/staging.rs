@@ -20,8 +20,7 @@ use super::staged_dir::{
     self, ClearedTarget, LockedStagingDir, PendingDirSwap, RenameUndoLog, StagedDir,
 };
 use super::targets::{
-    self, SNAP_DIR, TargetDir, TargetDirState, TargetLayout, WAL_DIR,
-    examine_targets,
+    self, SNAP_DIR, TargetDir, TargetDirState, TargetLayout, WAL_DIR, examine_targets,
 };
 use crate::disk::durable::{Disk, STAGING_NAME_MARKER, containing_dir, sibling_path};
 use crate::disk::local::{FileLock, FileOpenMonitor, unless_damaged};

@@ -707,4 +707,3 @@ fn add_owner_notice(plan: &Plan, layouts: &[TargetLayout], notices: &mut Vec<Not
         FileOwner::current_process()
     )));
 }
-

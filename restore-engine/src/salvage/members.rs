@@ -32,7 +32,12 @@ pub(super) fn apply_cluster_change(
 ) -> ApplyEntryResult {
     match change {
         ClusterChange::Version(version) => {
-            plan::require_convertible("cluster version", version, plan::VersionGoal::AsStoredIfUntested).map_err(|_| {
+            plan::require_convertible(
+                "cluster version",
+                version,
+                plan::VersionGoal::AsStoredIfUntested,
+            )
+            .map_err(|_| {
                 ApplyEntryError::NotReproducible(
                     "the request upgrades the cluster to an unknown etcd version",
                 )

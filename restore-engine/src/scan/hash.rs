@@ -247,23 +247,12 @@ pub(crate) fn scan_key_bucket<R: ReadAt>(
     })
 }
 
-/// Computes HashKV and the number of live keys at revision `at` in a single scan.
+/// Computes HashKV and the number of live keys at revision `at` in a single scan, on `workers`
+/// threads.
 ///
 /// # Errors
 /// See [`hash_kv`].
-pub fn key_space<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<KeySpace> {
-    key_space_with(db, at, DEFAULT_SCAN_WORKERS)
-}
-
-/// Like [`key_space`], but reads the database on `workers` threads.
-///
-/// # Errors
-/// See [`hash_kv`].
-pub fn key_space_with<R: ReadAt>(
-    db: &Db<R>,
-    at: Option<Revision>,
-    workers: usize,
-) -> Result<KeySpace> {
+pub fn key_space<R: ReadAt>(db: &Db<R>, at: Option<Revision>, workers: usize) -> Result<KeySpace> {
     let range = KeyBucketRange::new(db, at)?;
     KeyBucketScan::run(db, &range, workers, true)?.key_space(db, &range)
 }

@@ -102,7 +102,7 @@ fn hash_kv_matches_the_values_reported_by_etcd() {
         let db = open_golden(name);
         let actual = hash_kv(&db, Some(Revision(revision)), 2).unwrap();
         assert_eq!((actual.hash, actual.compact_revision), (hash, compact), "{name} at {revision}");
-        assert_eq!(key_space(&db, Some(Revision(revision))).unwrap().hash, actual);
+        assert_eq!(key_space(&db, Some(Revision(revision)), 2).unwrap().hash, actual);
     }
 }
 
@@ -112,7 +112,7 @@ fn live_key_count_is_correct_at_every_revision() {
     let count_at = |revision| live_keys(&db, Some(Revision(revision))).unwrap();
     let actual: Vec<_> = (2..=12).map(count_at).collect();
     assert_eq!(actual, [1, 1, 2, 3, 2, 3, 6, 7, 8, 9, 6]);
-    assert_eq!(key_space(&db, None).unwrap().live_keys, 6);
+    assert_eq!(key_space(&db, None, 2).unwrap().live_keys, 6);
 }
 
 #[test]

@@ -21,9 +21,9 @@ use etcdr_restore_engine::plan::{
 use etcdr_restore_engine::restore::{SourceBytes, preflight, restore};
 use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::{Error, Obstacle, check};
-use etcdr_schemas::{Notice, NoticeLevel};
 use etcdr_schemas::report::RestoreReceipt;
 use etcdr_schemas::{Diagnose, NoProgress};
+use etcdr_schemas::{Notice, NoticeLevel};
 use tempfile::TempDir;
 
 fn now() -> DateTime<Utc> {
@@ -569,16 +569,22 @@ fn owner_mode_and_attributes_are_copied_from_the_replaced_files() {
 fn restore_into_a_new_directory_suggests_a_chown_command() {
     let dir = TempDir::new().unwrap();
     let path = |name: &str| dir.path().join(name);
-    let notes =
-        texts_at(&preflight_remarks(&plan_restore(&path("it's"), Some(&path("log")), false)), NoticeLevel::Note).join("\n");
+    let notes = texts_at(
+        &preflight_remarks(&plan_restore(&path("it's"), Some(&path("log")), false)),
+        NoticeLevel::Note,
+    )
+    .join("\n");
     let quoted = path("it's").display().to_string().replace('\'', r"'\''");
     let command = format!("chown -R etcd:etcd '{quoted}' {}", path("log").display());
     assert!(notes.contains(&command), "{notes}");
 
     // An existing empty directory already has an owner, so no `chown` is needed.
     fs::create_dir(path("volume")).unwrap();
-    let notes = texts_at(&preflight_remarks(&plan_restore(&path("volume"), Some(&path("log")), false)), NoticeLevel::Note)
-        .join("\n");
+    let notes = texts_at(
+        &preflight_remarks(&plan_restore(&path("volume"), Some(&path("log")), false)),
+        NoticeLevel::Note,
+    )
+    .join("\n");
     assert!(!notes.contains("chown"), "{notes}");
 }
 
@@ -600,16 +606,24 @@ fn new_wal_directory_gets_the_owner_of_the_data_directory() {
 fn preflight_explains_the_required_wal_dir_setting() {
     let dir = TempDir::new().unwrap();
     let remarks = preflight_remarks(&plan_restore(&dir.path().join("m"), None, false));
-    assert!(texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+    assert!(
+        texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")),
+        "{remarks:?}"
+    );
 
     let fixture = Fixture::new();
     let remarks = preflight_remarks(&plan_restore(&fixture.path("m"), None, true));
-    assert!(!texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")), "{remarks:?}");
+    assert!(
+        !texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("ETCD_WAL_DIR")),
+        "{remarks:?}"
+    );
 
     let remarks =
         preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
     assert!(
-        texts_at(&remarks, NoticeLevel::Note).iter().any(|note| note.contains("Start etcd with --wal-dir")),
+        texts_at(&remarks, NoticeLevel::Note)
+            .iter()
+            .any(|note| note.contains("Start etcd with --wal-dir")),
         "{remarks:?}"
     );
 
@@ -617,7 +631,10 @@ fn preflight_explains_the_required_wal_dir_setting() {
     fs::remove_dir_all(fixture.path("m/member/wal")).unwrap();
     let remarks =
         preflight_remarks(&plan_restore(&fixture.path("m"), Some(&fixture.path("ssd")), true));
-    assert!(texts_at(&remarks, NoticeLevel::Warning).iter().any(|text| text.contains("was not found")), "{remarks:?}");
+    assert!(
+        texts_at(&remarks, NoticeLevel::Warning).iter().any(|text| text.contains("was not found")),
+        "{remarks:?}"
+    );
     let error = preflight(&plan_restore(&fixture.path("m"), None, true)).unwrap_err();
     let is_wal_elsewhere =
         matches!(error, Error::Layout { obstacle: Obstacle::LogElsewhere { .. }, .. });

@@ -14,15 +14,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeZone, Utc};
-use etcdr_restore_engine::durable::Disk;
 use etcdr_restore_engine::bolt::{Db, patch};
+use etcdr_restore_engine::durable::Disk;
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{RowKey, key_of};
 use etcdr_restore_engine::plan::{Bump, RestoreOptions, RestoreRequest, Selection, Target, plan};
-use etcdr_restore_engine::restore::{
-    SourceBytes, WrittenRecords, preflight, restore,
-};
+use etcdr_restore_engine::restore::{SourceBytes, WrittenRecords, preflight, restore};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
 use etcdr_restore_engine::{Error, check, scan};
 use etcdr_schemas::pb::etcd::KeyValue;
@@ -89,7 +87,14 @@ impl RestoreOutput {
 fn execute_request(file: &[u8], request: RestoreRequest) -> Result<RestoreOutput, Error> {
     let chunks: Vec<_> = file.chunks(5000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
     let data_dir = request.options.targets[0].data_dir.clone();
-    let receipt = restore(&Disk::default(), &plan(request)?, SourceBytes::Chunks(chunks.into_iter()), None, &|| unix_time(NOW), &NoProgress)?;
+    let receipt = restore(
+        &Disk::default(),
+        &plan(request)?,
+        SourceBytes::Chunks(chunks.into_iter()),
+        None,
+        &|| unix_time(NOW),
+        &NoProgress,
+    )?;
 
     let verdict = check::data_dir(&data_dir, None, &NoProgress).unwrap();
     assert_eq!(verdict.findings, []);

@@ -244,7 +244,15 @@ fn owned_source_file_becomes_the_database() {
             plan(request).unwrap()
         };
 
-        restore(&Disk::default(), &plan_for("chunks"), SourceBytes::Chunks(chunks(raw)), None, &now, &NoProgress).unwrap();
+        restore(
+            &Disk::default(),
+            &plan_for("chunks"),
+            SourceBytes::Chunks(chunks(raw)),
+            None,
+            &now,
+            &NoProgress,
+        )
+        .unwrap();
         let bytes: SourceBytes<std::iter::Empty<_>> = SourceBytes::File(source_file);
         restore(&Disk::default(), &plan_for("file"), bytes, None, &now, &NoProgress).unwrap();
 
@@ -491,14 +499,23 @@ fn source_error_or_panic_leaves_no_files() {
     for failing_step in 0..file.len() / 5000 {
         let read_error = || Err(io::Error::other("connection lost"));
         let failing = chunks(&file).take(failing_step).chain(std::iter::once_with(read_error));
-        let error = restore(&Disk::default(), &plan, SourceBytes::Chunks(failing), None, &now, &NoProgress).unwrap_err();
+        let error =
+            restore(&Disk::default(), &plan, SourceBytes::Chunks(failing), None, &now, &NoProgress)
+                .unwrap_err();
         assert!(error.to_string().contains("connection lost"), "{error}");
         assert!(read_tree(dir.path()).is_empty());
     }
 
     let panicking = chunks(&file).chain(std::iter::once_with(|| panic!("a bug in the source")));
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let _ = restore(&Disk::default(), &plan, SourceBytes::Chunks(panicking), None, &now, &NoProgress);
+        let _ = restore(
+            &Disk::default(),
+            &plan,
+            SourceBytes::Chunks(panicking),
+            None,
+            &now,
+            &NoProgress,
+        );
     }));
     assert!(caught.is_err());
     assert!(read_tree(dir.path()).is_empty());
@@ -533,7 +550,8 @@ fn kill_at_every_step(make_plan: impl Fn(&Path) -> Plan, members: &[&str], file:
         let dir = TempDir::new().unwrap();
         let plan = make_plan(dir.path());
         let (disk, steps) = disk_killed_at_step(failing_step);
-        let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(file)), None, &now, &NoProgress);
+        let result =
+            restore(&disk, &plan, SourceBytes::Chunks(chunks(file)), None, &now, &NoProgress);
 
         let complete: Vec<_> =
             members.iter().map(|member| is_complete(&dir.path().join(member))).collect();
@@ -603,7 +621,8 @@ fn an_error_at_any_step_of_a_rebuild_leaves_nothing() {
 
         let plan =
             plan_rebuild(ONE_MEMBER_CLUSTER, &file, vec![target("m", dir.path().join("x/m"))]);
-        let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
+        let result =
+            restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
         if result.is_err() {
             assert!(
                 read_tree(dir.path()).is_empty(),
@@ -691,7 +710,8 @@ fn old_data_survives_a_kill_or_an_error_at_any_step() {
                 }
             });
 
-            let result = restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
+            let result =
+                restore(&disk, &plan, SourceBytes::Chunks(chunks(&file)), None, &now, &NoProgress);
             let entries = read_tree(dir.path());
             let has_old_data = |path: &Path| {
                 entries.contains(&(path.join("member/precious"), Some(b"old".to_vec())))

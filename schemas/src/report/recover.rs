@@ -5,8 +5,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
-use crate::notice::Unevaluated;
 use crate::ids::{ClusterId, RaftIndex, Term};
+use crate::notice::Unevaluated;
 use crate::revision::Revision;
 
 /// The report of `etcdr recover`: the diagnosis, the recovery points and the steps that were run.

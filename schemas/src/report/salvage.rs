@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Named;
-use crate::notice::Unevaluated;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
+use crate::notice::Unevaluated;
 use crate::revision::Revision;
 use crate::{MessagePart, Notice, NoticeKind};
 

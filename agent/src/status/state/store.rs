@@ -375,7 +375,7 @@ impl ObservedState {
                 &KEYS_MISMATCHED,
                 subject_of(fault.pair),
                 text,
-                fault.advice(),
+                fault.next.clone(),
                 now,
             );
         }

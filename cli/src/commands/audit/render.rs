@@ -8,6 +8,7 @@ use etcdr_schemas::report::{
     ArchiveAudit, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState,
     AuditVerdict, Finding, Severity,
 };
+use etcdr_schemas::units::format_bytes;
 
 use crate::short_ids::ShortSnapshotIds;
 use crate::{output, text_wrap};
@@ -131,7 +132,7 @@ fn snapshot_table_row(
         ids.abbreviate(&result.id),
         outcome.to_owned(),
         result.passed.map_or_else(|| "-".to_owned(), |level| level.to_string()),
-        output::format_bytes(result.bytes),
+        format_bytes(result.bytes),
         codes.join(", "),
     ]
 }
@@ -174,8 +175,8 @@ fn summary_lines(report: &AuditReport, is_stored: bool) -> Vec<String> {
             "snapshots: {}{pruned}; objects: {} ({}); read: {}; seed: {}",
             inventory.snapshots,
             inventory.objects,
-            output::format_bytes(inventory.bytes),
-            output::format_bytes(totals.bytes_read),
+            format_bytes(inventory.bytes),
+            format_bytes(totals.bytes_read),
             report.settings.seed,
         ),
         format!(
@@ -212,7 +213,7 @@ fn describe_archive(archive: &ArchiveAudit) -> String {
         "change archive: {valid} valid, {damaged} damaged, {unchecked} not checked of {segments}"
     )];
     if pending > 0 {
-        let size = output::format_bytes(archive.pending_bytes);
+        let size = format_bytes(archive.pending_bytes);
         parts.push(format!("{pending} not read yet ({size})"));
     }
     if pending_needed > 0 {

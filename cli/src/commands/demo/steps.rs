@@ -22,6 +22,7 @@ use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{DemoReport, RestoreReceipt};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ClusterName, NoProgress, Progress, Revision};
 
 use super::objects::generate_kubernetes_object;
@@ -187,11 +188,8 @@ async fn save_snapshot(repository: &Repository, endpoint: &str) -> Result<(Manif
     let saved = saved.into_iter().next().context("no snapshot was saved")?;
 
     let image = &saved.manifest.image;
-    let outcome = format!(
-        "{} stored as {}",
-        output::format_bytes(image.plain_size),
-        output::format_bytes(image.stored_size)
-    );
+    let outcome =
+        format!("{} stored as {}", format_bytes(image.plain_size), format_bytes(image.stored_size));
     Ok((saved.manifest, outcome))
 }
 
@@ -209,7 +207,7 @@ async fn verify_snapshot(
     let image = repository.open_image(&manifest.image, identities).await?;
     let random = image.random();
     let findings =
-        context::run_blocking(move || check::structure(random, &NoProgress)).await??.findings;
+        context::run_blocking(move || check::structure(random, 1, &NoProgress)).await??.findings;
 
     if !findings.is_empty() {
         let message = format!("the snapshot is damaged: {findings:?}");

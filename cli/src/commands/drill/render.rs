@@ -8,6 +8,7 @@ use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillDefects, DrillOutcome, DrillReport, DrillRun, DrillStage,
     DrillStep, PlantedDefect,
 };
+use etcdr_schemas::units::format_bytes;
 
 use crate::{details, output, text_wrap};
 
@@ -38,7 +39,7 @@ fn render_scenario(run: &DrillRun) -> Vec<String> {
     let mut lines = vec![labeled_line("scenario", &name)];
 
     if let Some(snapshot) = &run.snapshot {
-        let size = output::format_bytes(snapshot.db_size);
+        let size = format_bytes(snapshot.db_size);
         match &snapshot.moment {
             Some(moment) => {
                 let text = format!("{moment}, revision {}, {size}", snapshot.revision);

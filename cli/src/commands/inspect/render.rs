@@ -10,9 +10,10 @@ use etcdr_schemas::report::inspect::{
     BucketFacts, DigestState, Form, KeyFacts, MetaPage, PrefixFacts, Prefixes, Recovery, Space,
 };
 use etcdr_schemas::report::{InspectReport, Severity};
+use etcdr_schemas::units::format_bytes;
 
 use crate::details;
-use crate::output::{format_bytes, render_table};
+use crate::output::render_table;
 
 /// The maximum number of characters shown of a key prefix.
 const MAX_PREFIX_CHARS: usize = 48;

@@ -9,6 +9,7 @@ use etcdr_operations::{OperationKind, exit_code};
 use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message};
 
 use crate::exit::CliError;
@@ -181,7 +182,7 @@ fn render_text(report: &KeyRotateReport) -> String {
 
     let outcome = if report.dry_run { RotateOutcome::Due } else { RotateOutcome::Rotated };
     let rotated = report.snapshots.iter().filter(|snapshot| snapshot.outcome == outcome);
-    let bytes = output::format_bytes(rotated.clone().map(|snapshot| snapshot.stored_size).sum());
+    let bytes = format_bytes(rotated.clone().map(|snapshot| snapshot.stored_size).sum());
     let would = if report.dry_run { "would be " } else { "" };
     let count = rotated.count();
     let current = report.current;
@@ -190,7 +191,7 @@ fn render_text(report: &KeyRotateReport) -> String {
 
     let changes = &report.changes;
     if changes.segments > 0 {
-        let bytes = output::format_bytes(changes.bytes);
+        let bytes = format_bytes(changes.bytes);
         text += &format!("\n{bytes} of archived changes {would}re-encrypted");
     }
     if changes.left > 0 {

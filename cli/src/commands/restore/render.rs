@@ -10,6 +10,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     CheckStep, MemberCommand, Placeholder, PlannedMember, RestorePlan, RestoreReceipt,
 };
+use etcdr_schemas::units::format_bytes;
 
 use crate::commands::comparison;
 use crate::{context, details, output, table, text_wrap};
@@ -18,7 +19,7 @@ use crate::{context, details, output, table, text_wrap};
 pub(super) fn render_restore_plan(plan: &RestorePlan, replaces: bool) -> String {
     let mut lines = vec![render_source_line("restore", plan, context::now())];
     lines.extend(render_cluster_details(plan));
-    lines.push(format!("disk space    {} per member", output::format_bytes(plan.bytes_per_member)));
+    lines.push(format!("disk space    {} per member", format_bytes(plan.bytes_per_member)));
     if plan.rebuild.is_some() {
         lines
             .push("              plus a second copy of the database during the rebuild".to_owned());

@@ -9,6 +9,7 @@ use etcdr_operations::lookup::key_reader::{
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::commands::objects::{self, ObjectFlags};
@@ -166,7 +167,7 @@ fn write_raw_value(
     }
 
     if !quiet {
-        let size = output::format_bytes(value.len() as u64);
+        let size = format_bytes(value.len() as u64);
         let lease_note = if *lease != 0 {
             "; its lease is not restored if you write the value back"
         } else {
@@ -183,8 +184,9 @@ fn write_raw_value(
 }
 
 fn render_text(report: &StoredKeysReport) -> String {
-    let rows = report.keys.iter().map(|key| {
-        [format!("@r{}", key.revision), output::format_bytes(key.size), key.key.clone()]
-    });
+    let rows = report
+        .keys
+        .iter()
+        .map(|key| [format!("@r{}", key.revision), format_bytes(key.size), key.key.clone()]);
     output::render_table([("CHANGED", 0), ("SIZE", 1), ("KEY", 0)], &rows.collect::<Vec<_>>())
 }

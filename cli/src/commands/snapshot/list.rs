@@ -6,6 +6,7 @@ use etcdr_operations::{status, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel};
 
 use crate::failure::Result;
@@ -127,8 +128,8 @@ fn render_text(list: &SnapshotList) -> String {
             ids.abbreviate(&snapshot.id),
             taken.unwrap_or_else(|| "unknown".to_owned()),
             snapshot.revision.to_string(),
-            output::format_bytes(snapshot.plain_size),
-            output::format_bytes(snapshot.stored_size),
+            format_bytes(snapshot.plain_size),
+            format_bytes(snapshot.stored_size),
             snapshot.server_version.clone().unwrap_or_else(|| "-".into()),
             render_remarks(snapshot),
         ]
@@ -244,7 +245,7 @@ fn external_snapshot_row(file: &SnapshotFile) -> [String; 7] {
         file.taken_at
             .map_or("unknown".to_owned(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string()),
         file.time_from.map_or("-", |source| source.name()).to_owned(),
-        output::format_bytes(file.size),
+        format_bytes(file.size),
         file.form.clone(),
         file.name.clone(),
         remark.to_owned(),

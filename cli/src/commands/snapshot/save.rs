@@ -16,6 +16,7 @@ use etcdr_operations::{Error, OperationKind};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::units::{Size, Span, UnitError};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 use tokio::task::JoinSet;
@@ -252,8 +253,7 @@ pub(in crate::commands) async fn try_save_snapshot(
     let check = AncestorCheck::new(&global.settings, Initiator::Operator);
     tasks.spawn(async move {
         let check = Some(&check);
-        save::save(&repository, request, check, &context::now, &progress, &AlwaysCommit)
-            .await
+        save::save(&repository, request, check, &context::now, &progress, &AlwaysCommit).await
     });
 
     let saved = tasks
@@ -361,8 +361,8 @@ pub(in crate::commands) fn report_saved_snapshot(
             "saved revision {} of cluster {}: {} stored as {}",
             manifest.revision,
             manifest.cluster,
-            output::format_bytes(manifest.image.plain_size),
-            output::format_bytes(manifest.image.stored_size),
+            format_bytes(manifest.image.plain_size),
+            format_bytes(manifest.image.stored_size),
         ));
     }
 

@@ -7,6 +7,7 @@ use etcdr_agent::pages::format::span;
 use etcdr_repository::{HoldState, LoadedManifest, SnapshotName};
 use etcdr_schemas::manifest::{Agreement, AgreementKind, Encryption, ImageKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::failure::Result;
@@ -75,10 +76,10 @@ fn render_text(report: &SnapshotReport) -> String {
     add_row("revision", manifest.revision.to_string());
     add_row("compact revision", format_or_dash(manifest.compact_revision));
 
-    add_row("size", output::format_bytes(manifest.image.plain_size));
+    add_row("size", format_bytes(manifest.image.plain_size));
     add_row(
         "stored",
-        format!("{} at {}", output::format_bytes(manifest.image.stored_size), manifest.image.key),
+        format!("{} at {}", format_bytes(manifest.image.stored_size), manifest.image.key),
     );
     add_row("sha256", manifest.image.plain_sha256.to_string());
 

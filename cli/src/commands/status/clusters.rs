@@ -9,6 +9,7 @@ use etcdr_operations::exit_code;
 use etcdr_operations::status::{self, Sizes};
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, Upkeep};
 use etcdr_schemas::units::Span;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::Result;
@@ -198,7 +199,7 @@ fn cluster_row(cluster: &ClusterStatus, upkeep: Upkeep, now: DateTime<Utc>) -> [
         upkeep_run(upkeep.drill, now),
         upkeep_run(upkeep.audit, now),
         upkeep_run(upkeep.prune, now),
-        if cluster.bytes > 0 { output::format_bytes(cluster.bytes) } else { "-".to_owned() },
+        if cluster.bytes > 0 { format_bytes(cluster.bytes) } else { "-".to_owned() },
         remarks.join(", "),
     ]
 }

@@ -12,6 +12,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{
     ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
 };
@@ -322,8 +323,8 @@ fn build_table_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String
         let description = match change.version {
             _ if change.deleted => "deleted".to_owned(),
             _ if change.deleting => "being deleted".to_owned(),
-            1 => format!("created, {}", output::format_bytes(change.size)),
-            _ => format!("changed, {}", output::format_bytes(change.size)),
+            1 => format!("created, {}", format_bytes(change.size)),
+            _ => format!("changed, {}", format_bytes(change.size)),
         };
         let time_qualifier = if change.late { " or earlier" } else { "" };
         let time = format!("{}{time_qualifier}", change.at.format(time_format));

@@ -2,6 +2,7 @@
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Breakdown, Contents, Counted, Tally};
+use etcdr_schemas::units::format_bytes;
 
 use crate::output;
 
@@ -14,7 +15,7 @@ pub(super) fn render_text(contents: &Contents) -> String {
     let mut lines = vec![format!(
         "{}, {} of values; {} in the revision history",
         counted(live.keys, "live key"),
-        output::format_bytes(live.bytes),
+        format_bytes(live.bytes),
         counted(rows, "change")
     )];
     if let Some(hash) = &contents.hash_kv {
@@ -82,7 +83,7 @@ fn render_breakdown(title: &str, breakdown: &Breakdown) -> Option<String> {
     }
 
     let make_row = |name: &str, keys: u64, bytes: u64| {
-        [name.to_owned(), keys.to_string(), output::format_bytes(bytes)]
+        [name.to_owned(), keys.to_string(), format_bytes(bytes)]
     };
     let shown = breakdown.named.iter().take(MAX_SHOWN_ENTRIES);
     let mut rows: Vec<_> = shown

@@ -6,6 +6,7 @@ use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Level, StreamVerifyReport};
+use etcdr_schemas::units::format_bytes;
 
 use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_archived_ranges};
 use super::print_findings;
@@ -41,7 +42,7 @@ fn render_text(report: &StreamVerifyReport) -> String {
     let verdict = if report.ok { "valid" } else { "DAMAGED" };
     let changes = counted(rows, "change");
     let segments = counted(segments, "segment");
-    let size = output::format_bytes(report.bytes);
+    let size = format_bytes(report.bytes);
 
     let mut text = render_archived_ranges(&report.parts);
     text.push_str(&format!("\n{changes} in {segments} ({size})"));

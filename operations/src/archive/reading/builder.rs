@@ -13,8 +13,7 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
-    FirstPass, GuessReason, GuessedTtl, ReplayTarget, RowSource, complete_replay,
-    replay_hash,
+    FirstPass, GuessReason, GuessedTtl, ReplayTarget, RowSource, complete_replay, replay_hash,
 };
 use etcdr_restore_engine::restore::WrittenRecords;
 use etcdr_restore_engine::segment::Decoder;
@@ -115,7 +114,8 @@ impl Finder<'_> {
             let (target, proven) = changes.choose_target(&first.facts()?, history)?;
             let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
                 let (segments, progress) = (&mut changes.segments, progress.as_ref());
-                let (replayed, records) = complete_replay(&first, segments, target, needs_summary, out, progress)?;
+                let (replayed, records) =
+                    complete_replay(&first, segments, target, needs_summary, out, progress)?;
                 Ok((replayed.hash, replayed.guessed_ttls, records))
             })?;
             require_reported_hash(hash, proven.as_ref())?;

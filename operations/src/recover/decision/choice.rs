@@ -6,7 +6,7 @@ use super::Case;
 use crate::recover::plan::SourceChoiceReason;
 use crate::recover::preflight::clients::ClientImpact;
 use crate::recover::probe::split::{Holder, Side, Split};
-use crate::recover::request::{Action, LeaseChoice, RecoveryRequest};
+use crate::recover::request::{Action, LeaseChoice, Request};
 use crate::recover::step::{Place, Step};
 
 impl Case<'_> {
@@ -102,8 +102,8 @@ impl Case<'_> {
     /// leases.
     pub(super) fn lease_choices(self, action: &Action, impact: &ClientImpact) -> Vec<Step> {
         let preview = self.request.follow_up_with_move(action.clone()).forced(self.request.force);
-        let keep = RecoveryRequest { leases: Some(LeaseChoice::Keep), ..preview.clone() };
-        let drop = RecoveryRequest { leases: Some(LeaseChoice::Drop), ..preview };
+        let keep = Request { leases: Some(LeaseChoice::Keep), ..preview.clone() };
+        let drop = Request { leases: Some(LeaseChoice::Drop), ..preview };
 
         let why_keep = format!(
             "The source may be older than the cluster's last state, and has leased keys: {}. A \

@@ -13,7 +13,7 @@ use crate::recover::plan::{
 };
 use crate::recover::preflight::Checks;
 use crate::recover::preflight::clients::ClientImpact;
-use crate::recover::request::{Action, JoinOptions, RecoveryRequest};
+use crate::recover::request::{Action, JoinOptions, Request};
 use crate::recover::step::{Place, Step};
 use crate::restore::members::{MemberState, Peer};
 
@@ -39,7 +39,7 @@ impl Case<'_> {
             return Vec::new();
         };
 
-        let request = &RecoveryRequest { action, ..self.request.clone() };
+        let request = &Request { action, ..self.request.clone() };
         let mut steps = Case { request, ..self }.task_steps(task, &checks.impact_of(task));
         let why = format!(
             "Make {unreadable} usable, and run this command again. If that is impossible, the \
@@ -104,9 +104,9 @@ impl Case<'_> {
 
     /// Returns the request that executes `action`, with this run's move and its declarations about
     /// the other hosts.
-    fn confirmed_request(self, action: Action) -> RecoveryRequest {
+    fn confirmed_request(self, action: Action) -> Request {
         let request = self.request;
-        RecoveryRequest {
+        Request {
             give_up: request.give_up.clone(),
             others_stopped: request.others_stopped,
             ..request.follow_up_with_move(action).forced(request.force).confirmed()

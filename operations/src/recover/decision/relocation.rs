@@ -7,7 +7,7 @@ use crate::platform::relocation::MoveObstacle;
 use crate::recover::host::relocation::{MoveRecord, Proposal};
 use crate::recover::plan::stages::describe_removal;
 use crate::recover::probe::rehearsal::{can_rehearse, has_production_address};
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 use crate::recover::step::{Place, Step};
 use crate::restore::members::MemberState;
 
@@ -96,7 +96,7 @@ impl Case<'_> {
             let labels: Vec<_> = give_up.iter().map(|name| facts.label_of(name)).collect();
             format!("{}. {why}", describe_removal(&labels.join(" and ")))
         };
-        let join = RecoveryRequest { give_up, ..request.follow_up_with_move(join).confirmed() };
+        let join = Request { give_up, ..request.follow_up_with_move(join).confirmed() };
         Step::recover(Place::ThisHost, why, join)
     }
 
@@ -133,7 +133,7 @@ impl Case<'_> {
             return steps;
         }
 
-        let rehearsal = RecoveryRequest { rehearsal: true, ..self.diagnosis() };
+        let rehearsal = Request { rehearsal: true, ..self.diagnosis() };
         let why =
             "To rehearse a restore on this machine, without any effect on the running cluster";
         // The replacement of a lost member remains the only command, and the last step.
@@ -181,7 +181,7 @@ fn introduce(proposal: &Proposal) -> Step {
 /// Returns the step in which the peer `name` makes a `join`. After a move, that peer may be
 /// elsewhere too, and the flag for that has no effect if it is not.
 pub(crate) fn join_of_peer(
-    request: &RecoveryRequest,
+    request: &Request,
     join: &Action,
     name: &str,
     moved: Option<&MoveRecord>,

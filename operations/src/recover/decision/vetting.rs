@@ -8,7 +8,7 @@ use crate::error::recover::RecoverError;
 use crate::recover::assessment::faults::Fault;
 use crate::recover::plan::vetoes::{Veto, find_vetoes};
 use crate::recover::plan::{RecoveryTask, check_no_split_brain, plan_recovery};
-use crate::recover::request::{Mode, RecoveryRequest};
+use crate::recover::request::{Mode, Request};
 use crate::recover::step::{Place, Step};
 
 impl Case<'_> {
@@ -44,16 +44,16 @@ impl Case<'_> {
 
         let mut steps = self.repair_without_start(fault);
         if steps.last().is_some_and(|step| step.request.is_none()) {
-            let preview = RecoveryRequest { mode: Mode::Diagnose, ..request.clone() };
+            let preview = Request { mode: Mode::Diagnose, ..request.clone() };
             steps.push(Step::recover(Place::ThisHost, "Then check again:", preview));
         }
         steps
     }
 
     /// Returns what the command `order` would be refused for, by the functions that it runs itself.
-    fn vetoes_of(self, order: &RecoveryRequest) -> Vec<Veto> {
+    fn vetoes_of(self, order: &Request) -> Vec<Veto> {
         let Self { request, facts, assessment } = self;
-        let order = &RecoveryRequest { left_behind: request.left_behind.clone(), ..order.clone() };
+        let order = &Request { left_behind: request.left_behind.clone(), ..order.clone() };
         let task = match plan_recovery(order, facts, assessment) {
             Ok(plan) => plan.task,
             Err(error) => return vec![Veto::new(error)],
@@ -71,7 +71,7 @@ impl Case<'_> {
     }
 
     /// Returns the reason for a veto, any repair, and the preview of the refused command.
-    fn explain_veto(self, order: &RecoveryRequest, Veto { error, fault }: &Veto) -> Vec<Step> {
+    fn explain_veto(self, order: &Request, Veto { error, fault }: &Veto) -> Vec<Step> {
         let repair = match fault {
             Some(fault) => self.repair_without_start(fault),
             None => Vec::new(),
@@ -81,7 +81,7 @@ impl Case<'_> {
             reason += &format!(" {}", error.diagnosis().next);
         }
 
-        let preview = RecoveryRequest { mode: Mode::Diagnose, ..order.clone() };
+        let preview = Request { mode: Mode::Diagnose, ..order.clone() };
         let mut steps = vec![Step::text(reason)];
         steps.extend(repair);
         steps.push(Step::recover(Place::ThisHost, "Then check it with this preview:", preview));

@@ -47,7 +47,8 @@ pub(crate) async fn restore_in_place(
     let resolver = context.resolver(secondary.as_ref().unwrap_or(context.settings));
     let new_file = context.new_file;
     let create_file = move || new_file(Some(&host.data_dir));
-    let build_options = BuildOptions { purpose: Purpose::Restore,
+    let build_options = BuildOptions {
+        purpose: Purpose::Restore,
         history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,

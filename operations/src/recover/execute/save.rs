@@ -129,7 +129,8 @@ async fn save_snapshot_directly(
     }
 
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    let saved = save::save(&repository, request, None, &*context.clock, &progress, &AlwaysCommit).await?;
+    let saved =
+        save::save(&repository, request, None, &*context.clock, &progress, &AlwaysCommit).await?;
     Memory::from_settings(&settings)
         .saved(saved.iter().map(|saved| &saved.manifest), (context.clock)());
     Ok(saved.iter().flat_map(SaveOutcome::all_notices).collect())

@@ -16,8 +16,8 @@ use crate::maintenance::reclaim::{self, Outcome};
 use crate::platform::steps::StepRecorder;
 use crate::recover::context::Context;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::support::byte_size::ByteSize;
 use crate::support::wait::PollTimer;
+use etcdr_schemas::units::format_bytes;
 
 /// The maximum time to wait for the change archive to store the current revision.
 const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,8 +115,10 @@ async fn wait_for_archived_revision(
 
 /// Builds the error for a database that still fills its quota, and suggests a larger quota.
 fn quota_too_small_error(quota: u64, size: u64, prefixes: &[(String, u64)]) -> RecoverError {
-    let sizes: Vec<_> =
-        prefixes.iter().map(|(prefix, bytes)| format!("{prefix} ({})", ByteSize(*bytes))).collect();
+    let sizes: Vec<_> = prefixes
+        .iter()
+        .map(|(prefix, bytes)| format!("{prefix} ({})", format_bytes(*bytes)))
+        .collect();
 
     let mut largest = String::new();
     if !sizes.is_empty() {
@@ -124,8 +126,8 @@ fn quota_too_small_error(quota: u64, size: u64, prefixes: &[(String, u64)]) -> R
     }
 
     RecoverError::QuotaTooSmall {
-        size: ByteSize(size).to_string(),
-        quota: ByteSize(quota).to_string(),
+        size: format_bytes(size),
+        quota: format_bytes(quota),
         largest,
         suggested_quota: quota.max(size).saturating_mul(2),
     }

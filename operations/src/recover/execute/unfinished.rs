@@ -6,13 +6,13 @@ use crate::recover::context::Context;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::journal::RecoveryPhase;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 use crate::support::wait::Event;
 
 /// A guard that reports what is stopped, and how to continue, unless the recovery finishes. A
 /// signal drops the recovery's future, so no error path would see it.
 pub(crate) struct UnfinishedRecovery<'a> {
-    pub(crate) request: &'a RecoveryRequest,
+    pub(crate) request: &'a Request,
     pub(crate) context: &'a Context<'a>,
     pub(crate) facts: &'a RecoveryFacts,
     pub(crate) recovery: &'a Recovery,

@@ -359,7 +359,7 @@ fn may_exist(path: &Path) -> bool {
 /// Checks the structure of a database, and describes the first corruption. The flag is `true` if
 /// only the freelist is corrupt.
 fn first_corruption(database: &Path) -> Result<Option<(String, bool)>, EngineError> {
-    let findings = structure(LocalFile::open(database)?, &NoProgress)?.findings;
+    let findings = structure(LocalFile::open(database)?, 1, &NoProgress)?.findings;
     let is_only_freelist = !findings.iter().any(is_damage_beyond_freelist);
     let first = findings.into_iter().find(|finding| finding.severity == Severity::Damage);
     Ok(first.map(|first| (first.message, is_only_freelist)))

@@ -6,7 +6,7 @@ use crate::recover::host::journal::{Journal, Origin, RecoveryPhase};
 use crate::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::probe::split::Split;
-use crate::recover::request::RecoveryRequest;
+use crate::recover::request::Request;
 
 const RECLAIM_STEPS: [&str; 4] = [
     "Save a snapshot, if possible",
@@ -228,7 +228,7 @@ fn ends_lineage(facts: &RecoveryFacts, task: &RecoveryTask) -> bool {
 
 /// Describes the stages of a plan, for `--dry-run`.
 pub(crate) fn describe_stages(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     plan: &RecoveryPlan,
 ) -> Vec<String> {
@@ -266,7 +266,7 @@ pub(crate) fn describe_stages(
 }
 
 fn describe_journaled(
-    request: &RecoveryRequest,
+    request: &Request,
     member: &LocalMember,
     task: &RecoveryTask,
     stage: JournaledStage,

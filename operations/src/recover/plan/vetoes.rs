@@ -9,7 +9,7 @@ use crate::platform::member::LocalMember;
 use crate::platform::relocation::MoveObstacle;
 use crate::recover::assessment::faults::{Fault, find_blockers};
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::recover::request::{JoinOptions, RecoveryRequest};
+use crate::recover::request::{JoinOptions, Request};
 
 /// A reason to refuse a task.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Veto {
 
 /// Returns every reason to refuse `task`, in the order to report them.
 pub(crate) fn find_vetoes(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     task: &RecoveryTask,
 ) -> Vec<Veto> {
@@ -77,7 +77,7 @@ pub(crate) fn find_vetoes(
 
 /// Returns an obstacle if the task would mix a rehearsal with production.
 fn find_breach_of_rehearsal(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     task: &RecoveryTask,
 ) -> Option<MoveObstacle> {
@@ -122,7 +122,7 @@ fn host_vetoes(facts: &RecoveryFacts, host: &LocalMember) -> Vec<Veto> {
 
 /// Checks the cluster to join, as far as the member at its URL has answered already.
 fn check_join(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     host: &LocalMember,
     (url, options): (&str, JoinOptions),

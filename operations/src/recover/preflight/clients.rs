@@ -13,7 +13,7 @@ use crate::Error;
 use crate::lookup::key_reader::KeySource;
 use crate::recover::plan::RestoreSource;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::recover::request::{LeaseChoice, RecoveryRequest};
+use crate::recover::request::{LeaseChoice, Request};
 
 /// The maximum number of leased keys that are counted.
 const MAX_LEASED_KEYS: usize = 100_000;
@@ -138,16 +138,16 @@ impl ClientImpact {
         self.api_servers == ApiServers::Elsewhere
     }
 
-    pub(crate) fn drops_leased_keys(&self, request: &RecoveryRequest) -> bool {
+    pub(crate) fn drops_leased_keys(&self, request: &Request) -> bool {
         self.has_remote_clients && request.leases == Some(LeaseChoice::Drop)
     }
 
-    pub(crate) fn needs_lease_choice(&self, request: &RecoveryRequest) -> bool {
+    pub(crate) fn needs_lease_choice(&self, request: &Request) -> bool {
         !self.leased_keys.is_empty() && request.leases.is_none()
     }
 
     /// Returns the clients that must be stopped before the restore, if any.
-    pub(crate) fn clients_to_stop(&self, request: &RecoveryRequest) -> Option<&'static str> {
+    pub(crate) fn clients_to_stop(&self, request: &Request) -> Option<&'static str> {
         if self.has_api_servers_elsewhere() {
             Some("every kube-apiserver")
         } else if self.drops_leased_keys(request) {
@@ -194,7 +194,7 @@ impl ClientImpact {
     }
 
     /// Returns the flag of a decision or a declaration that is missing, with the reason for it.
-    pub(crate) fn missing_consent(&self, request: &RecoveryRequest) -> Option<String> {
+    pub(crate) fn missing_consent(&self, request: &Request) -> Option<String> {
         if self.needs_lease_choice(request) {
             let keys = self.describe_leased_keys();
             Some(format!("--leases, because the source has leased keys: {keys}"))
@@ -338,8 +338,8 @@ mod tests {
             assert_eq!(api_servers, expected);
 
             let impact = ClientImpact::with_api_servers(api_servers);
-            let declared = RecoveryRequest { clients_stopped: true, ..RecoveryRequest::default() };
-            let missing = impact.missing_consent(&RecoveryRequest::default());
+            let declared = Request { clients_stopped: true, ..Request::default() };
+            let missing = impact.missing_consent(&Request::default());
             assert_eq!(missing.is_some(), expected == Elsewhere);
             assert!(impact.missing_consent(&declared).is_none());
         }

@@ -373,7 +373,8 @@ async fn verify_source(
         Some(dir) => create_file(Some(dir)),
         None => create_file(spare_dir).map(lookup::encrypted),
     };
-    let options = BuildOptions { purpose: Purpose::Restore,
+    let options = BuildOptions {
+        purpose: Purpose::Restore,
         history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,

@@ -13,12 +13,12 @@ use crate::platform::member::LocalMember;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::local::{database_in, databases};
 use crate::recover::plan::SourceLocation;
-use crate::recover::request::RecoveryRequest;
+use crate::recover::request::Request;
 
 /// Checks the disks of the database, the WAL and the journal. The temporary files of the other
 /// checks must be gone, because they may be on those disks.
 pub(super) fn check_space_for_restore(
-    request: &RecoveryRequest,
+    request: &Request,
     host: &LocalMember,
     checked: &CheckedSource,
 ) -> Result<(), Error> {

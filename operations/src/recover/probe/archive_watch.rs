@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::facts::RecoveryFacts;
 use crate::archive::Finder;
 use crate::recover::context::Context;
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 use crate::restore::members::MemberState;
 use crate::support::wait::PollTimer;
 
@@ -33,7 +33,7 @@ impl ArchiveWatch {
     /// Returns `true` if the archive stores a change that was received after the watch started.
     pub(super) async fn is_advancing(
         &self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
         facts: &RecoveryFacts,
     ) -> bool {
@@ -67,7 +67,7 @@ impl ArchiveWatch {
 /// If the operator has given up every unreachable host, the time since the last change counts. A
 /// busy cluster is then still noticed, and an archive that has fallen silent is read only once.
 pub(crate) fn watch_duration(
-    request: &RecoveryRequest,
+    request: &Request,
     facts: &RecoveryFacts,
     now: DateTime<Utc>,
 ) -> Option<Duration> {

@@ -34,7 +34,7 @@ use crate::platform::this_host;
 use crate::recover::context::Context;
 use crate::recover::host::local::version_advice;
 use crate::recover::host::local::{cluster_uid, members_of};
-use crate::recover::request::{Action, Mode, RecoveryRequest};
+use crate::recover::request::{Action, Mode, Request};
 use crate::restore::members::is_same_host;
 use crate::restore::open_fetched;
 use crate::setup::settings::Settings;
@@ -127,7 +127,7 @@ impl AvailableBackups {
     /// Reads the backups from the repository. After an error, the result contains the
     /// error and everything that was read before it.
     pub(crate) async fn read(
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
         host: Option<&LocalMember>,
     ) -> Self {
@@ -203,7 +203,7 @@ impl AvailableBackups {
     /// Reads the newest snapshot that another tool has saved, if the request may restore it.
     async fn read_newest_file(
         &mut self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
     ) -> Result<(), Error> {
         if !matches!(request.action, Action::Recover | Action::RestoreBackup(_)) {
@@ -234,7 +234,7 @@ impl AvailableBackups {
     /// Fills in the fields one by one, and stops at the first error.
     async fn try_read(
         &mut self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
         host: Option<&LocalMember>,
     ) -> Result<(), Error> {
@@ -486,7 +486,7 @@ impl AvailableBackups {
     /// Reads this host's saved files, and the data directories that they name.
     async fn read_host_files(
         &mut self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
         finder: &Finder<'_>,
         snapshots: &[SnapshotId],
@@ -606,7 +606,7 @@ impl AvailableBackups {
     }
 
     /// Searches for a recent mass deletion, or puts that off if the request may not need it.
-    async fn start_deletion_search(&mut self, request: &RecoveryRequest, finder: &Finder<'_>) {
+    async fn start_deletion_search(&mut self, request: &Request, finder: &Finder<'_>) {
         self.has_deferred_deletion_search =
             request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
         if !self.has_deferred_deletion_search {
@@ -670,10 +670,7 @@ pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
 }
 
 /// Opens the repository, and waits for it only as long as the request depends on it.
-async fn open_repository(
-    request: &RecoveryRequest,
-    settings: &Settings,
-) -> Result<Repository, Error> {
+async fn open_repository(request: &Request, settings: &Settings) -> Result<Repository, Error> {
     if request.action.is_local() {
         return open_optional(settings).await;
     }

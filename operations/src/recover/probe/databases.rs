@@ -9,7 +9,7 @@ use crate::lookup::Source;
 use crate::platform::layout::HostLayout;
 use crate::recover::context::Context;
 use crate::recover::host::local::{self, LocalDatabase, WalReplayState};
-use crate::recover::request::{Action, JoinOptions, RecoveryRequest};
+use crate::recover::request::{Action, JoinOptions, Request};
 use crate::restore::open_source;
 use crate::support::skipped::SkippedData;
 use crate::support::wait::PollTimer;
@@ -66,10 +66,7 @@ pub(super) async fn with_raft_position(facts: &RecoveryFacts) -> Option<LocalDat
 
 /// Returns the member's database. Every page is checked, unless the member serves and no restore
 /// was requested.
-pub(super) async fn check_own(
-    request: &RecoveryRequest,
-    facts: &RecoveryFacts,
-) -> Option<LocalDatabase> {
+pub(super) async fn check_own(request: &Request, facts: &RecoveryFacts) -> Option<LocalDatabase> {
     let mut data = facts.database.clone()?;
     if may_restore(request, facts) || facts.own_member_state.status_if_serving().is_none() {
         data.check_integrity().await;
@@ -81,7 +78,7 @@ pub(super) async fn check_own(
 /// Replays the WALs that a restore would use or a join would discard, and lists the other
 /// databases.
 pub(super) async fn find_candidates(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     layout: &HostLayout,
     facts: &RecoveryFacts,
@@ -135,7 +132,7 @@ pub(super) async fn find_candidates(
     RestoreCandidates { database, database_copies, requested_database }
 }
 
-fn may_restore(request: &RecoveryRequest, facts: &RecoveryFacts) -> bool {
+fn may_restore(request: &Request, facts: &RecoveryFacts) -> bool {
     match request.action {
         Action::RestoreBackup(_) | Action::RestoreDirectory(_) | Action::Undo => true,
         Action::Recover => request.force || facts.own_status_if_serving().is_none(),

@@ -23,11 +23,11 @@ use crate::recover::context::Context;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::journal::Journal;
 use crate::recover::host::local::{self, LocalDatabase};
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 
 /// Builds the facts from this host's manifests, data directory and journal.
 pub(super) fn read_host_facts(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     mut backups: AvailableBackups,
     record: Option<&Record>,

@@ -12,7 +12,7 @@ use crate::platform::member::LocalMember;
 use crate::platform::status::{ProcessState, ServiceStatus};
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 use crate::restore::members::find_blocked_peer_urls;
 
 /// The findings about this host's etcd. [`RecoveryFacts`] describes the fields.
@@ -25,7 +25,7 @@ pub(super) struct Inspection {
 
 /// Reads the state of etcd's service, and the causes for which etcd waits without an error.
 pub(super) async fn inspect_service(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     facts: &RecoveryFacts,
 ) -> Inspection {

@@ -31,7 +31,7 @@ use crate::platform::swap::FileSwap;
 use crate::platform::this_host::lacks_address;
 use crate::recover::context::Context;
 use crate::recover::host::relocation::{MoveRecord, Proposal, Relocation, peer_address};
-use crate::recover::request::{Action, Mode, RecoveryRequest};
+use crate::recover::request::{Action, Mode, Request};
 use crate::support::peer_addresses::split_url;
 
 /// The address of a member whose URLs have only names.
@@ -39,7 +39,7 @@ const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The reader of this host's facts.
 pub(super) struct HostReader<'a> {
-    pub(super) request: &'a RecoveryRequest,
+    pub(super) request: &'a Request,
     pub(super) context: &'a Context<'a>,
     pub(super) backups: AvailableBackups,
     pub(super) record: Option<Record>,
@@ -391,10 +391,7 @@ impl HostReader<'_> {
 }
 
 /// Returns the move of an interrupted recovery, unless this host's address has changed again.
-fn unfinished_move<'f>(
-    request: &RecoveryRequest,
-    facts: &'f RecoveryFacts,
-) -> Option<&'f MoveRecord> {
+fn unfinished_move<'f>(request: &Request, facts: &'f RecoveryFacts) -> Option<&'f MoveRecord> {
     let record = facts.unfinished_journal()?.moved.as_ref()?;
     let is_same = request.move_from.as_ref().is_none_or(|host| *host == record.host)
         && request.address.is_none_or(|address| address == record.to)

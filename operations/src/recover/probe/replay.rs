@@ -53,7 +53,8 @@ pub(crate) async fn build_database_from_wal(
 
     let mut wait = PollTimer::start(&|_| {});
     loop {
-        let build_options = BuildOptions { purpose: Purpose::Restore,
+        let build_options = BuildOptions {
+            purpose: Purpose::Restore,
             history: History::All,
             file: &create_file,
             progress: &resolver.progress,

@@ -2,10 +2,10 @@
 
 use crate::platform::detect::{MemberHints, MemberSearch};
 use crate::recover::context::Context;
-use crate::recover::request::RecoveryRequest;
+use crate::recover::request::Request;
 
 pub(crate) fn member_search<'a>(
-    request: &'a RecoveryRequest,
+    request: &'a Request,
     context: &'a Context<'_>,
 ) -> MemberSearch<'a> {
     let hints = MemberHints {

@@ -11,7 +11,7 @@ use crate::platform::this_host;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::MoveRecord;
-use crate::recover::request::RecoveryRequest;
+use crate::recover::request::Request;
 use crate::restore::members::{self, MemberState, MemberStatus, Peer, is_same_host};
 use crate::support::file_stamp::changed_file_error;
 use crate::support::peer_addresses::PeerAddresses;
@@ -43,7 +43,7 @@ impl MemberSurvey {
 /// by another member. This host's member list is not enough, because a member that has lost its
 /// data may have started a new cluster.
 pub(super) async fn read_members(
-    request: &RecoveryRequest,
+    request: &Request,
     context: &Context<'_>,
     connect: &ConnectOptions,
     facts: &RecoveryFacts,
@@ -161,7 +161,7 @@ fn is_clone_of_moved(peer: &Peer, record: &MoveRecord) -> bool {
 }
 
 async fn query_own_member(
-    request: &RecoveryRequest,
+    request: &Request,
     connect: &ConnectOptions,
     facts: &RecoveryFacts,
 ) -> MemberState {

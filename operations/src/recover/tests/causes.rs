@@ -203,7 +203,7 @@ fn member_is_not_pointed_back_at_data_that_it_has_left_behind() {
 fn commands_for_all_hosts_name_the_credentials() {
     let facts = &Platform::Systemd.outage(&[]);
     let global_arguments = vec!["--credentials".into(), "store.env".into()];
-    let request = &RecoveryRequest { global_arguments, ..request(Action::Recover) };
+    let request = &Request { global_arguments, ..request(Action::Recover) };
     let steps = instructions(request, facts);
     let loads: Vec<_> =
         steps.iter().map(|it| it.commands[0].contains("--credentials store.env")).collect();

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns the request that `command` makes, or `None` if it is another command.
-pub(super) fn parse(command: &str) -> Option<RecoveryRequest> {
+pub(super) fn parse(command: &str) -> Option<Request> {
     let arguments = command.strip_prefix("etcdr recover")?;
     let mut words = arguments.split_whitespace().map(|word| word.trim_matches('\''));
     let mut parsed = request(Action::Recover);

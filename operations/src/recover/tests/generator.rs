@@ -182,15 +182,15 @@ impl World {
     }
 
     /// Returns `request` with the flags that this world needs for any command.
-    pub(super) fn request(&self, request: RecoveryRequest) -> RecoveryRequest {
+    pub(super) fn request(&self, request: Request) -> Request {
         let data_dir = (self.platform == Platform::Unknown).then(|| "/d".into());
-        RecoveryRequest { data_dir, ..request }
+        Request { data_dir, ..request }
     }
 
     /// Returns what the probe finds for `request`, after `change` has been applied to the world.
     pub(super) fn probe(
         &self,
-        request: &RecoveryRequest,
+        request: &Request,
         change: impl FnOnce(&mut RecoveryFacts),
     ) -> RecoveryFacts {
         let mut facts = cluster(self.cluster);
@@ -239,7 +239,7 @@ impl World {
         }
     }
 
-    fn add_move(&self, facts: &mut RecoveryFacts, request: &RecoveryRequest) {
+    fn add_move(&self, facts: &mut RecoveryFacts, request: &Request) {
         let is_new_machine = match self.machine {
             Machine::Same => return,
             Machine::Renumbered => false,

@@ -55,7 +55,7 @@ fn backup_of_another_cluster_is_restored_only_by_choice() {
 
     for (force, objection) in [(false, Some(TaskObjection::ForeignBackup)), (true, None)] {
         let action = Action::RestoreBackup("latest".parse().unwrap());
-        let plan = plan_recovery(&RecoveryRequest { force, ..request(action) }, &facts).unwrap();
+        let plan = plan_recovery(&Request { force, ..request(action) }, &facts).unwrap();
         assert_eq!(plan.objection, objection);
     }
 }

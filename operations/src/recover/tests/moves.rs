@@ -96,7 +96,7 @@ fn move_record(is_rehearsal: bool) -> MoveRecord {
     }
 }
 
-fn commands(request: &RecoveryRequest, facts: &RecoveryFacts) -> Vec<String> {
+fn commands(request: &Request, facts: &RecoveryFacts) -> Vec<String> {
     instructions(request, facts).into_iter().flat_map(|step| step.commands).collect()
 }
 
@@ -110,7 +110,7 @@ fn rehearsal_saves_and_announces_nothing() {
     use JournaledStage::{FinishRehearsal, Hold, ReplaceData, StartRestored};
     let facts = RecoveryFacts { peers: Vec::new(), ..facts_with(&[NO_DATA]) };
     let facts = with_move(facts, move_record(true));
-    let request = RecoveryRequest { rehearsal: true, ..request(Action::Recover) };
+    let request = Request { rehearsal: true, ..request(Action::Recover) };
 
     let printed = commands(&request, &facts);
     assert!(printed.len() == 1 && printed[0].ends_with("--rehearsal --yes"), "{printed:?}");

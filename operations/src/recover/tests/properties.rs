@@ -27,13 +27,13 @@ const PROPERTIES: [(&str, Property); 5] = [
 /// A run that changes nothing, and its report.
 struct Run {
     world: World,
-    request: RecoveryRequest,
+    request: Request,
     facts: RecoveryFacts,
     outcome: Outcome,
 }
 
 impl Run {
-    fn new(world: &World, request: RecoveryRequest, change: FactsChange) -> Self {
+    fn new(world: &World, request: Request, change: FactsChange) -> Self {
         let request = world.request(request);
         let facts = world.probe(&request, change);
         let request = request.with_proposal(facts.proposal.as_ref().map(|it| &it.host));
@@ -70,7 +70,7 @@ fn text_of(outcome: &Outcome) -> String {
 }
 
 /// Returns the task that `request` executes, or the reason why it executes none.
-fn execute(request: &RecoveryRequest, facts: &RecoveryFacts) -> Result<RecoveryTask, String> {
+fn execute(request: &Request, facts: &RecoveryFacts) -> Result<RecoveryTask, String> {
     let case = Case { request, facts, assessment: &assess(facts) };
     let (plan, checks) = check(case, plan_recovery(request, facts).map_err(|it| it.to_string())?);
     if let Some(error) = &checks.failure {
@@ -146,7 +146,7 @@ fn commands_are_accepted(run: &Run) -> Verdict {
 }
 
 fn is_destructive(command: &str) -> bool {
-    let replaces = |it: RecoveryRequest| it.mode == Mode::Execute && it.action.replaces_data();
+    let replaces = |it: Request| it.mode == Mode::Execute && it.action.replaces_data();
     let words = ["--replace", "--cluster-reset", "member remove", "delete node", "rm "];
     parse(command).is_some_and(replaces) || words.iter().any(|word| command.contains(word))
 }
@@ -295,7 +295,7 @@ fn does_harm(world: &World, facts: &RecoveryFacts, truth: &RecoveryFacts) -> boo
 }
 
 /// Returns the printed commands that execute a restore.
-fn printed_restores(run: &Run) -> impl Iterator<Item = RecoveryRequest> {
+fn printed_restores(run: &Run) -> impl Iterator<Item = Request> {
     let orders = run.steps().flat_map(commands).filter_map(parse);
     orders.filter(|it| {
         it.mode == Mode::Execute
@@ -330,7 +330,7 @@ fn ignorance_does_no_harm(run: &Run) -> Verdict {
     Ok(true)
 }
 
-fn requests() -> impl Strategy<Value = RecoveryRequest> {
+fn requests() -> impl Strategy<Value = Request> {
     let join = Action::Join("https://cp2:2379".into(), JoinOptions::default());
     prop_oneof![
         5 => Just(request(Action::Recover)),

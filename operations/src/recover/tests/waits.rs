@@ -31,7 +31,7 @@ fn silence_of_the_archive_counts_only_if_every_unreachable_host_is_given_up() {
         let at = DateTime::UNIX_EPOCH;
         facts.backups.last_archived_change =
             Some(LastChange { cluster_id: OLD_CLUSTER_ID, revision: Revision(90), at });
-        let request = RecoveryRequest { give_up: names(given_up), ..request(Action::Recover) };
+        let request = Request { give_up: names(given_up), ..request(Action::Recover) };
 
         let duration = watch_duration(&request, &facts, at + TimeDelta::seconds(age));
         assert_eq!(duration, expected.map(Duration::from_secs), "{given_up}, {age} s");

@@ -137,7 +137,12 @@ async fn base_that_nothing_proves_is_reported_in_a_note() {
         let dir = tempfile::tempdir().unwrap();
         let file = || Ok(OutFile::create(&dir.path().join("db"))?);
         let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-        let options = BuildOptions { purpose: Purpose::Restore, history: History::All, file: &file, progress: &progress };
+        let options = BuildOptions {
+            purpose: Purpose::Restore,
+            history: History::All,
+            file: &file,
+            progress: &progress,
+        };
 
         let (name, mut notices) = ("now".parse().unwrap(), Vec::new());
         Query::new(&name, false).build(&finder, options, &mut notices).await.unwrap();

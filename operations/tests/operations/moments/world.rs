@@ -456,7 +456,8 @@ impl TestRepository {
         let options = SealOptions { level: 1, workers: 1, ..SealOptions::new(None) };
         let repository = &self.repository;
         let hasher = RunningSha256::new();
-        let upload = repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher, 0);
+        let upload =
+            repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher, 0);
         let mut upload = upload.await.unwrap();
         upload.write(Bytes::from(data.clone())).await.unwrap();
         let (staged, _) = upload.finish().await.unwrap();

@@ -18,7 +18,7 @@ fn run_all_readers(bytes: &[u8]) {
     let Ok(db) = Db::open(bytes) else { return };
     let _ = structure::check(&db, 1, &NoProgress);
     let _ = facts(&db);
-    let _ = key_space(&db, None);
+    let _ = key_space(&db, None, 2);
     if let Ok(buckets) = db.buckets() {
         for bucket in buckets {
             let _ = db.last(&bucket);
@@ -124,7 +124,7 @@ fn self_referencing_branch_page_is_an_error() {
             let mut corrupt = bytes.clone();
             corrupt[offset + 24..offset + 32].copy_from_slice(&page.to_le_bytes());
             run_all_readers(&corrupt);
-            assert!(key_space(&Db::open(corrupt).unwrap(), None).is_err());
+            assert!(key_space(&Db::open(corrupt).unwrap(), None, 2).is_err());
         }
     }
     assert_eq!(bucket_rows(&db, b"key").len(), 400);

@@ -228,7 +228,7 @@ proptest! {
         let current = history.last().map_or(1, |row| row.0).max(compact.unwrap_or(1));
         let compact = compact.unwrap_or(-1);
         let revision = (current - revisions_back).max(compact).max(1);
-        let actual = key_space(&db, Some(Revision(revision))).unwrap();
+        let actual = key_space(&db, Some(Revision(revision)), 2).unwrap();
         let (hash, live) = reference_hash_kv(&history, revision, compact);
         let expected =
             OfflineHash { revision: Revision(revision), compact_revision: compact, hash };

@@ -77,7 +77,8 @@ fn replay(changes: &[Change], uncompacted: i64) -> (Vec<u8>, History, Option<Wri
     let first = FirstPass::read(&base, source, at, &NoProgress).unwrap();
     assert_eq!(first.facts().unwrap(), facts(&base).unwrap());
     let (replayed, summary) =
-        complete_replay(&first, source, target, true, Cursor::new(Vec::new()), &NoProgress).unwrap();
+        complete_replay(&first, source, target, true, Cursor::new(Vec::new()), &NoProgress)
+            .unwrap();
     (replayed.out.into_inner(), target.history(), summary)
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use etcdr_restore_engine::bolt::Db;
-use etcdr_restore_engine::scan::{View, hash_kv, key_space_with};
+use etcdr_restore_engine::scan::{View, hash_kv, key_space};
 use etcdr_restore_engine::{Error, status};
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::Severity;
@@ -98,7 +98,7 @@ fn assert_matches_model(store: &ModelStore, page_size: u32, workers: usize) {
         );
         let hash = hash_kv(&db, Some(Revision(revision)), workers).unwrap();
         assert_eq!(hash.hash, store.hash_kv(revision), "HashKV at {revision}");
-        let space = key_space_with(&db, Some(Revision(revision)), workers).unwrap();
+        let space = key_space(&db, Some(Revision(revision)), workers).unwrap();
         assert_eq!((space.hash, space.live_keys), (hash, store.state(revision).len() as u64));
     }
     for revision in [oldest - 1, store.revision + 1].into_iter().filter(|revision| *revision > 0) {

@@ -543,7 +543,7 @@ fn findings_at_level(level: Level, snapshot: &TestSnapshot) -> Vec<Finding> {
         Level::Content => {
             check::file(file.as_slice(), level, &NoProgress).unwrap().content.findings
         }
-        Level::Structure => check::structure(file.as_slice(), &NoProgress).unwrap().findings,
+        Level::Structure => check::structure(file.as_slice(), 1, &NoProgress).unwrap().findings,
         Level::Semantic => {
             let examined = examine_both(file.as_slice(), manifest.as_ref(), 2);
             examined.semantic.map(|semantic| semantic.findings).unwrap_or_default()

@@ -89,7 +89,5 @@ async fn save_snapshot(
     let request = SaveRequest::new(settings, Some(recipients), 1, "test", clock()).unwrap();
     let check = AncestorCheck::new(settings, initiator);
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    save::save(&repository, request, Some(&check), &clock, &progress, &AlwaysCommit)
-        .await
-        .map(drop)
+    save::save(&repository, request, Some(&check), &clock, &progress, &AlwaysCommit).await.map(drop)
 }

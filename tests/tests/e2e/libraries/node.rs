@@ -338,7 +338,8 @@ async fn tls_requires_the_right_ca_and_host_name(version: &EtcdVersion) {
     let plaintext = valid.with_endpoint(format!("http://127.0.0.1:{port}"));
     let error = connection_error(&plaintext).await;
     assert!(
-        matches!(error, Error::Lost { .. }) && error.diagnosis().next.to_string().contains("https://"),
+        matches!(error, Error::Lost { .. })
+            && error.diagnosis().next.to_string().contains("https://"),
         "{error}"
     );
 }

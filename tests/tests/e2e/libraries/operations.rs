@@ -301,7 +301,8 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved = save::save(repository, request, None, &now, &no_progress(), &AlwaysCommit).await.unwrap();
+    let saved =
+        save::save(repository, request, None, &now, &no_progress(), &AlwaysCommit).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
 

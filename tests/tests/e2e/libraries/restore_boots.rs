@@ -71,7 +71,14 @@ fn run_restore(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<Rest
     let bytes = fs::read(file).unwrap();
     let chunks: Vec<_> = bytes.chunks(1 << 16).map(Bytes::copy_from_slice).collect();
     let chunks = chunks.into_iter().map(io::Result::Ok);
-    restore(disk, &plan::plan(request).unwrap(), SourceBytes::Chunks(chunks), None, &now, &NoProgress)
+    restore(
+        disk,
+        &plan::plan(request).unwrap(),
+        SourceBytes::Chunks(chunks),
+        None,
+        &now,
+        &NoProgress,
+    )
 }
 
 fn restore_for_version(

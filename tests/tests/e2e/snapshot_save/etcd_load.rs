@@ -262,7 +262,10 @@ fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
     let error = runtime
         .block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None))
         .expect_err("it is too slow");
-    assert!(!error.is_permanent() && error.diagnosis().next.to_string().contains("spool"), "{error}");
+    assert!(
+        !error.is_permanent() && error.diagnosis().next.to_string().contains("spool"),
+        "{error}"
+    );
 
     assert_eq!(backup.snapshot_ids(), Vec::<String>::new());
     let leftovers: Vec<_> =

@@ -9,15 +9,11 @@ use crate::archive::Finder;
 use crate::lookup::Query;
 use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 
 impl AvailableBackups {
     /// Sets `unverified`.
-    pub(super) async fn check_signatures(
-        &mut self,
-        request: &RecoveryRequest,
-        finder: &Finder<'_>,
-    ) {
+    pub(super) async fn check_signatures(&mut self, request: &Request, finder: &Finder<'_>) {
         let (wanted, chosen) = match &request.action {
             Action::RestoreBackup(name) => (name.clone(), name.clone()),
             Action::Recover => {
@@ -38,7 +34,7 @@ impl AvailableBackups {
     /// them as root. An operator who has named unverified data also gets its files.
     pub(super) async fn prefer_signed_files(
         &mut self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
         finder: &Finder<'_>,
         verifying: &VerifyingRepository,
