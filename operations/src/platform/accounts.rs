@@ -19,16 +19,30 @@ impl Accounts {
     }
 
     fn parse(text: &str) -> Self {
-        let entry = |line: &str| {
-            let mut fields = line.split(':');
-            Some((fields.next()?.to_owned(), fields.nth(1)?.parse().ok()?))
-        };
-        Self(text.lines().filter_map(entry).collect())
+        let mut accounts = Vec::new();
+        for line in text.lines() {
+            let fields: Vec<_> = line.split(':').collect();
+            if let [name, _password, id, ..] = fields[..]
+                && let Ok(id) = id.parse()
+            {
+                accounts.push((name.to_owned(), id));
+            }
+        }
+        Self(accounts)
     }
 
     /// Returns the ID of an account that is given by name or by number.
     pub(crate) fn id_of(&self, name: &str) -> Option<u32> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, id)| *id).or(name.parse().ok())
+        match self.0.iter().find(|(known, _)| known == name) {
+            Some((_, id)) => Some(*id),
+            None => name.parse().ok(),
+        }
+    }
+
+    /// Returns the ID on this host of an owner that another host had among its `saved_names`.
+    fn local_id(&self, saved_id: u32, saved_names: &BTreeMap<u32, String>) -> u32 {
+        let Some(name) = saved_names.get(&saved_id) else { return saved_id };
+        self.id_of(name).unwrap_or(saved_id)
     }
 
     /// Returns the names by ID. Of several names for one ID, the first counts.
@@ -39,35 +53,42 @@ impl Accounts {
 
 /// Returns this host's `files` with their directories and the names of their owners.
 pub(crate) fn to_archive(files: Vec<HostFile>) -> HostArchive {
-    let parents: BTreeSet<_> = files.iter().flat_map(|it| it.path.ancestors().skip(1)).collect();
-    let directories =
-        parents.into_iter().filter(|path| path.parent().is_some()).filter_map(|path| {
-            let metadata = path.metadata().ok()?;
-            let (mode, uid, gid) = (metadata.mode() & 0o777, metadata.uid(), metadata.gid());
-            // A directory that anyone can write to is safe only with its sticky bit.
-            let is_worth_saving = (mode, uid, gid) != (0o755, 0, 0) && mode & 0o002 == 0;
-            is_worth_saving.then(|| HostDirectory { path: path.to_owned(), mode, uid, gid })
-        });
+    let parents: BTreeSet<_> =
+        files.iter().flat_map(|file| file.path.ancestors().skip(1)).collect();
 
-    let mut archive = HostArchive::default();
-    archive.directories = directories.collect();
-    archive.users = Accounts::users().names();
-    archive.groups = Accounts::groups().names();
-    archive.files = files;
-    archive
+    let mut directories = Vec::new();
+    for path in parents {
+        let is_root = path.parent().is_none();
+        if is_root {
+            continue;
+        }
+        let Ok(metadata) = path.metadata() else { continue };
+        let mode = metadata.mode() & 0o777;
+        let (uid, gid) = (metadata.uid(), metadata.gid());
+
+        let is_default = mode == 0o755 && uid == 0 && gid == 0;
+        // A directory that anyone can write to is safe only with its sticky bit.
+        let is_world_writable = mode & 0o002 != 0;
+        if !is_default && !is_world_writable {
+            directories.push(HostDirectory { path: path.to_owned(), mode, uid, gid });
+        }
+    }
+
+    let users = Accounts::users().names();
+    let groups = Accounts::groups().names();
+    HostArchive { files, directories, users, groups }
 }
 
 /// Gives the saved files and directories the IDs that their owners' names have on this host. An
 /// owner without a name, or without an account here, keeps its ID.
 pub(super) fn translate_owners(archive: &mut HostArchive, users: &Accounts, groups: &Accounts) {
-    let translate = |id: &mut u32, names: &BTreeMap<u32, String>, local: &Accounts| {
-        *id = names.get(id).and_then(|name| local.id_of(name)).unwrap_or(*id);
-    };
-    let files = archive.files.iter_mut().map(|it| (&mut it.uid, &mut it.gid));
-    let directories = archive.directories.iter_mut().map(|it| (&mut it.uid, &mut it.gid));
-    for (uid, gid) in files.chain(directories) {
-        translate(uid, &archive.users, users);
-        translate(gid, &archive.groups, groups);
+    for file in &mut archive.files {
+        file.uid = users.local_id(file.uid, &archive.users);
+        file.gid = groups.local_id(file.gid, &archive.groups);
+    }
+    for directory in &mut archive.directories {
+        directory.uid = users.local_id(directory.uid, &archive.users);
+        directory.gid = groups.local_id(directory.gid, &archive.groups);
     }
 }
 

@@ -19,7 +19,11 @@ const SECRET_KEYS: [&str; 2] = ["watch.heartbeat_url", "restore.identities"];
 /// Returns the configuration, unless the files that it names are saved with it.
 fn find_alone(files: &mut [HostFile]) -> Option<&mut HostFile> {
     let mut own = files.iter_mut().filter(|file| file.path.starts_with(CONFIG_DIR));
-    own.next().filter(|file| file.path == Path::new(CONFIG_PATH) && own.next().is_none())
+    let first = own.next()?;
+    if first.path != Path::new(CONFIG_PATH) || own.next().is_some() {
+        return None;
+    }
+    Some(first)
 }
 
 /// Removes the secrets from the configuration, or all of its text if it cannot be edited.
@@ -27,9 +31,16 @@ pub(crate) fn remove_secrets(files: &mut [HostFile]) {
     let Some(HostFile { content: FileContent::Bytes(bytes), .. }) = find_alone(files) else {
         return;
     };
-    let text = String::from_utf8_lossy(bytes).into_owned();
-    let text = SECRET_KEYS.iter().try_fold(text, |it, key| yaml_edit::set(&it, key, &Value::Null));
-    *bytes = text.unwrap_or_default().into();
+
+    let mut text = String::from_utf8_lossy(bytes).into_owned();
+    for key in SECRET_KEYS {
+        let Some(edited) = yaml_edit::set(&text, key, &Value::Null) else {
+            bytes.clear();
+            return;
+        };
+        text = edited;
+    }
+    *bytes = text.into();
 }
 
 /// Redirects the saved configuration to [`RESTORED_CONFIG_PATH`], or drops it if this host has one.
@@ -47,11 +58,17 @@ pub(crate) fn is_restored_config(file: &HostFile) -> bool {
 
 /// Returns the restored configuration, if this host still lacks its agent.
 pub(crate) fn awaiting_installation() -> Option<Value> {
-    read_document(RESTORED_CONFIG_PATH).filter(|_| read_document(CONFIG_PATH).is_none())
+    let restored = read_document(RESTORED_CONFIG_PATH)?;
+    if read_document(CONFIG_PATH).is_some() {
+        return None;
+    }
+    Some(restored)
 }
 
 fn read_document(path: &str) -> Option<Value> {
-    yaml_edit::parse(&read_text(path.as_ref()).ok()?).ok().filter(Value::is_object)
+    let text = read_text(path.as_ref()).ok()?;
+    let document = yaml_edit::parse(&text).ok()?;
+    if document.is_object() { Some(document) } else { None }
 }
 
 #[cfg(test)]

@@ -10,26 +10,32 @@ use super::saved::{find_saved_file, regular_file_content};
 /// `published` is an object that contains that certificate. Without it, the names decide.
 pub(crate) fn has_cluster_ca(files: &[HostFile], published: Option<&[u8]>) -> bool {
     let published = published.map(String::from_utf8_lossy);
-    files.iter().any(|file| {
-        let path = &file.path;
-        let pem = regular_file_content(file).map(String::from_utf8_lossy).unwrap_or_default();
-        let is_ca = match &published {
-            Some(published) => pem.contains("BEGIN CERTIFICATE") && published.contains(pem.trim()),
-            None => path.ends_with("ca.crt") && !path.iter().any(|part| part == "etcd"),
-        };
-        let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-        let keys = [format!("{stem}.key"), format!("{stem}-key.pem")];
-        is_ca && keys.iter().any(|key| find_saved_file(files, &path.with_file_name(key)).is_some())
-    })
+    files.iter().any(|file| is_cluster_ca(file, published.as_deref()) && has_key_of(file, files))
 }
 
 /// Returns `true` if `files` have the key with which the API server signs service account tokens.
 pub(crate) fn has_service_account_key(files: &[HostFile]) -> bool {
-    let pod = find_pod(files, API_SERVER);
-    match pod.and_then(|pod| pod.host_path_from_flag("service-account-signing-key-file")) {
-        Some(path) => find_saved_file(files, &path).is_some(),
-        None => files.iter().any(|file| file.path.ends_with("sa.key")),
+    if let Some(pod) = find_pod(files, API_SERVER)
+        && let Some(path) = pod.host_path_from_flag("service-account-signing-key-file")
+    {
+        return find_saved_file(files, &path).is_some();
     }
+    files.iter().any(|file| file.path.ends_with("sa.key"))
+}
+
+fn is_cluster_ca(file: &HostFile, published: Option<&str>) -> bool {
+    let Some(published) = published else {
+        return file.path.ends_with("ca.crt") && !file.path.iter().any(|part| part == "etcd");
+    };
+    let pem = String::from_utf8_lossy(regular_file_content(file).unwrap_or_default());
+    pem.contains("BEGIN CERTIFICATE") && published.contains(pem.trim())
+}
+
+fn has_key_of(certificate: &HostFile, files: &[HostFile]) -> bool {
+    let path = &certificate.path;
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let keys = [format!("{stem}.key"), format!("{stem}-key.pem")];
+    keys.iter().any(|key| find_saved_file(files, &path.with_file_name(key)).is_some())
 }
 
 #[cfg(test)]

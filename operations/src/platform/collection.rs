@@ -55,12 +55,15 @@ pub(crate) struct CollectedHostFiles {
 /// are read too, because they have no fixed paths. If they include etcd's systemd unit, so are its
 /// drop-ins, settings and certificates. The files of other components get the space that remains.
 pub(crate) fn collect(selection: FileSelection) -> CollectedHostFiles {
-    let read = move |_: &Path| Ok(read_all(&selection));
-    file_watch::access(Access::Read, "the host files".as_ref(), read).unwrap_or_else(|error| {
-        let warning =
-            NoticeKind::FilesNotSaved.with(format!("cannot save the host files: {error}"));
-        CollectedHostFiles { warnings: vec![warning], ..CollectedHostFiles::default() }
-    })
+    let label = Path::new("the host files");
+    match file_watch::access(Access::Read, label, move |_| Ok(read_all(&selection))) {
+        Ok(collected) => collected,
+        Err(error) => {
+            let warning =
+                NoticeKind::FilesNotSaved.with(format!("cannot save the host files: {error}"));
+            CollectedHostFiles { warnings: vec![warning], ..CollectedHostFiles::default() }
+        }
+    }
 }
 
 fn read_all(selection: &FileSelection) -> CollectedHostFiles {
@@ -70,16 +73,19 @@ fn read_all(selection: &FileSelection) -> CollectedHostFiles {
     }
 
     let listed: Vec<_> = collected.files.values().cloned().collect();
-    for pod in COMPONENTS.iter().filter_map(|name| find_pod(&listed, name)) {
-        for path in named_files::visit(&pod, |path, naming| collected.add_named_file(path, naming))
-        {
+    for name in COMPONENTS {
+        let Some(pod) = find_pod(&listed, name) else { continue };
+        let unparsed =
+            named_files::visit(&pod, |path, naming| collected.add_named_file(path, naming));
+        for path in unparsed {
             collected.report_unparsed(&path);
         }
     }
 
     let host_name = host_name().unwrap_or_default();
     let names = collected.files.keys().filter_map(|path| path.file_name()?.to_str());
-    let units: Vec<_> = names.filter(|it| it.ends_with(".service")).map(str::to_owned).collect();
+    let units: Vec<_> =
+        names.filter(|name| name.ends_with(".service")).map(str::to_owned).collect();
     for name in units {
         match files_of_unit(&name, &UnitFiles::on_disk(&host_name)) {
             Ok(paths) => {
@@ -87,11 +93,10 @@ fn read_all(selection: &FileSelection) -> CollectedHostFiles {
                     collected.add_path_or_warn(&path, fs::metadata(&path));
                 }
             }
-            Err(reason @ UnitError::Unreadable { .. }) => collected
-                .warnings
-                .push(NoticeKind::FilesSkipped.with(format!(
-                    "cannot save the settings and certificates of {name}: {reason}"
-                ))),
+            Err(reason @ UnitError::Unreadable { .. }) => {
+                let text = format!("cannot save the settings and certificates of {name}: {reason}");
+                collected.warnings.push(NoticeKind::FilesSkipped.with(text));
+            }
             // The unit does not run etcd itself, so only the listed files are saved.
             Err(UnitError::Unsupported(_)) => {}
         }
@@ -104,21 +109,29 @@ fn read_all(selection: &FileSelection) -> CollectedHostFiles {
 }
 
 fn files_of_unit(name: &str, files: &UnitFiles<'_>) -> Result<Vec<PathBuf>, UnitError> {
-    match Service::read(name, files)? {
-        Some(service) if service.distribution().is_some() => Ok(service.definition_files),
-        _ => {
-            let Some(unit) = Unit::read(name, files)? else { return Ok(Vec::new()) };
-            // A script may start a container, whose paths are not those of the host.
-            let is_script = unit.check_program().is_err();
-            Ok(unit.files().into_iter().filter(|path| !is_script || path.exists()).collect())
-        }
+    if let Some(service) = Service::read(name, files)?
+        && service.distribution().is_some()
+    {
+        return Ok(service.definition_files);
     }
+
+    let Some(unit) = Unit::read(name, files)? else { return Ok(Vec::new()) };
+    let is_script = unit.check_program().is_err();
+    let mut paths = unit.files();
+    // A script may start a container, whose paths are not those of the host.
+    if is_script {
+        paths.retain(|path| path.exists());
+    }
+    Ok(paths)
 }
 
 /// Returns the file or directory that a link points to, if both are in the same directory.
 fn sibling_link_target(link: &Path, target: &Path) -> Option<PathBuf> {
     let sibling = link.with_file_name(target.file_name()?);
-    (link.with_file_name(target) == sibling && link.exists()).then_some(sibling)
+    if link.with_file_name(target) != sibling || !link.exists() {
+        return None;
+    }
+    Some(sibling)
 }
 
 impl CollectedHostFiles {
@@ -138,9 +151,10 @@ impl CollectedHostFiles {
         let metadata = if path.is_dir() { fs::symlink_metadata(path) } else { fs::metadata(path) };
         let is_absent =
             metadata.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        if !is_absent || !OPTIONAL_FILES.iter().any(|name| path.ends_with(name)) {
-            self.add_path_or_warn(path, metadata);
+        if is_absent && OPTIONAL_FILES.iter().any(|name| path.ends_with(name)) {
+            return;
         }
+        self.add_path_or_warn(path, metadata);
     }
 
     /// Adds a file that a static pod names, and returns its contents.
@@ -161,9 +175,14 @@ impl CollectedHostFiles {
 
     /// Returns the contents of a file that has been read.
     fn content(&self, path: &Path) -> Option<Vec<u8>> {
-        let file = self.files.get(path).filter(|it| regular_file_content(it).is_some());
-        let file = file.or_else(|| self.files.get(&path.canonicalize().ok()?))?;
-        regular_file_content(file).map(<[u8]>::to_vec)
+        if let Some(file) = self.files.get(path)
+            && let Some(bytes) = regular_file_content(file)
+        {
+            return Some(bytes.to_vec());
+        }
+
+        let target = self.files.get(&path.canonicalize().ok()?)?;
+        Some(regular_file_content(target)?.to_vec())
     }
 
     /// Records a warning, unless `path` already has one.
@@ -182,25 +201,34 @@ impl CollectedHostFiles {
     /// Moves files whose path leads through a saved symlink to their real path. An archive with an
     /// entry below a symlink would be rejected when it is read.
     fn resolve_symlinked_paths(&mut self) {
-        let is_below_link = |path: &&PathBuf| {
-            path.ancestors().skip(1).any(|ancestor| self.files.contains_key(ancestor))
-        };
-        let below_links: Vec<_> = self.files.keys().filter(is_below_link).cloned().collect();
+        let below_links: Vec<_> =
+            self.files.keys().filter(|path| self.is_below_link(path)).cloned().collect();
 
         for path in below_links {
             let Some(file) = self.files.remove(&path) else { continue };
-            let directory = path.parent().and_then(|parent| fs::canonicalize(parent).ok());
-            if let Some((directory, name)) = directory.zip(path.file_name()) {
+            if let Some(parent) = path.parent()
+                && let Ok(directory) = fs::canonicalize(parent)
+                && let Some(name) = path.file_name()
+            {
                 let path = directory.join(name);
                 self.files.insert(path.clone(), HostFile { path, ..file });
             }
         }
     }
 
+    fn is_below_link(&self, path: &Path) -> bool {
+        path.ancestors().skip(1).any(|ancestor| self.files.contains_key(ancestor))
+    }
+
     /// Adds a file or directory, or records a warning if it cannot be read.
     fn add_path_or_warn(&mut self, path: &Path, metadata: io::Result<fs::Metadata>) {
         self.entry_count += 1;
-        if let Err(error) = metadata.and_then(|metadata| self.read_path(path, &metadata)) {
+        let result = match metadata {
+            Ok(metadata) => self.read_path(path, &metadata),
+            Err(error) => Err(error),
+        };
+
+        if let Err(error) = result {
             let text = message![
                 format!("cannot save host file {} (listed in ", path.display()),
                 Message::code("files"),
@@ -241,7 +269,9 @@ impl CollectedHostFiles {
             let Some(sibling) = sibling_link_target(path, &target) else {
                 return self.read_path(path, &fs::metadata(path)?);
             };
-            linked_directory = Some(sibling).filter(|sibling| sibling.is_dir());
+            if sibling.is_dir() {
+                linked_directory = Some(sibling);
+            }
             FileContent::Link(target)
         } else if metadata.is_file() {
             // A bind mount of a single file keeps showing it after the file has been replaced.
@@ -250,7 +280,8 @@ impl CollectedHostFiles {
             }
             let mut bytes = Vec::new();
             let remaining = MAX_TOTAL_BYTES - self.total_bytes;
-            if File::open(path)?.take(remaining + 1).read_to_end(&mut bytes)? as u64 > remaining {
+            File::open(path)?.take(remaining + 1).read_to_end(&mut bytes)?;
+            if bytes.len() as u64 > remaining {
                 let limit_mib = MAX_TOTAL_BYTES >> 20;
                 return Err(io::Error::other(format!(
                     "the host files exceed the total size limit of {limit_mib} MiB"
@@ -282,8 +313,11 @@ impl CollectedHostFiles {
 
 pub(crate) fn host_name() -> Option<String> {
     // The agent's unit hides the kernel's settings.
-    let text = fs::read_to_string(HOST_NAME_FILE).or_else(|_| fs::read_to_string("/etc/hostname"));
-    Some(text.ok()?.trim().to_owned())
+    let text = match fs::read_to_string(HOST_NAME_FILE) {
+        Ok(text) => text,
+        Err(_) => fs::read_to_string("/etc/hostname").ok()?,
+    };
+    Some(text.trim().to_owned())
 }
 
 #[cfg(test)]

@@ -53,13 +53,23 @@ const REPEATABLE_FLAGS: [&str; 2] = ["service-account-key-file", "tls-sni-cert-k
 
 /// Returns the files that the program needs to start, given its flags in order.
 pub(crate) fn required_files<'a>(flags: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<&'a str> {
-    let (repeated, single): (Vec<_>, Vec<_>) =
-        flags.partition(|(name, _)| REPEATABLE_FLAGS.contains(name));
-    let effective: BTreeMap<_, _> = single.into_iter().collect();
+    let mut last_values = BTreeMap::new();
+    let mut repeated = Vec::new();
+    for (name, value) in flags {
+        if REPEATABLE_FLAGS.contains(&name) {
+            repeated.push((name, value));
+        } else {
+            last_values.insert(name, value);
+        }
+    }
 
-    let files = effective.into_iter().chain(repeated).flat_map(|(name, it)| files_in(name, it));
+    let mut files = Vec::new();
+    for (name, value) in last_values.into_iter().chain(repeated) {
+        files.extend(files_in(name, value));
+    }
     // The kubelet expands `$(NAME)`, possibly from sources that only the API server has.
-    files.filter(|path| !path.is_empty() && !path.contains("$(")).collect()
+    files.retain(|path| !path.is_empty() && !path.contains("$("));
+    files
 }
 
 /// Returns `true` if an unknown flag, or one whose file is optional, looks as if it names a file.
@@ -73,17 +83,30 @@ pub(crate) fn may_name_file(name: &str) -> bool {
 /// Splits `--name=value` or `--name`. Go's flag parser also accepts a single dash.
 pub(crate) fn split_flag(word: &str) -> Option<(&str, Option<&str>)> {
     let flag = word.strip_prefix('-')?.trim_start_matches('-');
-    Some(flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value))))
+    match flag.split_once('=') {
+        Some((name, value)) => Some((name, Some(value))),
+        None => Some((flag, None)),
+    }
 }
 
 /// Returns the name and value of each flag in a command line. A flag without a value is `true`.
 /// Kubernetes reads `_` in a name as `-`.
 pub(crate) fn parse_flags(words: &[String]) -> impl Iterator<Item = (String, String)> {
-    words.iter().enumerate().filter_map(|(index, word)| {
-        let (name, value) = split_flag(word)?;
-        let next = words.get(index + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
-        Some((name.replace('_', "-"), value.or(next).unwrap_or("true").to_owned()))
-    })
+    let mut flags = Vec::new();
+    for (index, word) in words.iter().enumerate() {
+        let Some((name, attached_value)) = split_flag(word) else { continue };
+        let value = if let Some(value) = attached_value {
+            value
+        } else if let Some(next) = words.get(index + 1)
+            && !next.starts_with('-')
+        {
+            next
+        } else {
+            "true"
+        };
+        flags.push((name.replace('_', "-"), value.to_owned()));
+    }
+    flags.into_iter()
 }
 
 fn files_in<'a>(name: &str, value: &'a str) -> Vec<&'a str> {
@@ -96,7 +119,9 @@ fn files_in<'a>(name: &str, value: &'a str) -> Vec<&'a str> {
         // jwt,pub-key=FILE,priv-key=FILE,...
         "auth-token" => value
             .split(',')
-            .filter_map(|it| it.strip_prefix("pub-key=").or(it.strip_prefix("priv-key=")))
+            .filter_map(|option| {
+                option.strip_prefix("pub-key=").or(option.strip_prefix("priv-key="))
+            })
             .collect(),
         "service-account-key-file" => vec![value],
         _ if ETCD_FLAGS.contains(&name) || API_SERVER_FLAGS.contains(&name) => vec![value],

@@ -66,10 +66,14 @@ pub(super) fn add_further_files(
     let mut discovery = Discovery { collected, secrets: selection.secrets.read() };
     let mut unparsed = Vec::new();
 
-    let planned = selection.planned_record.clone().filter(|_| !listed.is_empty());
-    match planned.map_or_else(|| Record::find(listed), |record| Ok(Some(record))) {
+    let record = match &selection.planned_record {
+        Some(planned) if !listed.is_empty() => Ok(Some(planned.clone())),
+        _ => Record::find(listed),
+    };
+    match record {
         Ok(Some(record)) => {
-            unparsed = definition::visit(&record, units, |path, it| discovery.add(path, it));
+            unparsed =
+                definition::visit(&record, units, |path, naming| discovery.add(path, naming));
         }
         Ok(None) => {}
         Err(error) => discovery.report_definition(RECORD_PATH, &error),
@@ -78,10 +82,11 @@ pub(super) fn add_further_files(
     if find_pod(listed, ETCD).is_some() {
         match kubelet::own_files(units) {
             Ok(files) => {
-                let on_host = |path: &Path| Some(path.to_owned());
-                unparsed.extend(named_files::follow(files, on_host, |path, it| {
-                    discovery.add(path, it)
-                }));
+                unparsed.extend(named_files::follow(
+                    files,
+                    |path| Some(path.to_owned()),
+                    |path, naming| discovery.add(path, naming),
+                ));
             }
             Err(error) => discovery.report_definition(kubelet::KUBELET_UNIT, &error),
         }
@@ -89,12 +94,17 @@ pub(super) fn add_further_files(
 
     for file in find_manifests(listed) {
         let Some(pod) = StaticPod::from_host_file(file) else {
-            unparsed.extend(has_yaml_extension(&file.path).then(|| file.path.clone()));
+            if has_yaml_extension(&file.path) {
+                unparsed.push(file.path.clone());
+            }
             continue;
         };
-        for container in pod.containers_with_mounts().filter(|it| !runs_etcdr(it)) {
-            unparsed.extend(named_files::visit_container(&container, |path, it| {
-                discovery.add(path, it)
+        for container in pod.containers_with_mounts() {
+            if runs_etcdr(&container) {
+                continue;
+            }
+            unparsed.extend(named_files::visit_container(&container, |path, naming| {
+                discovery.add(path, naming)
             }));
         }
     }
@@ -107,30 +117,40 @@ pub(super) fn add_further_files(
 /// Returns the files that the kubelet reads as manifests. Copies in other directories do not count.
 fn find_manifests(listed: &[HostFile]) -> impl Iterator<Item = &HostFile> {
     let parents = listed.iter().filter_map(|file| file.path.parent());
-    let mut directories: BTreeSet<_> = parents.filter(|it| it.ends_with("manifests")).collect();
+    let mut directories: BTreeSet<_> =
+        parents.filter(|parent| parent.ends_with("manifests")).collect();
     for name in COMPONENTS.iter().chain([&ETCD]) {
-        let first = listed.iter().find(|file| file.path.ends_with(name));
-        directories.extend(first.and_then(|file| file.path.parent()));
+        if let Some(first) = listed.iter().find(|file| file.path.ends_with(name))
+            && let Some(parent) = first.path.parent()
+        {
+            directories.insert(parent);
+        }
     }
 
     listed.iter().filter(move |file| {
         regular_file_content(file).is_some()
             && file.path.parent().is_some_and(|parent| directories.contains(parent))
-            && !file.path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."))
+            && !is_hidden(&file.path)
     })
 }
 
+fn is_hidden(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+}
+
 fn runs_etcdr(container: &StaticPod) -> bool {
-    let image = container.image().and_then(|image| image.rsplit('/').next());
-    image.and_then(|it| it.split([':', '@']).next()) == Some("etcdr")
+    let Some(image) = container.image() else { return false };
+    let name_and_tag = image.rsplit('/').next().unwrap_or_default();
+    name_and_tag.split([':', '@']).next() == Some("etcdr")
 }
 
 fn is_excluded(path: &Path) -> bool {
     let real = path.canonicalize().unwrap_or_else(|_| PathBuf::from(path));
     !path.is_absolute()
-        || [path, &real].iter().any(|it| it.starts_with(CONFIG_DIR))
-        || MACHINE_PATHS.iter().any(|it| path.starts_with(it))
-        || RUNTIME_EXTENSIONS.iter().any(|it| path.extension() == Some(it.as_ref()))
+        || path.starts_with(CONFIG_DIR)
+        || real.starts_with(CONFIG_DIR)
+        || MACHINE_PATHS.iter().any(|machine_path| path.starts_with(machine_path))
+        || RUNTIME_EXTENSIONS.iter().any(|extension| path.extension() == Some(extension.as_ref()))
 }
 
 impl Discovery<'_> {

@@ -54,8 +54,9 @@ impl SecretSources {
     /// Reads the credentials. This function blocks.
     pub(super) fn read(&self) -> OwnSecrets {
         let mut variables = self.variables.clone();
-        // This process cannot use credentials that it cannot read, so they are not its own.
-        for text in self.files.iter().filter_map(|path| read_text(path).ok()) {
+        for path in &self.files {
+            // This process cannot use credentials that it cannot read, so they are not its own.
+            let Ok(text) = read_text(path) else { continue };
             variables.extend(parse_environment_file(&text.replace("export ", "")));
         }
 
@@ -95,7 +96,11 @@ fn find_secret_files(value: &Value, is_secret: bool, found: &mut Vec<PathBuf>) {
                 find_secret_files(value, SECRET_SETTINGS.contains(&name.as_str()), found);
             }
         }
-        Value::Array(items) => items.iter().for_each(|it| find_secret_files(it, is_secret, found)),
+        Value::Array(items) => {
+            for item in items {
+                find_secret_files(item, is_secret, found);
+            }
+        }
         Value::String(path) if is_secret => found.push(path.into()),
         _ => {}
     }
