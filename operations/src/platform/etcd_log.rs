@@ -31,14 +31,21 @@ const SERVER_EXITS: [&str; 2] =
 /// Returns the last fatal error in the output of `journalctl --output=json`, if it comes from the
 /// process that was `started` at this time after the boot.
 pub(super) fn last_error_in_journal(output: &str, started: Duration) -> Option<String> {
-    lines_since_ready(output).find_map(|line| {
-        let entry: Value = serde_json::from_str(line).ok()?;
-        let time = Duration::from_micros(entry["__MONOTONIC_TIMESTAMP"].as_str()?.parse().ok()?);
-        (time >= started.saturating_sub(MAX_START_TIME_LAG)).then_some(())?;
-        // Under systemd, etcd 3.4 passes its level as the priority, and omits it from the text.
-        let is_critical = matches!(entry["PRIORITY"].as_str(), Some("0" | "1" | "2"));
-        fatal_error(entry["MESSAGE"].as_str()?, is_critical)
-    })
+    let earliest = started.saturating_sub(MAX_START_TIME_LAG);
+    lines_since_ready(output).find_map(|line| error_in_journal_entry(line, earliest))
+}
+
+/// Returns the fatal error in one line of the journal, unless that was written before `earliest`.
+fn error_in_journal_entry(line: &str, earliest: Duration) -> Option<String> {
+    let entry: Value = serde_json::from_str(line).ok()?;
+    let microseconds = entry["__MONOTONIC_TIMESTAMP"].as_str()?.parse().ok()?;
+    if Duration::from_micros(microseconds) < earliest {
+        return None;
+    }
+
+    // Under systemd, etcd 3.4 passes its level as the priority, and omits it from the text.
+    let is_critical = matches!(entry["PRIORITY"].as_str(), Some("0" | "1" | "2"));
+    fatal_error(entry["MESSAGE"].as_str()?, is_critical)
 }
 
 /// Returns the lines after etcd's last successful start, newest first.
@@ -51,8 +58,8 @@ fn lines_since_ready(log: &str) -> impl Iterator<Item = &str> {
 pub(super) fn newest_pod_log(logs: &Path, prefix: &str) -> Option<PathBuf> {
     let pods = list_paths_with_prefix(logs, prefix);
     let files = pods.flat_map(|pod| list_paths_with_prefix(&pod.join("etcd"), ""));
-    let current = files.filter(|file| file.extension().is_some_and(|it| it == "log"));
-    current.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok())
+    let current = files.filter(|file| file.extension() == Some("log".as_ref()));
+    current.max_by_key(|file| file.metadata().ok()?.modified().ok())
 }
 
 /// Returns the last fatal error in a pod's log.
@@ -83,26 +90,36 @@ fn container_output(line: &str) -> Option<String> {
 
 /// Returns the text of a log line if etcd exits after writing it.
 fn fatal_error(line: &str, is_critical: bool) -> Option<String> {
-    let text = if let Ok(entry @ Value::Object(_)) = serde_json::from_str(line) {
-        let message = entry["msg"].as_str()?;
-        let is_fatal = matches!(entry["level"].as_str(), Some("fatal" | "panic"));
-        (is_fatal || message == "failed to verify flags").then_some(())?;
-        match entry["error"].as_str() {
-            // etcd reports every error during its start under this message.
-            Some(error) if message == "discovery failed" => error.to_owned(),
-            Some(error) => format!("{message}: {error}"),
-            None => message.to_owned(),
-        }
-    } else if let Some((_, text)) = SERVER_EXITS.iter().find_map(|it| line.split_once(it)) {
-        text.trim_end().trim_end_matches('"').to_owned()
-    } else {
-        // etcd 3.4 writes `DATE TIME LEVEL | PACKAGE: TEXT`, and its critical level is `C`.
-        let (head, text) = line.split_once(" | ").unwrap_or(("", line));
-        let text = text.strip_prefix("etcdmain: ").unwrap_or(text);
-        let mut prefixes = FATAL_PREFIXES.iter().chain(&INVALID_VALUES).chain([&UNKNOWN_FLAG]);
-        let is_fatal = is_critical || head.ends_with(" C");
-        (is_fatal || prefixes.any(|prefix| text.starts_with(prefix))).then_some(())?;
-        text.to_owned()
+    if let Ok(entry @ Value::Object(_)) = serde_json::from_str(line) {
+        return fatal_error_in_json(&entry);
+    }
+    if let Some((_, text)) = SERVER_EXITS.iter().find_map(|marker| line.split_once(marker)) {
+        return Some(abbreviate(text.trim_end().trim_end_matches('"')));
+    }
+
+    // etcd 3.4 writes `DATE TIME LEVEL | PACKAGE: TEXT`, and its critical level is `C`.
+    let (head, text) = line.split_once(" | ").unwrap_or(("", line));
+    let text = text.strip_prefix("etcdmain: ").unwrap_or(text);
+    let is_fatal = is_critical
+        || head.ends_with(" C")
+        || FATAL_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+        || INVALID_VALUES.iter().any(|prefix| text.starts_with(prefix))
+        || text.starts_with(UNKNOWN_FLAG);
+    if is_fatal { Some(abbreviate(text)) } else { None }
+}
+
+fn fatal_error_in_json(entry: &Value) -> Option<String> {
+    let message = entry["msg"].as_str()?;
+    let is_fatal = matches!(entry["level"].as_str(), Some("fatal" | "panic"));
+    if !is_fatal && message != "failed to verify flags" {
+        return None;
+    }
+
+    let text = match entry["error"].as_str() {
+        // etcd reports every error during its start under this message.
+        Some(error) if message == "discovery failed" => error.to_owned(),
+        Some(error) => format!("{message}: {error}"),
+        None => message.to_owned(),
     };
     Some(abbreviate(&text))
 }
@@ -117,13 +134,20 @@ pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
     if let Some(flag) = error.strip_prefix(UNKNOWN_FLAG) {
         return Some((flag, None));
     }
+
     let reason = VERIFICATION_FAILURES.iter().find_map(|prefix| error.strip_prefix(prefix));
     let reason = reason.unwrap_or(error);
     let rest = INVALID_VALUES.iter().find_map(|prefix| reason.strip_prefix(prefix))?;
     let (value, rest) = rest.strip_prefix('"')?.split_once("\" for ")?;
     let name = rest.trim_start_matches("flag ").split(':').next()?;
-    let name = name.strip_prefix('-').or(flag_of_variable(name).and(Some(name)))?;
-    Some((name, Some(value)))
+
+    if let Some(flag) = name.strip_prefix('-') {
+        return Some((flag, Some(value)));
+    }
+    if flag_of_variable(name).is_some() {
+        return Some((name, Some(value)));
+    }
+    None
 }
 
 /// Returns `true` for Raft's panic when the leader commits entries that this member has

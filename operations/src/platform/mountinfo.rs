@@ -16,22 +16,26 @@ pub(crate) struct Mount {
 
 /// Returns the mounts in their order, in which a later one covers an earlier one.
 pub(crate) fn parse_mounts(text: &str) -> Vec<Mount> {
-    let parse_line = |line: &str| {
-        let (mount, file_system) = line.split_once(" - ")?;
+    let mut mounts = Vec::new();
+    for line in text.lines() {
+        let Some((mount, file_system)) = line.split_once(" - ") else { continue };
         let fields: Vec<_> = mount.split(' ').collect();
-        let [id, _, device, root, point, ..] = fields[..] else { return None };
-        Some(Mount {
+        let [id, _, device, root, point, ..] = fields[..] else { continue };
+        mounts.push(Mount {
             id: id.to_owned(),
             device: device.to_owned(),
             root: unescape(root),
             point: unescape(point),
             is_automount: file_system.starts_with("autofs "),
-        })
-    };
-    text.lines().filter_map(parse_line).collect()
+        });
+    }
+    mounts
 }
 
 fn unescape(field: &str) -> PathBuf {
-    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    escapes.iter().fold(field.to_owned(), |text, (code, it)| text.replace(code, it)).into()
+    let mut text = field.to_owned();
+    for (code, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
+        text = text.replace(code, character);
+    }
+    text.into()
 }

@@ -54,6 +54,9 @@ pub(crate) fn member(record: Record, configured: &ConnectOptions) -> LocalMember
     let settings = record.etcd_settings();
     let endpoint = record.client_urls.first().cloned().unwrap_or_default();
     let advertised = settings.urls("advertise-client-urls", "").into_iter().next();
+    let mut host_files = record.files.clone();
+    host_files.push(RECORD_PATH.into());
+
     let profile = Profile {
         runner: Runner { name: record.starter.to_string(), unit: None },
         is_configured: true,
@@ -65,7 +68,7 @@ pub(crate) fn member(record: Record, configured: &ConnectOptions) -> LocalMember
         },
         client_urls: record.client_urls.clone(),
         client_certificate: None,
-        host_files: record.files.iter().cloned().chain([RECORD_PATH.into()]).collect(),
+        host_files,
         control_plane: None,
         tokens: None,
         copies_database: false,
@@ -79,6 +82,7 @@ pub(crate) fn member(record: Record, configured: &ConnectOptions) -> LocalMember
             caveat: None,
         },
     };
+
     LocalMember {
         name: settings.name().to_owned(),
         data_dir: settings.data_dir(),
@@ -94,8 +98,8 @@ pub(crate) fn member(record: Record, configured: &ConnectOptions) -> LocalMember
 impl Observed {
     fn failure(&self, reason: impl Into<String>) -> Error {
         let show_log = status::control_of(&self.record.starter).show_log;
-        let (starter, reason) = (self.record.starter.to_string(), reason.into());
-        RecoverError::ManualStepNeeded { starter, reason, show_log }.into()
+        let starter = self.record.starter.to_string();
+        RecoverError::ManualStepNeeded { starter, reason: reason.into(), show_log }.into()
     }
 
     fn cannot_move(&self, planned: &Move<'_>) -> MoveObstacle {
@@ -111,7 +115,8 @@ impl Observed {
 
     async fn give_to_owner(&self, flags: &str, path: &Path) -> Result<(), Error> {
         let arguments = [flags, "--", &self.record.owner, &path.to_string_lossy()];
-        run_program("chown", &arguments).await.map(drop).map_err(|reason| self.failure(reason))
+        run_program("chown", &arguments).await.map_err(|reason| self.failure(reason))?;
+        Ok(())
     }
 }
 
@@ -143,8 +148,10 @@ impl Platform for Observed {
         _saved: Option<&SavedFiles>,
         _now: DateTime<Utc>,
     ) {
-        let is_needed = |path: &PathBuf| self.record.files.contains(path) || path == RECORD_PATH;
-        health.needs_restorable_files = health.restorable_files.iter().any(is_needed);
+        health.needs_restorable_files = health
+            .restorable_files
+            .iter()
+            .any(|path| self.record.files.contains(path) || path == RECORD_PATH);
         // etcd's CA is not part of its data, so a new one does not prevent a restore.
         health.mismatched_ca_files.clear();
     }
@@ -180,9 +187,12 @@ impl Platform for Observed {
     }
 
     fn check_settings(&self, health: &HostHealth, _has_peers: bool) -> Result<(), Error> {
-        let reason = super::systemd::health::find_unusable_setting(&self.settings, health);
+        let Some(reason) = super::systemd::health::find_unusable_setting(&self.settings, health)
+        else {
+            return Ok(());
+        };
         let unit = self.record.starter.to_string();
-        reason.map_or(Ok(()), |reason| Err(RecoverError::UnitNotReady { unit, reason }.into()))
+        Err(RecoverError::UnitNotReady { unit, reason }.into())
     }
 
     async fn hold(&self, _on_event: EventCallback<'_>) -> Result<String, Error> {
@@ -210,7 +220,8 @@ impl Platform for Observed {
 
     async fn reload(&self, _paths: &[PathBuf]) -> Result<(), Error> {
         if matches!(self.record.starter, Starter::Unit(_)) {
-            run_program("systemctl", &["daemon-reload"]).await.map_err(|it| self.failure(it))?;
+            let reloaded = run_program("systemctl", &["daemon-reload"]).await;
+            reloaded.map_err(|reason| self.failure(reason))?;
         }
         Ok(())
     }
@@ -221,16 +232,22 @@ impl Platform for Observed {
 
     /// A volume may have other contents, so only etcd's own directories change their owner.
     async fn prepare_directories(&self) -> Result<(), Error> {
-        let (data_dir, wal_dir) = (self.settings.data_dir(), self.settings.path("wal-dir"));
-        for directory in [&data_dir].into_iter().chain(&wal_dir) {
-            let parent = directory.parent().unwrap_or(directory);
-            let created = create_dirs(parent, 0o755).and_then(|()| create_dirs(directory, 0o700));
-            created.map_err(host_file_error(directory))?;
+        let data_dir = self.settings.data_dir();
+        let wal_dir = self.settings.path("wal-dir");
+        create_private_directory(&data_dir)?;
+        if let Some(wal_dir) = &wal_dir {
+            create_private_directory(wal_dir)?;
         }
 
         self.give_to_owner("-c", &data_dir).await?;
-        for directory in [data_dir.join("member")].iter().chain(&wal_dir).filter(|it| it.exists()) {
-            self.give_to_owner("-hR", directory).await?;
+        let member_dir = data_dir.join("member");
+        if member_dir.exists() {
+            self.give_to_owner("-hR", &member_dir).await?;
+        }
+        if let Some(wal_dir) = &wal_dir
+            && wal_dir.exists()
+        {
+            self.give_to_owner("-hR", wal_dir).await?;
         }
         Ok(())
     }
@@ -293,4 +310,12 @@ impl Learner for Observed {
     async fn start_joining(&self, _initial_cluster: &str) -> Result<(), Error> {
         self.keep_running().await
     }
+}
+
+/// Creates a directory that only its owner can enter, below parents that anyone can.
+fn create_private_directory(directory: &Path) -> Result<(), Error> {
+    let parent = directory.parent().unwrap_or(directory);
+    create_dirs(parent, 0o755).map_err(host_file_error(directory))?;
+    create_dirs(directory, 0o700).map_err(host_file_error(directory))?;
+    Ok(())
 }

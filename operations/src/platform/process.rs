@@ -2,6 +2,7 @@
 
 mod paths;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -37,14 +38,18 @@ pub(super) struct EtcdProcess {
 impl EtcdProcess {
     /// Returns the members that run on this host, except the temporary ones of etcdr.
     pub(super) fn all() -> Vec<Self> {
-        let is_temporary = |it: &Self| it.process.parent().is_some_and(|it| it.name() == "etcdr");
-        Process::all().filter_map(Self::read).filter(|it| !is_temporary(it)).collect()
+        Process::all().filter_map(Self::read).filter(|etcd| !etcd.is_temporary()).collect()
+    }
+
+    fn is_temporary(&self) -> bool {
+        self.process.parent().is_some_and(|parent| parent.name() == "etcdr")
     }
 
     fn read(process: Process) -> Option<Self> {
         let files = process.open_files();
         let database = files.iter().find(|path| path.ends_with(DATABASE))?;
         let segment = files.iter().find(|path| path.extension() == Some("wal".as_ref()))?;
+
         let wal_dir = process.own_path(segment.parent()?)?;
         Some(Self {
             process,
@@ -99,7 +104,7 @@ impl Process {
 
     /// Returns the IDs of its user and group. The kernel maps them to those of the host.
     pub(super) fn owner(self) -> Option<(u32, u32)> {
-        self.status("Uid").zip(self.status("Gid"))
+        Some((self.status("Uid")?, self.status("Gid")?))
     }
 
     /// Returns `true` if both processes have the same entry, such as `ns/net` or `root`.
@@ -109,7 +114,8 @@ impl Process {
 
     fn open_files(self) -> Vec<PathBuf> {
         let descriptors = fs::read_dir(self.file("fd")).into_iter().flatten().flatten();
-        descriptors.take(MAX_DESCRIPTORS).filter_map(|it| fs::read_link(it.path()).ok()).collect()
+        let descriptors = descriptors.take(MAX_DESCRIPTORS);
+        descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).collect()
     }
 
     /// Returns the path that the process sees, given the one in a link of `/proc`.
@@ -136,26 +142,43 @@ impl Process {
         let file = self.through_root(&resolved)?;
         let own = parse_mounts(&self.text("mountinfo"));
         let host = parse_mounts(&read_text("/proc/self/mountinfo".as_ref()).ok()?);
-        let mut candidates =
-            [path.to_owned()].into_iter().chain(host_paths(&resolved, &own, &host));
-        candidates.find(|candidate| is_same_file(candidate, &file))
+
+        if is_same_file(path, &file) {
+            return Some(path.to_owned());
+        }
+        let candidates = host_paths(&resolved, &own, &host);
+        candidates.into_iter().find(|candidate| is_same_file(candidate, &file))
     }
 
     /// Reads the settings of an etcd, or returns `None` if this user cannot read them.
     pub(super) fn etcd_settings(self) -> Option<ProcessSettings> {
         let environ = read_text(&self.file("environ")).ok()?;
-        let variables = environ.split_terminator('\0').filter_map(|it| it.split_once('='));
-        let variables = variables.filter(|(name, _)| flag_of_variable(name).is_some());
-        let environment = variables.map(|(name, value)| (name.into(), value.into())).collect();
+        let mut environment = BTreeMap::new();
+        for variable in environ.split_terminator('\0') {
+            if let Some((name, value)) = variable.split_once('=')
+                && flag_of_variable(name).is_some()
+            {
+                environment.insert(name.to_owned(), value.to_owned());
+            }
+        }
 
         let working_dir = self.own_path(&fs::read_link(self.file("cwd")).ok()?)?;
-        let read =
-            |path: &Path| Ok::<_, String>(self.access(path).and_then(|it| read_text(&it).ok()));
-        ProcessSettings::read(self.command_line().get(1..)?, &environment, working_dir, read).ok()
+        let command_line = self.command_line();
+        let arguments = command_line.get(1..)?;
+        let settings = ProcessSettings::read(arguments, &environment, working_dir, |path| {
+            Ok::<_, String>(self.read_visible_file(path))
+        });
+        settings.ok()
+    }
+
+    /// Reads a file by the path at which the process sees it.
+    fn read_visible_file(self, path: &Path) -> Option<String> {
+        read_text(&self.access(path)?).ok()
     }
 }
 
 pub(crate) fn is_same_file(first: &Path, second: &Path) -> bool {
-    let identify = |path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-    identify(first).is_some_and(|id| Some(id) == identify(second))
+    let Ok(first) = fs::metadata(first) else { return false };
+    let Ok(second) = fs::metadata(second) else { return false };
+    first.dev() == second.dev() && first.ino() == second.ino()
 }

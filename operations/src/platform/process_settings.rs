@@ -67,31 +67,40 @@ impl ProcessSettings {
         read_file: impl Fn(&Path) -> Result<Option<String>, E>,
     ) -> Result<Self, E> {
         let flags = parse_flags(arguments)?;
-        let variables = environment
-            .iter()
-            .filter_map(|(name, value)| Some((flag_of_variable(name)?, value.clone())));
-        let values = variables.chain(flags.clone()).collect();
+
+        let mut values = BTreeMap::new();
+        for (variable, value) in environment {
+            if let Some(name) = flag_of_variable(variable) {
+                values.insert(name, value.clone());
+            }
+        }
+        values.extend(flags.clone());
         let mut settings = Self { values, working_dir, ..Self::from_flags(flags) };
 
         if let Some(path) = settings.path("config-file") {
-            let text = read_file(&path)?.ok_or(format!("{} does not exist", path.display()))?;
+            let Some(text) = read_file(&path)? else {
+                return Err(format!("{} does not exist", path.display()).into());
+            };
             let Some(Value::Object(document)) = go_yaml::parse(&text) else {
                 return Err(format!("{} is not a valid YAML mapping", path.display()).into());
             };
             settings.values = flatten_config_file(&document);
-            (settings.config_file, settings.document) = (Some(path), Some(document));
+            settings.config_file = Some(path);
+            settings.document = Some(document);
         }
         Ok(settings)
     }
 
     /// Returns the last value of a flag on the command line.
     pub(crate) fn argument(&self, name: &str) -> Option<&str> {
-        self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
+        let (_, value) = self.flags.iter().rfind(|(flag, _)| flag == name)?;
+        Some(value)
     }
 
     /// Returns the value of a setting, or `None` if it is missing or empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
+        let value = self.values.get(name)?;
+        if value.is_empty() { None } else { Some(value) }
     }
 
     /// Returns `true` if a Boolean setting is enabled.
@@ -101,7 +110,11 @@ impl ProcessSettings {
 
     /// Returns the absolute path in a setting.
     pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
-        Some(self.working_dir.join(self.get(name)?).components().collect())
+        Some(self.to_absolute(self.get(name)?))
+    }
+
+    fn to_absolute(&self, path: &str) -> PathBuf {
+        self.working_dir.join(path).components().collect()
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -109,8 +122,10 @@ impl ProcessSettings {
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
-        let default = || self.working_dir.join(format!("{}.etcd", self.name()));
-        self.path("data-dir").unwrap_or_else(default)
+        match self.path("data-dir") {
+            Some(path) => path,
+            None => self.working_dir.join(format!("{}.etcd", self.name())),
+        }
     }
 
     /// Returns the directory that contains the WAL files.
@@ -130,9 +145,11 @@ impl ProcessSettings {
 
     /// Returns the advertised client URLs, followed by those that etcd listens on.
     pub(crate) fn client_urls(&self) -> Vec<String> {
-        let listening = self.urls("listen-client-urls", "http://localhost:2379").into_iter();
-        let listening = listening.map(|url| url.replace("//0.0.0.0:", "//127.0.0.1:"));
-        self.urls("advertise-client-urls", "").into_iter().chain(listening).collect()
+        let mut urls = self.urls("advertise-client-urls", "");
+        for url in self.urls("listen-client-urls", "http://localhost:2379") {
+            urls.push(url.replace("//0.0.0.0:", "//127.0.0.1:"));
+        }
+        urls
     }
 
     /// Returns the URLs in a comma-separated setting, or else those in `default`.
@@ -153,9 +170,9 @@ impl ProcessSettings {
 
     /// Returns the certificates and keys that etcd reads.
     pub(crate) fn referenced_files(&self) -> Vec<PathBuf> {
-        let paths = required_files(self.values.iter().map(|(name, it)| (&**name, &**it)));
-        let to_absolute = |path| self.working_dir.join(path).components().collect();
-        let mut files: Vec<PathBuf> = paths.into_iter().map(to_absolute).collect();
+        let flags = self.values.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let mut files: Vec<_> =
+            required_files(flags).into_iter().map(|path| self.to_absolute(path)).collect();
         files.sort();
         files.dedup();
         files
@@ -176,25 +193,31 @@ impl ProcessSettings {
         added: &[(&str, &str)],
         config_path: &Path,
     ) -> StartCommand {
-        let is_kept = |name: &str| !removed.contains(&name);
-        let to_variable = |name: &str| format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-
         if let Some(document) = &self.document {
             let mut document = document.clone();
-            document.retain(|name, _| is_kept(name));
-            document.extend(added.iter().map(|&(name, value)| (name.to_owned(), value.into())));
+            document.retain(|name, _| !removed.contains(&name.as_str()));
+            for &(name, value) in added {
+                document.insert(name.to_owned(), value.into());
+            }
             return StartCommand {
                 arguments: vec![format!("--config-file={}", config_path.display())],
-                unset_variables: vec![to_variable("config-file")],
+                unset_variables: vec![variable_of_flag("config-file")],
                 config_file: Some(format!("{:#}\n", Value::Object(document))),
             };
         }
 
-        let flags = self.flags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let flags = flags.filter(|(name, _)| is_kept(name)).chain(added.iter().copied());
+        let mut arguments = Vec::new();
+        for (name, value) in &self.flags {
+            if !removed.contains(&name.as_str()) {
+                arguments.push(format!("--{name}={value}"));
+            }
+        }
+        for (name, value) in added {
+            arguments.push(format!("--{name}={value}"));
+        }
         StartCommand {
-            arguments: flags.map(|(name, value)| format!("--{name}={value}")).collect(),
-            unset_variables: removed.iter().copied().map(to_variable).collect(),
+            arguments,
+            unset_variables: removed.iter().copied().map(variable_of_flag).collect(),
             config_file: None,
         }
     }
@@ -205,38 +228,56 @@ pub(crate) fn flag_of_variable(name: &str) -> Option<String> {
     Some(name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"))
 }
 
+fn variable_of_flag(name: &str) -> String {
+    format!("ETCD_{}", name.to_uppercase().replace('-', "_"))
+}
+
 /// Parses the arguments of an etcd server, which are all flags. A flag without a value is `true`.
 fn parse_flags(arguments: &[String]) -> Result<Vec<(String, String)>, String> {
-    let is_value = |word: &&String| !word.starts_with('-') || word.parse::<i64>().is_ok();
     let mut flags = Vec::new();
     let mut words = arguments.iter().peekable();
 
     while let Some(word) = words.next() {
         let flag = word.strip_prefix('-').ok_or("it does not run etcd as a member")?;
         let flag = flag.trim_start_matches('-');
-        let (name, value) = flag
-            .split_once('=')
-            .unwrap_or_else(|| (flag, words.next_if(is_value).map_or("true", String::as_str)));
-        flags.push((name.to_owned(), value.to_owned()));
+        if let Some((name, value)) = flag.split_once('=') {
+            flags.push((name.to_owned(), value.to_owned()));
+        } else if let Some(value) = words.next_if(|next| is_flag_value(next)) {
+            flags.push((flag.to_owned(), value.clone()));
+        } else {
+            flags.push((flag.to_owned(), "true".to_owned()));
+        }
     }
     Ok(flags)
 }
 
+/// Returns `true` unless `word` is a flag. A negative number starts with a dash too.
+fn is_flag_value(word: &str) -> bool {
+    !word.starts_with('-') || word.parse::<i64>().is_ok()
+}
+
 /// Returns `true` unless the value of a Boolean flag is one of Go's spellings of `false`.
 pub(crate) fn is_true(value: &str) -> bool {
-    !["false", "f", "0"].contains(&&*value.to_lowercase())
+    !matches!(value.to_lowercase().as_str(), "false" | "f" | "0")
 }
 
 /// Returns the settings of a configuration file under the names of the equivalent flags.
 fn flatten_config_file(document: &Map<String, Value>) -> BTreeMap<String, String> {
-    let tls_sections = TLS_SECTIONS
-        .iter()
-        .filter_map(|(section, prefix)| Some((document.get(*section)?.as_object()?, *prefix)));
+    let mut sections = vec![(document, "")];
+    for (name, prefix) in TLS_SECTIONS {
+        if let Some(Value::Object(section)) = document.get(name) {
+            sections.push((section, prefix));
+        }
+    }
 
     let mut values = BTreeMap::new();
-    for (section, prefix) in [(document, "")].into_iter().chain(tls_sections) {
-        for (name, value) in section.iter().filter(|(_, value)| !value.is_null()) {
-            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    for (section, prefix) in sections {
+        for (name, value) in section {
+            let text = match value {
+                Value::Null => continue,
+                Value::String(text) => text.clone(),
+                other => other.to_string(),
+            };
             values.insert(format!("{prefix}{name}"), text);
         }
     }

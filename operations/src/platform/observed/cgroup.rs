@@ -35,13 +35,21 @@ pub(super) enum Placement {
 
 /// Interprets the content of `/proc/PID/cgroup`, of cgroup v1 or v2.
 pub(super) fn placement(cgroups: &str) -> Placement {
-    let paths = || cgroups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
-    if paths().any(|path| path.contains("kubepods")) {
+    let paths: Vec<_> = cgroups.lines().filter_map(|line| line.splitn(3, ':').nth(2)).collect();
+    if paths.iter().any(|path| path.contains("kubepods")) {
         return Placement::Pod;
     }
-    // A user's own instance of systemd runs that user's engine.
-    let of_root = paths().filter(|path| !path.contains("/user@"));
-    of_root.filter_map(container_in).next().unwrap_or(Placement::Other)
+
+    for path in paths {
+        // A user's own instance of systemd runs that user's engine.
+        if path.contains("/user@") {
+            continue;
+        }
+        if let Some(container) = container_in(path) {
+            return container;
+        }
+    }
+    Placement::Other
 }
 
 fn container_in(path: &str) -> Option<Placement> {
@@ -52,11 +60,15 @@ fn container_in(path: &str) -> Option<Placement> {
         ("/libpod-payload-", Engine::Podman),
         ("/libpod-", Engine::Podman),
     ];
-    prefixes.into_iter().find_map(|(prefix, engine)| {
-        let id = path.split_once(prefix)?.1.get(..CONTAINER_ID_LENGTH)?;
-        let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_id.then(|| Placement::Container(engine, id.to_owned()))
-    })
+    for (prefix, engine) in prefixes {
+        if let Some((_, rest)) = path.split_once(prefix)
+            && let Some(id) = rest.get(..CONTAINER_ID_LENGTH)
+            && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            return Some(Placement::Container(engine, id.to_owned()));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

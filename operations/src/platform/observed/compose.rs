@@ -57,9 +57,7 @@ pub(super) fn visit(compose: &Compose, read: Read<'_>) -> Vec<PathBuf> {
         if visited.len() >= MAX_SERVICES || !visited.insert((scope.clone(), name.clone())) {
             continue;
         }
-        let has_service =
-            |it: &&Document| it.scope == scope && it.content["services"][&name].is_object();
-        for document in project.documents.iter().filter(has_service).cloned().collect::<Vec<_>>() {
+        for document in project.documents_with_service(&scope, &name) {
             let service = &document.content["services"][&name];
             project.read_files_of(service, &document.base);
             pending.extend(project.related_services(service, &document));
@@ -69,15 +67,28 @@ pub(super) fn visit(compose: &Compose, read: Read<'_>) -> Vec<PathBuf> {
 }
 
 impl Project<'_> {
+    fn documents_with_service(&self, scope: &Scope, name: &str) -> Vec<Document> {
+        let in_scope = self.documents.iter().filter(|document| document.scope == *scope);
+        in_scope
+            .filter(|document| document.content["services"][name].is_object())
+            .cloned()
+            .collect()
+    }
+
     /// Reads the `given` files, or else the `.env` of `directory`. Known variables take precedence.
     fn add_variables(&mut self, given: &[PathBuf], directory: &Path) {
-        let default = given.is_empty().then(|| (directory.join(".env"), Naming::Word));
+        let mut files: Vec<_> = given.iter().map(|path| (normalize(path), Naming::Flag)).collect();
+        if files.is_empty() {
+            files.push((directory.join(".env"), Naming::Word));
+        }
+
         let mut variables = BTreeMap::new();
-        for (path, naming) in given.iter().map(|it| (normalize(it), Naming::Flag)).chain(default) {
+        for (path, naming) in files {
             let bytes = (self.read)(&path, naming).unwrap_or_default();
             let text = String::from_utf8_lossy(&bytes).replace("export ", "");
             variables.extend(parse_environment_file(&text));
         }
+
         variables.append(&mut self.variables);
         self.variables = variables;
     }
@@ -90,6 +101,7 @@ impl Project<'_> {
         {
             return;
         }
+
         let Some(bytes) = (self.read)(&file, Naming::Flag) else { return };
         let Some(documents) = str::from_utf8(&bytes).ok().and_then(go_yaml::parse_all) else {
             self.unparsed.push(file);
@@ -97,17 +109,31 @@ impl Project<'_> {
         };
 
         for content in documents {
-            for include in items(&content["include"]).filter(|_| scope.is_none()) {
-                let files = self.paths(include.get("path").unwrap_or(include), base);
-                let given = self.paths(&include["project_directory"], base).pop();
-                let directory = given.or_else(|| Some(files.first()?.parent()?.to_owned()));
-                let Some(directory) = directory else { continue };
-                self.add_variables(&self.paths(&include["env_file"], base), &directory);
-                for file in &files {
-                    self.load(file, &directory, scope);
+            if scope.is_none() {
+                for include in items(&content["include"]) {
+                    self.load_include(include, base);
                 }
             }
             self.documents.push(Document { scope: scope.clone(), base: base.to_owned(), content });
+        }
+    }
+
+    /// Adds the variables and the documents that one entry of `include` names.
+    fn load_include(&mut self, include: &Value, base: &Path) {
+        let files = self.paths(field_or_short_form(include, "path"), base);
+        let directory = if let Some(given) = self.paths(&include["project_directory"], base).pop() {
+            given
+        } else if let Some(first) = files.first()
+            && let Some(parent) = first.parent()
+        {
+            parent.to_owned()
+        } else {
+            return;
+        };
+
+        self.add_variables(&self.paths(&include["env_file"], base), &directory);
+        for file in &files {
+            self.load(file, &directory, &None);
         }
     }
 
@@ -115,25 +141,30 @@ impl Project<'_> {
         let mut files = Vec::new();
         for entry in items(&service["env_file"]).chain(items(&service["label_file"])) {
             let naming = if entry["required"] == false { Naming::Word } else { Naming::Flag };
-            let paths = self.paths(entry.get("path").unwrap_or(entry), base);
-            files.extend(paths.into_iter().map(|path| (path, naming)));
+            for path in self.paths(field_or_short_form(entry, "path"), base) {
+                files.push((path, naming));
+            }
         }
+
         for kind in ["configs", "secrets"] {
-            for name in
-                items(&service[kind]).filter_map(|it| it.get("source").unwrap_or(it).as_str())
-            {
-                for Document { base, content, .. } in &self.documents {
-                    let paths = self.paths(&content[kind][name]["file"], base);
-                    files.extend(paths.into_iter().map(|path| (path, Naming::Flag)));
+            for entry in items(&service[kind]) {
+                let Some(name) = field_or_short_form(entry, "source").as_str() else { continue };
+                for document in &self.documents {
+                    for path in self.paths(&document.content[kind][name]["file"], &document.base) {
+                        files.push((path, Naming::Flag));
+                    }
                 }
             }
         }
+
         for volume in items(&service["volumes"]) {
-            let text = volume.get("source").unwrap_or(volume).as_str().unwrap_or_default();
+            let text = field_or_short_form(volume, "source").as_str().unwrap_or_default();
             let expanded = interpolate(text, &self.variables);
             let source = expanded.split(':').next().unwrap_or_default();
             let is_bind = volume["type"] == "bind" || source.starts_with(['.', '/']);
-            files.extend(is_bind.then(|| (normalize(&base.join(source)), Naming::Word)));
+            if is_bind {
+                files.push((normalize(&base.join(source)), Naming::Word));
+            }
         }
 
         for (path, naming) in files {
@@ -143,18 +174,26 @@ impl Project<'_> {
 
     /// Returns the services that `service` extends or depends on.
     fn related_services(&mut self, service: &Value, document: &Document) -> Vec<(Scope, String)> {
-        let listed = items(&service["depends_on"]).filter_map(Value::as_str).map(str::to_owned);
-        let mapped =
-            service["depends_on"].as_object().into_iter().flat_map(|it| it.keys().cloned());
-        let mut related: Vec<_> = listed.chain(mapped).map(|name| (None, name)).collect();
+        let mut related = Vec::new();
+        let depends_on = &service["depends_on"];
+        if let Some(conditions) = depends_on.as_object() {
+            for name in conditions.keys() {
+                related.push((None, name.clone()));
+            }
+        } else {
+            for name in items(depends_on).filter_map(Value::as_str) {
+                related.push((None, name.to_owned()));
+            }
+        }
 
         let extends = &service["extends"];
-        if let Some(name) = extends.get("service").unwrap_or(extends).as_str() {
-            let file = self.paths(&extends["file"], &document.base).pop();
-            if let Some(path) = &file {
-                self.load(path, path.parent().unwrap_or(path), &file);
+        if let Some(name) = field_or_short_form(extends, "service").as_str() {
+            let mut scope = document.scope.clone();
+            if let Some(file) = self.paths(&extends["file"], &document.base).pop() {
+                scope = Some(file.clone());
+                self.load(&file, file.parent().unwrap_or(&file), &scope);
             }
-            related.push((file.or_else(|| document.scope.clone()), name.to_owned()));
+            related.push((scope, name.to_owned()));
         }
         related
     }
@@ -164,6 +203,11 @@ impl Project<'_> {
         let texts = items(value).filter_map(Value::as_str);
         texts.map(|text| normalize(&base.join(interpolate(text, &self.variables)))).collect()
     }
+}
+
+/// Returns a field of an entry, or else the entry, whose short form is only that field's value.
+fn field_or_short_form<'a>(entry: &'a Value, field: &str) -> &'a Value {
+    entry.get(field).unwrap_or(entry)
 }
 
 /// Returns the elements of a list, or else the value itself.
@@ -181,20 +225,43 @@ fn interpolate(text: &str, variables: &BTreeMap<String, String>) -> String {
     let mut parts = text.split('$');
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let name_length = |text: &str| {
-            text.find(|it: char| !it.is_ascii_alphanumeric() && it != '_').unwrap_or(text.len())
+        let (expression, rest) = if let Some(after_brace) = part.strip_prefix('{')
+            && let Some(braced) = after_brace.split_once('}')
+        {
+            braced
+        } else {
+            split_after_name(part)
         };
-        let braced = part.strip_prefix('{').and_then(|it| it.split_once('}'));
-        let (expression, rest) = braced.unwrap_or_else(|| part.split_at(name_length(part)));
-        let (name, modifier) = expression.split_at(name_length(expression));
 
-        let value = variables.get(name).map(String::as_str);
-        let value = value.filter(|it| !it.is_empty() || !modifier.starts_with(':'));
-        let default = modifier.trim_start_matches(':').strip_prefix('-');
-        let replacement = value.or(default).filter(|_| result.len() < MAX_PATH_BYTES);
-        result.extend(replacement.map_or(["$", part], |value| [value, rest]));
+        if let Some(value) = evaluate(expression, variables)
+            && result.len() < MAX_PATH_BYTES
+        {
+            result.push_str(value);
+            result.push_str(rest);
+        } else {
+            result.push('$');
+            result.push_str(part);
+        }
     }
     result
+}
+
+/// Returns the value of `NAME`, `NAME-default` or `NAME:-default`.
+fn evaluate<'a>(expression: &'a str, variables: &'a BTreeMap<String, String>) -> Option<&'a str> {
+    let (name, modifier) = split_after_name(expression);
+    if let Some(value) = variables.get(name) {
+        let counts_as_unset = value.is_empty() && modifier.starts_with(':');
+        if !counts_as_unset {
+            return Some(value);
+        }
+    }
+    modifier.trim_start_matches(':').strip_prefix('-')
+}
+
+/// Splits `text` into the name of a variable at its start, and the rest.
+fn split_after_name(text: &str) -> (&str, &str) {
+    let end = text.find(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 #[cfg(test)]

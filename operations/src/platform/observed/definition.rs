@@ -17,28 +17,37 @@ pub(crate) fn visit(
 ) -> Vec<PathBuf> {
     match &record.starter {
         Starter::Container(Container { compose: Some(project), .. }) => {
-            return compose::visit(project, &mut read);
+            compose::visit(project, &mut read)
         }
         Starter::Unit(name) => {
-            if let Ok(Some(service)) = Service::read(name, units) {
-                // The record has the program only if that is a script.
-                let script = record.files.iter().find(|file| **file == service.program);
-                let script = script.and_then(|path| units.read(path).ok()?).unwrap_or_default();
-                for path in environment_files(&service.arguments, &script) {
-                    read(&service.working_dir.join(path), Naming::Flag);
-                }
+            let Ok(Some(service)) = Service::read(name, units) else { return Vec::new() };
+
+            // The record has the program only if that is a script.
+            let mut script = String::new();
+            if let Some(path) = record.files.iter().find(|file| **file == service.program)
+                && let Ok(Some(text)) = units.read(path)
+            {
+                script = text;
             }
+
+            for path in environment_files(&service.arguments, &script) {
+                read(&service.working_dir.join(path), Naming::Flag);
+            }
+            Vec::new()
         }
-        Starter::Container(_) | Starter::Unknown => {}
+        Starter::Container(_) | Starter::Unknown => Vec::new(),
     }
-    Vec::new()
 }
 
 /// Returns the values of the `--env-file` flags of a container engine.
 fn environment_files(arguments: &[String], script: &str) -> Vec<String> {
-    let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let in_script = lines.flat_map(str::split_whitespace).map(|it| it.replace(['"', '\''], ""));
-    let words: Vec<_> = arguments.iter().cloned().chain(in_script).collect();
+    let mut words = arguments.to_vec();
+    for line in script.lines() {
+        if !line.trim_start().starts_with('#') {
+            words.extend(line.split_whitespace().map(|word| word.replace(['"', '\''], "")));
+        }
+    }
+
     parse_flags(&words).filter(|(name, _)| name == "env-file").map(|(_, path)| path).collect()
 }
 

@@ -19,7 +19,11 @@ pub(super) async fn inspect(engine: Engine, name: &str) -> Result<Option<Inspect
     let arguments = ["container", "inspect", "--", name];
     // An engine that has just started takes longer than systemd.
     let output = response_timeout(4 * QUERY_TIMEOUT, run_program(engine.program(), &arguments));
-    match output.await.map_err(|_| format!("{} does not respond", engine.program()))? {
+    let Ok(output) = output.await else {
+        return Err(format!("{} does not respond", engine.program()));
+    };
+
+    match output {
         Ok(text) => Inspection::parse(&text).map(Some),
         Err(error) if error.to_lowercase().contains("no such container") => Ok(None),
         Err(error) => Err(error),
@@ -36,7 +40,8 @@ pub(super) async fn read_log(container: &Container, inspection: &Inspection) -> 
 
 impl Inspection {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let [details]: [Value; 1] = serde_json::from_str(text).map_err(|it| it.to_string())?;
+        let [details]: [Value; 1] =
+            serde_json::from_str(text).map_err(|error| error.to_string())?;
         Ok(Self(details))
     }
 
@@ -50,7 +55,8 @@ impl Inspection {
 
     /// Returns the ID of the container's first process, while it runs.
     pub(super) fn pid(&self) -> Option<i32> {
-        self.state("Pid").as_i64()?.try_into().ok().filter(|pid| *pid > 0)
+        let pid = i32::try_from(self.state("Pid").as_i64()?).ok()?;
+        if pid > 0 { Some(pid) } else { None }
     }
 
     pub(super) fn label(&self, name: &str) -> Option<&str> {
@@ -63,46 +69,65 @@ impl Inspection {
     }
 
     fn compose(&self) -> Option<Compose> {
-        let label = |name: &str| self.label(&format!("com.docker.compose.{name}"));
-        let directory = PathBuf::from(label("project.working_dir")?);
-        let paths = |list: &str| {
-            list.split(',').filter(|it| !it.is_empty()).map(|it| directory.join(it)).collect()
-        };
+        let directory = PathBuf::from(self.compose_label("project.working_dir")?);
+        let files = self.compose_label("project.config_files")?;
+        let env_files = self.compose_label("project.environment_file").unwrap_or_default();
         Some(Compose {
-            project: label("project")?.to_owned(),
-            service: label("service")?.to_owned(),
-            files: paths(label("project.config_files")?),
-            env_files: paths(label("project.environment_file").unwrap_or_default()),
+            project: self.compose_label("project")?.to_owned(),
+            service: self.compose_label("service")?.to_owned(),
+            files: split_paths(files, &directory),
+            env_files: split_paths(env_files, &directory),
             directory,
         })
+    }
+
+    fn compose_label(&self, name: &str) -> Option<&str> {
+        self.label(&format!("com.docker.compose.{name}"))
     }
 
     /// Returns the URLs on the host that lead to a URL on which the container listens.
     pub(super) fn published_urls(&self, url: &str) -> Vec<String> {
         let scheme = url.split(':').next().unwrap_or_default();
         let port = url.trim_end_matches('/').rsplit(':').next().unwrap_or_default();
-        let bindings = self.get("/NetworkSettings/Ports").get(format!("{port}/tcp"));
-        let to_url = |binding: &Value| {
-            let host = match binding.get("HostIp")?.as_str()? {
+        let ports = self.get("/NetworkSettings/Ports");
+        let Some(bindings) = ports[format!("{port}/tcp")].as_array() else { return Vec::new() };
+
+        let mut urls = Vec::new();
+        for binding in bindings {
+            let Some(address) = binding["HostIp"].as_str() else { continue };
+            let Some(host_port) = binding["HostPort"].as_str() else { continue };
+            let host = match address {
                 "" | "0.0.0.0" => "127.0.0.1".to_owned(),
                 "::" => "[::1]".to_owned(),
-                address if address.contains(':') => format!("[{address}]"),
-                address => address.to_owned(),
+                _ if address.contains(':') => format!("[{address}]"),
+                _ => address.to_owned(),
             };
-            Some(format!("{scheme}://{host}:{}", binding.get("HostPort")?.as_str()?))
-        };
-        bindings.and_then(Value::as_array).into_iter().flatten().filter_map(to_url).collect()
+            urls.push(format!("{scheme}://{host}:{host_port}"));
+        }
+        urls
     }
 
     /// Returns the host's path of a `path` in the container, if that is in a volume.
     pub(super) fn host_path(&self, path: &Path) -> Option<PathBuf> {
-        let mounts = self.get("/Mounts").as_array()?.iter().filter_map(|mount| {
-            let field = |name| mount.get(name)?.as_str().map(Path::new);
-            let point = field("Destination")?;
-            Some((point.as_os_str().len(), rebase(path, point, field("Source")?)?))
-        });
-        mounts.max().map(|(_, path)| path).filter(|path| path.is_absolute())
+        let mut candidates = Vec::new();
+        for mount in self.get("/Mounts").as_array()? {
+            if let Some(point) = mount["Destination"].as_str()
+                && let Some(source) = mount["Source"].as_str()
+                && let Some(on_host) = rebase(path, Path::new(point), Path::new(source))
+            {
+                candidates.push((point.len(), on_host));
+            }
+        }
+
+        // The longest mount point covers the others.
+        let (_, on_host) = candidates.into_iter().max()?;
+        if on_host.is_absolute() { Some(on_host) } else { None }
     }
+}
+
+/// Returns the paths in a comma-separated `list`, which are relative to `directory`.
+fn split_paths(list: &str, directory: &Path) -> Vec<PathBuf> {
+    list.split(',').filter(|path| !path.is_empty()).map(|path| directory.join(path)).collect()
 }
 
 #[cfg(test)]

@@ -21,17 +21,22 @@ pub(crate) async fn find_copyable_etcd(
     snapshot: &Manifest,
     data_dir: Option<&Path>,
 ) -> Option<PathBuf> {
-    for EtcdProcess { process, data_dir: inner, ids: (cluster, member), .. } in EtcdProcess::all() {
+    for etcd in EtcdProcess::all() {
+        let process = etcd.process;
+        let (cluster, member) = etcd.ids;
         let is_member = snapshot.cluster_id == Some(cluster)
             && snapshot.members.iter().any(|listed| listed.id == member);
-        let directories = process.access(&inner).zip(data_dir);
-        let is_known = directories.is_some_and(|(own, known)| is_same_file(&own, known));
+        let is_known = match (process.access(&etcd.data_dir), data_dir) {
+            (Some(own), Some(known)) => is_same_file(&own, known),
+            _ => false,
+        };
+        if !is_member || process.name() != "etcd" {
+            continue;
+        }
+
+        let is_managed_by_root = is_known || find_starter(process).await.is_some();
         let executable = process.file("exe");
-        if is_member
-            && process.name() == "etcd"
-            && (is_known || find_starter(process).await.is_some())
-            && is_static_file_of_root(&executable)
-        {
+        if is_managed_by_root && is_static_file_of_root(&executable) {
             return Some(executable);
         }
     }
@@ -39,10 +44,15 @@ pub(crate) async fn find_copyable_etcd(
 }
 
 fn is_static_file_of_root(path: &Path) -> bool {
+    let Ok(file) = File::open(path) else { return false };
     let mut start = Vec::new();
-    let read = File::open(path).and_then(|it| it.take(MAX_HEADER_BYTES).read_to_end(&mut start));
-    let is_roots = path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & 0o022 == 0);
-    read.is_ok() && is_roots && is_static(&start) == Some(true)
+    if file.take(MAX_HEADER_BYTES).read_to_end(&mut start).is_err() {
+        return false;
+    }
+
+    let Ok(metadata) = path.metadata() else { return false };
+    let only_root_can_write = metadata.uid() == 0 && metadata.mode() & 0o022 == 0;
+    only_root_can_write && is_static(&start) == Some(true)
 }
 
 /// Returns whether a 64-bit, little-endian ELF file needs no dynamic linker.
@@ -51,12 +61,20 @@ fn is_static(start: &[u8]) -> Option<bool> {
         bytes.get(offset..)?.first_chunk().copied()
     }
 
-    start.starts_with(b"\x7fELF\x02\x01").then_some(())?;
-    let headers = start.get(usize::try_from(u64::from_le_bytes(field(start, 32)?)).ok()?..)?;
+    if !start.starts_with(b"\x7fELF\x02\x01") {
+        return None;
+    }
+
+    let offset = usize::try_from(u64::from_le_bytes(field(start, 32)?)).ok()?;
+    let headers = start.get(offset..)?;
     let size = usize::from(u16::from_le_bytes(field(start, 54)?));
     let count = usize::from(u16::from_le_bytes(field(start, 56)?));
-    let kinds = (0..count).map(|index| field(headers, index * size).map(u32::from_le_bytes));
-    Some(!kinds.collect::<Option<Vec<_>>>()?.contains(&PT_INTERP))
+
+    let mut kinds = Vec::new();
+    for index in 0..count {
+        kinds.push(u32::from_le_bytes(field(headers, index * size)?));
+    }
+    Some(!kinds.contains(&PT_INTERP))
 }
 
 #[cfg(test)]

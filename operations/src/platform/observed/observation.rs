@@ -1,12 +1,12 @@
 //! Describes the members that run on this host, as far as root manages them.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use etcdr_schemas::{ClusterId, MemberId};
 
 use super::engine::Inspection;
-use super::record::{DIRECTORY_SETTINGS, Record, Starter, VERSION};
+use super::record::{Container, DIRECTORY_SETTINGS, Record, Starter, VERSION};
 use super::starter::find_starter;
 use crate::Error;
 use crate::platform::process::{EtcdProcess, Process};
@@ -56,7 +56,9 @@ impl Observation {
     pub(crate) async fn all() -> Vec<Self> {
         let mut found = Vec::new();
         for etcd in EtcdProcess::all() {
-            found.extend(Self::of(&etcd).await);
+            if let Some(observation) = Self::of(&etcd).await {
+                found.push(observation);
+            }
         }
         found
     }
@@ -69,20 +71,34 @@ impl Observation {
         let data_dir = process.host_path(&etcd.data_dir);
         let wal_dir = process.host_path(&etcd.wal_dir);
         let has_volume = data_dir.is_some() && wal_dir.is_some();
-        let is_wal_apart = etcd.wal_dir != etcd.data_dir.join("member/wal");
-        let mut paths = vec![("data-dir", data_dir), ("wal-dir", wal_dir.filter(|_| is_wal_apart))];
-        let on_host = |name| (name, settings.path(name).and_then(|it| process.host_path(&it)));
-        paths.extend(TLS_SETTINGS.map(on_host));
 
-        let mut named = settings.referenced_files();
-        let is_unreachable = |file: &&PathBuf| process.host_path(file).is_none();
-        let unreachable_files = named.iter().filter(is_unreachable).cloned().collect();
-        named.extend(settings.config_file().map(Path::to_owned));
-        let named = named.iter().filter_map(|file| process.host_path(file));
+        let mut paths = vec![("data-dir", data_dir)];
+        if etcd.wal_dir != etcd.data_dir.join("member/wal") {
+            paths.push(("wal-dir", wal_dir));
+        }
+        for name in TLS_SETTINGS {
+            if let Some(path) = settings.path(name) {
+                paths.push((name, process.host_path(&path)));
+            }
+        }
+
+        let mut files = defining_files_of(&starter);
+        let mut unreachable_files = Vec::new();
+        for file in settings.referenced_files() {
+            match process.host_path(&file) {
+                Some(on_host) => files.push(on_host),
+                None => unreachable_files.push(file),
+            }
+        }
+        if let Some(config_file) = settings.config_file()
+            && let Some(on_host) = process.host_path(config_file)
+        {
+            files.push(on_host);
+        }
 
         let record = Record {
             version: VERSION,
-            files: defining_files_of(&starter).into_iter().chain(named).collect(),
+            files,
             starter,
             settings: recorded_settings(settings, has_own_network, paths),
             linked_directories: linked_directories(etcd),
@@ -102,7 +118,7 @@ impl Observation {
     /// Returns `true` if `endpoint` is one of the member's URLs, or has its port on this host.
     pub(crate) fn is_served_at(&self, endpoint: &str) -> bool {
         self.record.client_urls.iter().any(|url| url == endpoint)
-            || self.has_port_of(endpoint) && has_url("", endpoint)
+            || (self.has_port_of(endpoint) && has_url("", endpoint))
     }
 
     /// Names the process in a message.
@@ -121,24 +137,38 @@ pub(crate) async fn current_record() -> Result<Option<Record>, Error> {
 }
 
 fn refresh(stored: Record, running: Vec<Observation>) -> Record {
-    let usable = running.into_iter().filter(|it| it.has_volume).map(|it| it.record);
-    let own: Vec<_> = usable.filter(|record| record.is_same_member(&stored)).collect();
-    let Ok([mut record]) = <[Record; 1]>::try_from(own) else { return stored };
+    let mut own = Vec::new();
+    for observation in running {
+        if observation.has_volume && observation.record.is_same_member(&stored) {
+            own.push(observation.record);
+        }
+    }
+    if own.len() != 1 {
+        return stored;
+    }
+    let mut record = own.remove(0);
+
     // The stored endpoint has been proved to work with the agent's certificates.
-    let proved = stored.client_urls.first();
-    record.client_urls.sort_by_key(|url| Some(url) != proved);
-    record.client_urls.extend(proved.filter(|_| record.client_urls.is_empty()).cloned());
+    if let Some(proved) = stored.client_urls.first() {
+        record.client_urls.sort_by_key(|url| url != proved);
+        if record.client_urls.is_empty() {
+            record.client_urls.push(proved.clone());
+        }
+    }
     record
 }
 
 /// Returns the ID of the process that has the port of a local `endpoint`, and its description.
 pub(crate) async fn find_port_holder(endpoint: &str) -> (Option<i32>, String) {
-    if let Some(etcd) = Observation::all().await.iter().find(|it| it.has_port_of(endpoint)) {
+    if let Some(etcd) = Observation::all().await.iter().find(|etcd| etcd.has_port_of(endpoint)) {
         return (Some(etcd.pid), etcd.describe());
     }
-    let pid = port_of(endpoint).and_then(etcdr_node::find_listener);
-    let describe = |pid| format!("process {pid} ({})", Process(pid).name());
-    (pid, pid.map_or("another process".to_owned(), describe))
+    if let Some(port) = port_of(endpoint)
+        && let Some(pid) = etcdr_node::find_listener(port)
+    {
+        return (Some(pid), format!("process {pid} ({})", Process(pid).name()));
+    }
+    (None, "another process".to_owned())
 }
 
 fn this_process() -> Process {
@@ -150,21 +180,38 @@ fn recorded_settings(
     has_own_network: bool,
     host_paths: Vec<(&str, Option<PathBuf>)>,
 ) -> BTreeMap<String, String> {
-    let names = PLAIN_SETTINGS.iter().chain(LISTEN_SETTINGS.iter().filter(|_| !has_own_network));
-    let plain = names.filter_map(|name| Some((*name, settings.get(name)?.to_owned())));
-    let paths = host_paths.into_iter().filter_map(|(name, it)| Some((name, it?.to_str()?.into())));
-    plain.chain(paths).map(|(name, value)| (name.to_owned(), value)).collect()
+    let mut names = PLAIN_SETTINGS.to_vec();
+    if !has_own_network {
+        names.extend(LISTEN_SETTINGS);
+    }
+
+    let mut recorded = BTreeMap::new();
+    for name in names {
+        if let Some(value) = settings.get(name) {
+            recorded.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    for (name, path) in host_paths {
+        if let Some(path) = path
+            && let Some(value) = path.to_str()
+        {
+            recorded.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    recorded
 }
 
 /// Returns the directories whose setting leads through a link that the host has too.
 fn linked_directories(etcd: &EtcdProcess) -> BTreeMap<String, PathBuf> {
-    let directories = DIRECTORY_SETTINGS.into_iter().zip([&etcd.data_dir, &etcd.wal_dir]);
-    let linked = directories.filter_map(|(name, open)| {
-        let named = etcd.settings.path(name)?;
-        let is_link = named != *open && named.canonicalize().is_ok_and(|it| it == *open);
-        (is_link && etcd.process.host_path(open)? == *open).then(|| (name.to_owned(), named))
-    });
-    linked.collect()
+    let mut linked = BTreeMap::new();
+    for (name, open) in DIRECTORY_SETTINGS.into_iter().zip([&etcd.data_dir, &etcd.wal_dir]) {
+        let Some(named) = etcd.settings.path(name) else { continue };
+        let is_link = named != *open && named.canonicalize().is_ok_and(|real| real == *open);
+        if is_link && etcd.process.host_path(open).as_ref() == Some(open) {
+            linked.insert(name.to_owned(), named);
+        }
+    }
+    linked
 }
 
 /// Returns the URLs at which the host can reach the member.
@@ -176,15 +223,22 @@ fn client_urls(
     if !has_own_network {
         return settings.client_urls();
     }
-    let listening = settings.urls("listen-client-urls", "http://localhost:2379");
-    let published = listening.iter().flat_map(|url| Some(container?.published_urls(url)));
+
+    let mut urls = Vec::new();
+    if let Some(container) = container {
+        for url in settings.urls("listen-client-urls", "http://localhost:2379") {
+            urls.extend(container.published_urls(&url));
+        }
+    }
+
     // The server's certificate may name only the host's own address.
-    let is_on_host = |url: &String| {
-        first_address(url)
-            .is_some_and(|it| !it.is_loopback() && !it.is_unspecified() && has_address(it))
-    };
-    let advertised = settings.urls("advertise-client-urls", "").into_iter().filter(is_on_host);
-    published.flatten().chain(advertised).collect()
+    for url in settings.urls("advertise-client-urls", "") {
+        let Some(address) = first_address(&url) else { continue };
+        if !address.is_loopback() && !address.is_unspecified() && has_address(address) {
+            urls.push(url);
+        }
+    }
+    urls
 }
 
 /// Returns the owner as an argument of `chown`. The host's users have other IDs on another machine,
@@ -206,14 +260,14 @@ fn defining_files_of(starter: &Starter) -> Vec<PathBuf> {
             let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
             defining_files(name, &UnitFiles::on_disk(&host_name))
         }
-        Starter::Container(container) => {
-            let projects = container.compose.iter();
-            projects
-                .flat_map(|it| it.files.iter().cloned().chain([it.directory.join(".env")]))
-                .collect()
+        Starter::Container(Container { compose: Some(project), .. }) => {
+            let mut files = project.files.clone();
+            files.push(project.directory.join(".env"));
+            files
         }
-        Starter::Unknown => Vec::new(),
+        Starter::Container(_) | Starter::Unknown => Vec::new(),
     };
+
     // A generator writes the files in /run again at each boot.
     files.retain(|file| file.is_file() && !file.starts_with("/run"));
     files
@@ -221,6 +275,8 @@ fn defining_files_of(starter: &Starter) -> Vec<PathBuf> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::path::Path;
+
     use super::super::record::tests::record;
     use super::*;
 

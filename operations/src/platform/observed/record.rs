@@ -76,19 +76,23 @@ pub(super) struct Compose {
 impl Record {
     /// Reads this host's record, if it has one.
     pub(crate) fn read() -> Result<Option<Self>, Error> {
-        match read_text(RECORD_PATH.as_ref()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => {
-                text.and_then(|text| Self::parse(text.as_bytes())).map(Self::on_this_host).map(Some)
-            }
-        }
-        .map_err(host_file_error(RECORD_PATH.as_ref()))
+        let path = Path::new(RECORD_PATH);
+        let text = match read_text(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            result => result.map_err(host_file_error(path))?,
+        };
+
+        let record = Self::parse(text.as_bytes()).map_err(host_file_error(path))?;
+        Ok(Some(record.on_this_host()))
     }
 
     /// Returns the record among saved files, if they have one.
     pub(crate) fn find(files: &[HostFile]) -> Result<Option<Self>, Error> {
-        let bytes = files.iter().find(|file| is_record(file)).and_then(regular_file_content);
-        bytes.map(Self::parse).transpose().map_err(host_file_error(RECORD_PATH.as_ref()))
+        let Some(file) = files.iter().find(|file| is_record(file)) else { return Ok(None) };
+        let Some(bytes) = regular_file_content(file) else { return Ok(None) };
+
+        let record = Self::parse(bytes).map_err(host_file_error(RECORD_PATH.as_ref()))?;
+        Ok(Some(record))
     }
 
     fn parse(bytes: &[u8]) -> io::Result<Self> {
@@ -96,6 +100,7 @@ impl Record {
         if document.get("version") != Some(&VERSION.into()) {
             return Err(io::Error::other("the record needs a newer version of etcdr"));
         }
+
         let record: Self = serde_json::from_value(document)?;
         if !record.data_dir().is_absolute() || record.client_urls.is_empty() {
             return Err(io::Error::other("the record lacks a data directory or a client URL"));
@@ -108,14 +113,20 @@ impl Record {
     pub(crate) fn on_this_host(mut self) -> Self {
         let has_host_paths = self.inner_data_dir == self.data_dir();
         let is_configured_here = has_host_paths && !matches!(self.starter, Starter::Container(_));
+
         for name in DIRECTORY_SETTINGS {
-            let configured = is_configured_here.then(|| self.configured_directory(name)).flatten();
-            let named = configured.or_else(|| self.linked_directories.get(name).cloned());
-            let current = named.and_then(|it| resolve_in_root(&it, |it| fs::read_link(it).ok()));
-            if let Some(current) = current {
+            let named = if is_configured_here && let Some(path) = self.configured_directory(name) {
+                path
+            } else if let Some(link) = self.linked_directories.get(name) {
+                link.clone()
+            } else {
+                continue;
+            };
+            if let Some(current) = resolve_in_root(&named, |link| fs::read_link(link).ok()) {
                 self.settings.insert(name.to_owned(), current.display().to_string());
             }
         }
+
         if has_host_paths {
             self.inner_data_dir = self.data_dir();
         }
@@ -125,12 +136,18 @@ impl Record {
     /// Returns the directory that etcd's configuration file names, if this host has it or a link
     /// to it.
     fn configured_directory(&self, name: &str) -> Option<PathBuf> {
-        self.files.iter().find_map(|file| {
-            let document = go_yaml::parse(&read_text(file).ok()?)?;
-            let directory = PathBuf::from(document.get(name)?.as_str()?);
+        for file in &self.files {
+            let Ok(text) = read_text(file) else { continue };
+            let Some(document) = go_yaml::parse(&text) else { continue };
+            let Some(value) = document[name].as_str() else { continue };
+
+            let directory = PathBuf::from(value);
             let is_known = directory.is_dir() || directory.ancestors().any(Path::is_symlink);
-            (directory.is_absolute() && is_known).then_some(directory)
-        })
+            if directory.is_absolute() && is_known {
+                return Some(directory);
+            }
+        }
+        None
     }
 
     pub(crate) fn to_text(&self) -> String {
@@ -154,7 +171,7 @@ impl Record {
     pub(crate) fn is_same_member(&self, other: &Self) -> bool {
         match (&self.starter, &other.starter) {
             (Starter::Container(own), Starter::Container(other)) => {
-                (own.engine, &own.name) == (other.engine, &other.name)
+                own.engine == other.engine && own.name == other.name
             }
             (Starter::Unit(own), Starter::Unit(other)) => own == other,
             (Starter::Unknown, Starter::Unknown) => self.data_dir() == other.data_dir(),
@@ -177,7 +194,9 @@ impl Record {
     /// Returns the record with the operator's data directory. etcd's own name for it means the
     /// recorded one, because a restore to that path on the host would miss the volume.
     pub(crate) fn with_data_dir(mut self, directory: Option<&Path>) -> Self {
-        if let Some(directory) = directory.filter(|it| *it != self.inner_data_dir) {
+        if let Some(directory) = directory
+            && directory != self.inner_data_dir
+        {
             let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.into());
             self.settings.insert("data-dir".to_owned(), directory.display().to_string());
         }

@@ -15,32 +15,42 @@ const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
 /// Returns what starts `process`, and the details of its container. Returns `None` unless root
 /// manages the process, because any user and any pod can run an etcd with forged IDs.
 pub(super) async fn find_starter(process: Process) -> Option<(Starter, Option<Inspection>)> {
-    let is_root = process.owner()?.0 == 0;
+    let (user, _) = process.owner()?;
     let container = match placement(&process.cgroups()) {
         Placement::Pod => return None,
         Placement::Container(engine, id) => confirm_container(process, engine, &id).await,
         Placement::Other => None,
     };
     let Some((engine, inspection)) = container else {
-        let unit = find_unit(process).await.map(Starter::Unit);
-        return unit.or(is_root.then_some(Starter::Unknown)).map(|starter| (starter, None));
+        if let Some(unit) = find_unit(process).await {
+            return Some((Starter::Unit(unit), None));
+        }
+        return if user == 0 { Some((Starter::Unknown, None)) } else { None };
     };
 
     let container = inspection.container(engine);
-    let mut unit = inspection.label(UNIT_LABEL).map(str::to_owned);
-    if let Some(name) = &unit
-        && main_process(name).await.is_none()
+    let mut unit = None;
+    // podman-compose sets the label whether or not the unit exists.
+    if let Some(name) = inspection.label(UNIT_LABEL)
+        && main_process(name).await.is_some()
     {
-        // podman-compose sets the label whether or not the unit exists.
-        unit = None;
+        unit = Some(name.to_owned());
     }
-    let is_client = |it: &Process| starts_container(&it.command_line(), engine, &container.name);
-    for client in Process::all().filter(is_client).collect::<Vec<_>>() {
+
+    let clients: Vec<_> = Process::all()
+        .filter(|client| starts_container(&client.command_line(), engine, &container.name))
+        .collect();
+    for client in clients {
         if unit.is_none() && client.owner().is_some_and(|(user, _)| user == 0) {
             unit = find_unit(client).await;
         }
     }
-    Some((unit.map_or(Starter::Container(container), Starter::Unit), Some(inspection)))
+
+    let starter = match unit {
+        Some(unit) => Starter::Unit(unit),
+        None => Starter::Container(container),
+    };
+    Some((starter, Some(inspection)))
 }
 
 /// Returns the container `id`, if root's engine runs `process` in it.
@@ -49,8 +59,11 @@ async fn confirm_container(
     engine: Engine,
     id: &str,
 ) -> Option<(Engine, Inspection)> {
-    let inspection = inspect(engine, id).await.ok()??;
-    process.shares("ns/mnt", Process(inspection.pid()?)).then_some((engine, inspection))
+    let Ok(Some(inspection)) = inspect(engine, id).await else { return None };
+    if !process.shares("ns/mnt", Process(inspection.pid()?)) {
+        return None;
+    }
+    Some((engine, inspection))
 }
 
 /// Returns the system service whose command has started `process`.
@@ -58,7 +71,12 @@ async fn confirm_container(
 /// systemd gives each command a session of its own. So do `sshd` and `cron` for the commands of
 /// their users, which are in their cgroup but not under their control.
 async fn find_unit(process: Process) -> Option<String> {
-    for candidate in [Some(process), process.session_leader()].into_iter().flatten() {
+    let mut candidates = vec![process];
+    if let Some(leader) = process.session_leader() {
+        candidates.push(leader);
+    }
+
+    for candidate in candidates {
         let Some(unit) = service_of(&candidate.cgroups()) else { continue };
         if main_process(&unit).await == Some(candidate) {
             return Some(unit);
@@ -69,19 +87,23 @@ async fn find_unit(process: Process) -> Option<String> {
 
 async fn main_process(unit: &str) -> Option<Process> {
     let shown = query("systemctl", &["show", "--property=MainPID", "--", unit]).await;
-    shown.trim().strip_prefix("MainPID=")?.parse().ok().filter(|pid| *pid > 0).map(Process)
+    let pid = shown.trim().strip_prefix("MainPID=")?.parse().ok()?;
+    if pid > 0 { Some(Process(pid)) } else { None }
 }
 
 /// Returns `true` if a command line is that of an engine's client which runs the container `name`.
 fn starts_container(command_line: &[String], engine: Engine, name: &str) -> bool {
     let Some((program, arguments)) = command_line.split_first() else { return false };
-    let has = |word: &str| arguments.iter().any(|argument| argument == word);
-    let is_named = has(&format!("--name={name}"))
-        || arguments
-            .windows(2)
-            .any(|pair| matches!(pair, [flag, it] if flag == "--name" && it == name));
-    Path::new(program).ends_with(engine.program())
-        && (has("run") && is_named || has("start") && has(name))
+    if !Path::new(program).ends_with(engine.program()) {
+        return false;
+    }
+
+    let words: Vec<_> = arguments.iter().map(String::as_str).collect();
+    let is_named = words.contains(&format!("--name={name}").as_str())
+        || words.windows(2).any(|pair| pair == ["--name", name]);
+    let runs_new = words.contains(&"run") && is_named;
+    let starts_existing = words.contains(&"start") && words.contains(&name);
+    runs_new || starts_existing
 }
 
 #[cfg(test)]

@@ -29,9 +29,13 @@ pub(super) fn control_of(starter: &Starter) -> ManualControl {
             }
         }
         Starter::Container(Container { engine, name, .. }) => {
-            let command = |verb| format!("{} {verb} {}", engine.program(), quote(name));
-            let show_log = command("logs --tail 50");
-            ManualControl { stop: command("stop"), start: command("start"), show_log }
+            let program = engine.program();
+            let name = quote(name);
+            ManualControl {
+                stop: format!("{program} stop {name}"),
+                start: format!("{program} start {name}"),
+                show_log: format!("{program} logs --tail 50 {name}"),
+            }
         }
         Starter::Unknown => ManualControl::default(),
     }
@@ -46,8 +50,10 @@ pub(super) async fn read_status(record: &Record) -> ServiceStatus {
     };
 
     // The main process of a unit or a container may only be etcd's parent.
-    let holder = LockHolder::of(&data_dir.join(DATABASE)).and_then(|it| ProcessStatus::of(it.pid));
-    if let Some(etcd) = holder.filter(|_| status.is_active || record.starter == Starter::Unknown) {
+    if let Some(holder) = LockHolder::of(&data_dir.join(DATABASE))
+        && let Some(etcd) = ProcessStatus::of(holder.pid)
+        && (status.is_active || record.starter == Starter::Unknown)
+    {
         status.pid = Some(etcd.pid);
         if !matches!(status.process, ProcessState::Frozen(_)) {
             status =
@@ -69,7 +75,6 @@ async fn of_unit(name: &str, data_dir: &Path) -> ServiceStatus {
 
 async fn of_container(container: &Container, record: &Record) -> ServiceStatus {
     let program = container.engine.program();
-    let blocked = |obstacle| ServiceStatus { obstacles: vec![obstacle], ..Default::default() };
     let inspection = match inspect(container.engine, &container.name).await {
         Ok(Some(inspection)) => inspection,
         Ok(None) => return blocked(missing_container(container)),
@@ -87,6 +92,7 @@ async fn of_container(container: &Container, record: &Record) -> ServiceStatus {
     {
         status.process = ProcessState::Failed(error);
     }
+
     let volume = inspection.host_path(&record.inner_data_dir).map(|path| real(&path));
     if volume != Some(real(&record.data_dir())) {
         status.obstacles.push(changed_volume(container, record, volume.as_deref()));
@@ -95,23 +101,33 @@ async fn of_container(container: &Container, record: &Record) -> ServiceStatus {
 }
 
 fn container_state(container: &Container, inspection: &Inspection) -> ServiceStatus {
-    let is = |field| inspection.state(field).as_bool() == Some(true);
-    let running = inspection.pid().and_then(ProcessStatus::of).map(ServiceStatus::of_process);
-    let mut status = running.unwrap_or_else(|| {
-        let process = match inspection.state("ExitCode").as_i64() {
-            _ if is("OOMKilled") => ProcessState::Killed("for lack of memory".to_owned()),
-            // An engine adds 128 to the number of the signal.
-            Some(0 | 143) => ProcessState::Stopped,
-            Some(137) => ProcessState::Killed("by signal 9".to_owned()),
-            _ => ProcessState::Unknown,
-        };
-        ServiceStatus { process, is_active: is("Restarting"), ..Default::default() }
-    });
-    if is("Paused") {
+    let mut status = if let Some(pid) = inspection.pid()
+        && let Some(running) = ProcessStatus::of(pid)
+    {
+        ServiceStatus::of_process(running)
+    } else {
+        let is_active = inspection.state("Restarting") == true;
+        ServiceStatus { process: exit_state(inspection), is_active, ..Default::default() }
+    };
+
+    if inspection.state("Paused") == true {
         let resume = format!("{} unpause {}", container.engine.program(), quote(&container.name));
         status.process = ProcessState::Frozen(resume);
     }
     status
+}
+
+/// Returns the way in which a container's last process has ended.
+fn exit_state(inspection: &Inspection) -> ProcessState {
+    if inspection.state("OOMKilled") == true {
+        return ProcessState::Killed("for lack of memory".to_owned());
+    }
+    match inspection.state("ExitCode").as_i64() {
+        // An engine adds 128 to the number of the signal.
+        Some(0 | 143) => ProcessState::Stopped,
+        Some(137) => ProcessState::Killed("by signal 9".to_owned()),
+        _ => ProcessState::Unknown,
+    }
 }
 
 /// The container must exist before a restore, because its engine creates the volume with it.
@@ -119,15 +135,19 @@ fn missing_container(Container { engine, name, compose }: &Container) -> StartOb
     let program = engine.program();
     let removal = match compose {
         Some(Compose { project, service, directory, files, env_files }) => {
-            let flags = [("-f", files), ("--env-file", env_files)].into_iter();
-            let flags = flags.flat_map(|(flag, paths)| paths.iter().map(move |path| (flag, path)));
-            let files: Vec<_> =
-                flags.map(|(flag, path)| format!("{flag} {}", quote_paths(&[path]))).collect();
+            let mut flags = Vec::new();
+            for path in files {
+                flags.push(format!("-f {}", quote_paths(&[path])));
+            }
+            for path in env_files {
+                flags.push(format!("--env-file {}", quote_paths(&[path])));
+            }
+
             let command = format!(
                 "{program} compose -p {} --project-directory {} {} create {}",
                 quote(project),
                 quote_paths(&[directory]),
-                files.join(" "),
+                flags.join(" "),
                 quote(service)
             );
             Removal::Command { action: "Create the container", command }
@@ -145,7 +165,10 @@ fn missing_container(Container { engine, name, compose }: &Container) -> StartOb
 }
 
 fn changed_volume(container: &Container, record: &Record, volume: Option<&Path>) -> StartObstacle {
-    let place = volume.map_or("no volume".to_owned(), |path| path.display().to_string());
+    let place = match volume {
+        Some(path) => path.display().to_string(),
+        None => "no volume".to_owned(),
+    };
     let summary = format!(
         "the container {} has {place} as its data directory, not {}",
         container.name,
@@ -161,6 +184,10 @@ fn changed_volume(container: &Container, record: &Record, volume: Option<&Path>)
         ),
     };
     obstacle("volume_changed", summary, removal)
+}
+
+fn blocked(obstacle: StartObstacle) -> ServiceStatus {
+    ServiceStatus { obstacles: vec![obstacle], ..Default::default() }
 }
 
 const fn obstacle(code: &'static str, summary: String, removal: Removal) -> StartObstacle {

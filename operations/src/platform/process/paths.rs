@@ -17,14 +17,18 @@ pub(crate) fn resolve_in_root(
     for _ in 0..=MAX_LINKS {
         let mut walked = PathBuf::from("/");
         let mut rest = path.components();
-        let target = rest.find_map(|component| {
+        let mut target = None;
+        for component in rest.by_ref() {
             match component {
                 Component::Normal(name) => walked.push(name),
                 Component::ParentDir => _ = walked.pop(),
-                Component::RootDir | Component::CurDir | Component::Prefix(_) => return None,
+                Component::RootDir | Component::CurDir | Component::Prefix(_) => continue,
             }
-            read_link(&walked)
-        });
+            target = read_link(&walked);
+            if target.is_some() {
+                break;
+            }
+        }
         let Some(target) = target else { return Some(walked) };
 
         walked.pop();
@@ -37,21 +41,25 @@ pub(crate) fn resolve_in_root(
 /// mounts. A file in a container's own layer has none, because it is lost with the container.
 pub(super) fn host_paths(path: &Path, own: &[Mount], host: &[Mount]) -> Vec<PathBuf> {
     let above = own.iter().filter(|mount| path.starts_with(&mount.point));
-    let volume = above.max_by_key(|mount| mount.point.as_os_str().len());
-    let Some(volume) = volume.filter(|mount| mount.point.parent().is_some()) else {
+    let Some(volume) = above.max_by_key(|mount| mount.point.as_os_str().len()) else {
         return Vec::new();
     };
+    let is_own_layer = volume.point.parent().is_none();
+    if is_own_layer {
+        return Vec::new();
+    }
     let in_file_system = rebase(path, &volume.point, &volume.root).unwrap_or_default();
 
     // An engine's own bind mounts exist only while it runs, so the whole file system comes first.
     let mut mounts: Vec<_> = host.iter().filter(|mount| mount.device == volume.device).collect();
     mounts.sort_by_key(|mount| mount.root.as_os_str().len());
-    mounts.iter().filter_map(|it| rebase(&in_file_system, &it.root, &it.point)).collect()
+    mounts.iter().filter_map(|mount| rebase(&in_file_system, &mount.root, &mount.point)).collect()
 }
 
 /// Returns `path` below `new` instead of `old`.
 pub(crate) fn rebase(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
-    Some(new.components().chain(path.strip_prefix(old).ok()?.components()).collect())
+    let relative = path.strip_prefix(old).ok()?;
+    Some(new.components().chain(relative.components()).collect())
 }
 
 #[cfg(test)]
