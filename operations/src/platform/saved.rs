@@ -43,25 +43,30 @@ impl SavedFiles {
     /// the saved ones. A difference shows that this host was set up as a new cluster.
     #[must_use]
     pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
-        let differs = |file: &&HostFile| {
+        let mut mismatched = Vec::new();
+        for file in &self.files {
             let is_token = is_k3s_or_rke2_token(&file.path);
             if !(is_token || is_authority(&file.path)) || !file.path.is_file() {
-                return false;
+                continue;
             }
+            let Some(saved) = regular_file_content(file) else { continue };
+            let Ok(on_disk) = fs::read(&file.path) else { continue };
 
-            let (Some(saved), Ok(on_disk)) = (regular_file_content(file), fs::read(&file.path))
-            else {
-                return false;
-            };
-            if is_token {
-                let key = |token| Token::parse(token).map(|it| it.bootstrap_key());
-                key(&on_disk[..]) != key(saved)
+            let differs = if is_token {
+                bootstrap_key_of(&on_disk) != bootstrap_key_of(saved)
             } else {
                 on_disk != saved
+            };
+            if differs {
+                mismatched.push(file.path.clone());
             }
-        };
-        self.files.iter().filter(differs).map(|file| file.path.clone()).collect()
+        }
+        mismatched
     }
+}
+
+fn bootstrap_key_of(token: &[u8]) -> Option<String> {
+    Some(Token::parse(token)?.bootstrap_key())
 }
 
 /// Returns the content of a saved file, or `None` if it is a symbolic link.
@@ -75,11 +80,14 @@ pub(crate) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
 /// Resolves `path` through a saved symbolic link to a directory, such as kubespray's link from
 /// `pki` to `ssl`. Files are saved under their real paths only.
 pub(super) fn resolve_saved_symlinks(files: &[HostFile], path: &Path) -> PathBuf {
-    let through_link = files.iter().find_map(|file| {
-        let FileContent::Link(target) = &file.content else { return None };
-        Some(file.path.with_file_name(target).join(path.strip_prefix(&file.path).ok()?))
-    });
-    through_link.map_or_else(|| path.to_owned(), |real| real.components().collect())
+    for file in files {
+        if let FileContent::Link(target) = &file.content
+            && let Ok(below_link) = path.strip_prefix(&file.path)
+        {
+            return file.path.with_file_name(target).join(below_link).components().collect();
+        }
+    }
+    path.to_owned()
 }
 
 /// Returns the saved file at `path`, following saved symbolic links.
@@ -93,8 +101,10 @@ pub(crate) fn find_saved_tls_files(
     connect: &ConnectOptions,
     files: &[HostFile],
 ) -> Option<[HostFile; 3]> {
-    let saved = |path: &Option<PathBuf>| find_saved_file(files, path.as_ref()?).cloned();
-    Some([saved(&connect.cacert)?, saved(&connect.cert)?, saved(&connect.key)?])
+    let cacert = find_saved_file(files, connect.cacert.as_ref()?)?;
+    let cert = find_saved_file(files, connect.cert.as_ref()?)?;
+    let key = find_saved_file(files, connect.key.as_ref()?)?;
+    Some([cacert.clone(), cert.clone(), key.clone()])
 }
 
 /// Writes the result of [`find_saved_tls_files`] to temporary files, and makes `connect` use them.

@@ -64,14 +64,20 @@ impl SavedHostSearch<'_> {
     /// Returns `true` if the member has left the address of its `saved` settings, and has saved
     /// files at another one. A blank machine with the former address must take over those.
     pub(crate) fn is_superseded(&self, saved: &LocalMember) -> bool {
-        let newest = self.found.iter().find(|host| host.member.name == saved.name);
-        let current = newest.and_then(|host| first_address(&host.member.peer_urls));
-        let addresses = current.zip(first_address(&saved.peer_urls));
+        if !self.is_blank {
+            return false;
+        }
+        let Some(newest) = self.found.iter().find(|host| host.member.name == saved.name) else {
+            return false;
+        };
+        let Some(current) = first_address(&newest.member.peer_urls) else { return false };
+        let Some(former) = first_address(&saved.peer_urls) else { return false };
+
         // Several members can have one name.
-        let mut listed = self.newest_members.iter().flatten();
-        self.is_blank
-            && addresses.is_some_and(|(current, former)| current != former)
-            && !listed.any(|member| has_any_peer_url(member, &saved.peer_urls))
+        let listed = self.newest_members.as_deref().unwrap_or_default();
+        let is_still_listed =
+            listed.iter().any(|member| has_any_peer_url(member, &saved.peer_urls));
+        current != former && !is_still_listed
     }
 
     pub(crate) fn lacks_wanted(&self) -> bool {
@@ -112,8 +118,15 @@ impl SavedFiles {
         are_own_peer_urls: impl Fn(&str) -> bool,
         search: &mut SavedHostSearch<'_>,
     ) -> Result<Option<Self>, RepositoryError> {
-        let is_this_host = |saved: &Host| are_own_peer_urls(&saved.peer_urls);
-        Self::search(repository, cluster, snapshots, identities, is_this_host, search).await
+        Self::search(
+            repository,
+            cluster,
+            snapshots,
+            identities,
+            |saved| are_own_peer_urls(&saved.peer_urls),
+            search,
+        )
+        .await
     }
 
     async fn search(
@@ -133,54 +146,68 @@ impl SavedFiles {
             if own_files.is_some() && !search.lacks_wanted() {
                 break;
             }
+
             let manifest = repository.manifest(cluster, &id).await?.manifest;
             let Some(archive) = &manifest.files else { continue };
-            search.newest_members.get_or_insert_with(|| manifest.members.clone());
+            if search.newest_members.is_none() {
+                search.newest_members = Some(manifest.members.clone());
+            }
+            // If a snapshot names no host, the ID of its member stands for one.
             let saved_by = archive.host.clone().ok_or(manifest.source.member_id);
             if seen_hosts.contains(&saved_by) {
                 continue;
             }
 
-            match repository.host_archive(&manifest, identities).await {
-                Ok(saved) if was_saved_during_recovery(&saved.files) => {}
-                Ok(saved) => {
-                    let saver = archive.host.as_deref();
-                    let HostArchive { files, directories, .. } = with_local_owners(saved, saver);
-                    search.directories.insert(id, directories);
-                    seen_hosts.insert(saved_by);
-                    if let Some(member) = saved_member(&files, saver.unwrap_or_default(), None) {
-                        if search.is_superseded(&member) {
-                            continue;
-                        }
-                        search.add(id, &files, member);
-                    }
-
-                    let mut saved = Self::for_this_host(id, files, &is_this_host);
-                    let is_own = search.host_name.and_then(|name| saved.belongs_to(name, saver));
-                    if saved.host.is_some() || is_own == Some(true) {
-                        own_files.get_or_insert(saved);
-                        continue;
-                    }
-                    if is_own == Some(false) {
-                        saved.keep_only_cluster_secrets();
-                    }
-                    if saved.is_from_other_host || !saved.files.is_empty() {
-                        shared_files.get_or_insert(saved);
-                    }
+            let saved = match repository.host_archive(&manifest, identities).await {
+                Ok(saved) => saved,
+                Err(error @ RepositoryError::Damaged { .. }) => {
+                    last_error = Some(error);
+                    continue;
                 }
-                Err(error @ RepositoryError::Damaged { .. }) => last_error = Some(error),
                 Err(error) => {
                     last_error = Some(error);
                     break;
                 }
+            };
+            if was_saved_during_recovery(&saved.files) {
+                continue;
+            }
+
+            let saver = archive.host.as_deref();
+            let HostArchive { files, directories, .. } = with_local_owners(saved, saver);
+            search.directories.insert(id, directories);
+            seen_hosts.insert(saved_by);
+            if let Some(member) = saved_member(&files, saver.unwrap_or_default(), None) {
+                if search.is_superseded(&member) {
+                    continue;
+                }
+                search.add(id, &files, member);
+            }
+
+            let mut saved = Self::for_this_host(id, files, &is_this_host);
+            let is_own = match search.host_name {
+                Some(name) => saved.belongs_to(name, saver),
+                None => None,
+            };
+            if saved.host.is_some() || is_own == Some(true) {
+                own_files.get_or_insert(saved);
+                continue;
+            }
+            if is_own == Some(false) {
+                saved.keep_only_cluster_secrets();
+            }
+            if saved.is_from_other_host || !saved.files.is_empty() {
+                shared_files.get_or_insert(saved);
             }
         }
 
         let files = own_files.or(shared_files);
-        match last_error {
-            Some(error) if files.is_none() || search.lacks_wanted() => Err(error),
-            _ => Ok(files),
+        if let Some(error) = last_error
+            && (files.is_none() || search.lacks_wanted())
+        {
+            return Err(error);
         }
+        Ok(files)
     }
 
     /// Selects the files that apply to this host. Of another host's files, only the ones that all
@@ -191,30 +218,18 @@ impl SavedFiles {
         is_this_host: impl Fn(&Host) -> bool,
     ) -> Self {
         agent_config::prepare_for_restore(&mut files);
-        let host = saved_host(&files);
-        let etcd_credentials =
-            host.as_ref().and_then(|host| find_saved_tls_files(&host.connect_options(), &files));
+        let mut saved =
+            Self { snapshot, host: None, files, is_from_other_host: false, etcd_credentials: None };
+        let Some(host) = saved_host(&saved.files) else { return saved };
 
-        let other_host = host.as_ref().filter(|host| !is_this_host(host));
-        if let Some(other_host) = other_host {
-            let mut shared = Vec::new();
-            if let Some(api_server) = &other_host.api_server {
-                named_files::visit(api_server, |path, _| {
-                    let file = find_saved_file(&files, path)?;
-                    shared.extend(is_shared_across_hosts(path).then(|| file.path.clone()));
-                    regular_file_content(file).map(<[u8]>::to_vec)
-                });
-            }
-            files.retain(|file| {
-                let is_pki_link =
-                    file.path.ends_with("pki") && regular_file_content(file).is_none();
-                is_authority(&file.path) || shared.contains(&file.path) || is_pki_link
-            });
+        saved.etcd_credentials = find_saved_tls_files(&host.connect_options(), &saved.files);
+        if is_this_host(&host) {
+            saved.host = Some(host);
+        } else {
+            saved.is_from_other_host = true;
+            keep_only_shared_files(&mut saved.files, &host);
         }
-
-        let is_from_other_host = other_host.is_some();
-        let host = if is_from_other_host { None } else { host };
-        Self { snapshot, host, files, is_from_other_host, etcd_credentials }
+        saved
     }
 
     /// Returns whether the files that the host `saver` saved belong to the host `host_name`.
@@ -223,11 +238,13 @@ impl SavedFiles {
         if self.host.is_some() || self.is_from_other_host {
             return None;
         }
-        // The addresses of a container's own network identify no host.
-        if let Ok(Some(record)) = Record::find(&self.files)
-            && (record.is_portable() || saver.is_some_and(|it| is_same_host_name(it, host_name)))
-        {
-            return Some(true);
+
+        if let Ok(Some(record)) = Record::find(&self.files) {
+            let has_same_name = saver.is_some_and(|saver| is_same_host_name(saver, host_name));
+            // The addresses of a container's own network identify no host.
+            if record.is_portable() || has_same_name {
+                return Some(true);
+            }
         }
         if let Some(member) = saved_member(&self.files, saver.unwrap_or_default(), None) {
             let urls = member.peer_urls;
@@ -240,10 +257,13 @@ impl SavedFiles {
     /// Drops the files of another host, except those that are the same on all hosts. A unit's files
     /// describe one member, so other hosts have no use for any of them.
     fn keep_only_cluster_secrets(&mut self) {
-        let is_unit = |file: &HostFile| file.path.extension() == Some("service".as_ref());
-        let has_unit = self.files.iter().any(|file| is_unit(file) || is_record(file));
-        self.files
-            .retain(|it| is_k3s_or_rke2_token(&it.path) || is_authority(&it.path) && !has_unit);
+        let has_unit = self
+            .files
+            .iter()
+            .any(|file| file.path.extension() == Some("service".as_ref()) || is_record(file));
+        self.files.retain(|file| {
+            is_k3s_or_rke2_token(&file.path) || (is_authority(&file.path) && !has_unit)
+        });
     }
 
     /// Returns the data directory in the saved settings of the host `host_name`.
@@ -252,31 +272,59 @@ impl SavedFiles {
     }
 }
 
+/// Drops the `files` of another kubeadm host, except those that all control-plane hosts share.
+fn keep_only_shared_files(files: &mut Vec<HostFile>, other_host: &Host) {
+    let mut shared = Vec::new();
+    if let Some(api_server) = &other_host.api_server {
+        named_files::visit(api_server, |path, _| {
+            let file = find_saved_file(files, path)?;
+            if is_shared_across_hosts(path) {
+                shared.push(file.path.clone());
+            }
+            Some(regular_file_content(file)?.to_vec())
+        });
+    }
+
+    files.retain(|file| {
+        let is_pki_link = file.path.ends_with("pki") && regular_file_content(file).is_none();
+        is_authority(&file.path) || shared.contains(&file.path) || is_pki_link
+    });
+}
+
 /// Returns the saved files with this host's IDs for their owners, if a unit runs their etcd. The
 /// user of a container has the same number on every host.
 fn with_local_owners(mut saved: HostArchive, saver: Option<&str>) -> HostArchive {
-    let unit = saved_unit(&saved.files, saver.unwrap_or_default(), None);
-    let Some(unit) = unit.filter(|_| !saved.files.iter().any(is_record)) else { return saved };
+    let Some(unit) = saved_unit(&saved.files, saver.unwrap_or_default(), None) else {
+        return saved;
+    };
+    if saved.files.iter().any(is_record) {
+        return saved;
+    }
 
     // Earlier versions saved no names, but etcd's own files can only be meant for its user.
     if let Some(user) = &unit.user {
         let own_files = unit.files();
         for file in saved.files.iter().filter(|file| own_files.contains(&file.path)) {
-            for (id, names) in [(file.uid, &mut saved.users), (file.gid, &mut saved.groups)] {
-                if id != 0 {
-                    names.entry(id).or_insert_with(|| user.clone());
-                }
+            if file.uid != 0 {
+                saved.users.entry(file.uid).or_insert_with(|| user.clone());
+            }
+            if file.gid != 0 {
+                saved.groups.entry(file.gid).or_insert_with(|| user.clone());
             }
         }
     }
+
     translate_owners(&mut saved, &Accounts::users(), &Accounts::groups());
     saved
 }
 
 /// Compares two host names without their domains.
 pub(crate) fn is_same_host_name(first: &str, second: &str) -> bool {
-    let short = |name: &str| name.split('.').next().map(str::to_lowercase);
-    short(first) == short(second)
+    short_name(first) == short_name(second)
+}
+
+fn short_name(host_name: &str) -> String {
+    host_name.split('.').next().unwrap_or_default().to_lowercase()
 }
 
 /// Returns `true` if the files were saved while a recovery had parked the API server's manifest.
@@ -284,8 +332,13 @@ pub(crate) fn is_same_host_name(first: &str, second: &str) -> bool {
 /// An agent can take a snapshot after etcd has started, but before that manifest is moved back. A
 /// host rebuilt from those files would have no API server.
 fn was_saved_during_recovery(files: &[HostFile]) -> bool {
-    let has_file = |name: &str| files.iter().any(|file| file.path.ends_with(name));
-    has_file("manifests/kube-controller-manager.yaml") && has_file(ETCD) && !has_file(API_SERVER)
+    has_file(files, "manifests/kube-controller-manager.yaml")
+        && has_file(files, ETCD)
+        && !has_file(files, API_SERVER)
+}
+
+fn has_file(files: &[HostFile], name: &str) -> bool {
+    files.iter().any(|file| file.path.ends_with(name))
 }
 
 #[cfg(test)]

@@ -60,13 +60,14 @@ impl fmt::Debug for Token {
 impl Token {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let token = Self(String::from_utf8_lossy(text).trim().to_owned());
-        (!token.secret().is_empty()).then_some(token)
+        if token.secret().is_empty() { None } else { Some(token) }
     }
 
     fn read(path: &Path) -> Result<Option<Self>, Error> {
         match read_text(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => Ok(Self::parse(text.map_err(host_file_error(path))?.as_bytes())),
+            Err(error) => Err(host_file_error(path)(error)),
+            Ok(text) => Ok(Self::parse(text.as_bytes())),
         }
     }
 
@@ -75,8 +76,12 @@ impl Token {
     }
 
     fn secret(&self) -> &str {
-        let long_form = self.0.strip_prefix("K10").and_then(|rest| rest.splitn(4, ':').nth(3));
-        long_form.unwrap_or(&self.0)
+        if let Some(long_form) = self.0.strip_prefix("K10")
+            && let Some(secret) = long_form.splitn(4, ':').nth(3)
+        {
+            return secret;
+        }
+        &self.0
     }
 
     fn hash(&self) -> String {
@@ -95,8 +100,16 @@ pub(super) fn is_k3s_or_rke2_token(path: &Path) -> bool {
 
 fn parse_bootstrap_key(key: &[u8]) -> Option<String> {
     let hash = key.strip_prefix(KEY_PREFIX.as_bytes())?;
-    let is_hash = hash.len() == HASH_DIGITS && hash.iter().all(u8::is_ascii_hexdigit);
-    is_hash.then(|| String::from_utf8_lossy(key).into_owned())
+    if hash.len() != HASH_DIGITS || !hash.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
+    Some(String::from_utf8_lossy(key).into_owned())
+}
+
+/// Returns a record's bootstrap key with `true` if the record deletes it, and the key's size.
+fn select_bootstrap_key(row: RowKey, record: &KeyValue<'_>) -> Option<((String, bool), usize)> {
+    let key = parse_bootstrap_key(record.key)?;
+    Some(((key, row.tombstone), record.key.len()))
 }
 
 impl BootstrapKeys {
@@ -104,13 +117,10 @@ impl BootstrapKeys {
     pub(crate) async fn of_database<R: ReadAt>(
         open: impl FnOnce() -> etcdr_restore_engine::Result<Rows<R>> + Send + 'static,
     ) -> Result<Self, Error> {
-        let scan = move || {
-            let select = |row: RowKey, record: &KeyValue<'_>| {
-                Some(((parse_bootstrap_key(record.key)?, row.tombstone), record.key.len()))
-            };
+        spawn_blocking(move || {
             // Records arrive in revision order, so the last one of each key decides.
             let mut keys = BTreeSet::new();
-            open()?.select(&select, &mut |(key, is_deleted)| {
+            open()?.select(&select_bootstrap_key, &mut |(key, is_deleted)| {
                 if is_deleted {
                     keys.remove(&key);
                 } else if keys.len() < MAX_KEYS.into() {
@@ -118,8 +128,8 @@ impl BootstrapKeys {
                 }
             })?;
             Ok(Self(keys))
-        };
-        spawn_blocking(scan).await?
+        })
+        .await?
     }
 
     pub(crate) async fn of_cluster(client: &Client) -> Result<Self, etcdr_node::Error> {
@@ -147,16 +157,26 @@ impl BootstrapKeys {
         &self,
         search: SavedFileSearch<'_>,
     ) -> Result<Searched<(SnapshotId, Token)>, Error> {
-        let visit = |id, files: &[HostFile]| {
-            let files = files.iter().filter(|file| is_k3s_or_rke2_token(&file.path));
-            let mut tokens = files.filter_map(|file| match &file.content {
-                FileContent::Bytes(text) => Token::parse(text),
-                FileContent::Link(_) => None,
-            });
-            let token = tokens.find(|token| self.accept(token));
-            token.map_or(ControlFlow::Continue(()), |token| ControlFlow::Break((id, token)))
-        };
-        search.run(search.list().await?, visit).await
+        let ids = search.list().await?;
+        search
+            .run(ids, |id, files| match self.find_accepted_token(files) {
+                Some(token) => ControlFlow::Break((id, token)),
+                None => ControlFlow::Continue(()),
+            })
+            .await
+    }
+
+    fn find_accepted_token(&self, files: &[HostFile]) -> Option<Token> {
+        for file in files {
+            if is_k3s_or_rke2_token(&file.path)
+                && let FileContent::Bytes(text) = &file.content
+                && let Some(token) = Token::parse(text)
+                && self.accept(&token)
+            {
+                return Some(token);
+            }
+        }
+        None
     }
 }
 
@@ -169,11 +189,19 @@ impl TokenStore {
     pub(crate) fn find(&self, keys: &BootstrapKeys) -> Result<Option<Token>, Error> {
         let own = [self.file.clone(), self.file.with_extension("etcdr-before")];
         for path in own.into_iter().chain(list_paths_with_prefix(&self.kept_dir, "")) {
-            if let Some(token) = Token::read(&path)?.filter(|token| keys.accept(token)) {
+            if let Some(token) = Token::read(&path)?
+                && keys.accept(&token)
+            {
                 return Ok(Some(token));
             }
         }
-        Ok(self.configured.clone().map(|(token, _)| token).filter(|token| keys.accept(token)))
+
+        if let Some((token, _)) = &self.configured
+            && keys.accept(token)
+        {
+            return Ok(Some(token.clone()));
+        }
+        Ok(None)
     }
 
     /// Stores `token` for a start after an interruption, or for `--undo`.
@@ -197,9 +225,14 @@ impl TokenStore {
 
     /// Removes this server's secrets from a line of its log.
     pub(crate) fn redact(&self, line: &str) -> String {
-        let configured = self.configured.clone().map(|(token, _)| token);
-        let tokens = configured.into_iter().chain(self.current().ok().flatten());
-        tokens.fold(line.to_owned(), |line, token| line.replace(token.secret(), "TOKEN"))
+        let mut line = line.to_owned();
+        if let Some((token, _)) = &self.configured {
+            line = line.replace(token.secret(), "TOKEN");
+        }
+        if let Ok(Some(token)) = self.current() {
+            line = line.replace(token.secret(), "TOKEN");
+        }
+        line
     }
 }
 

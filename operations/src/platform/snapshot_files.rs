@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use etcdr_repository::{HostFile, Identities, Repository};
-use etcdr_schemas::{ClusterName, Diagnose as _, SnapshotId};
+use etcdr_schemas::{ClusterName, Diagnose as _, Sha256Digest, SnapshotId};
 
 use crate::Error;
 
@@ -40,31 +40,46 @@ impl SavedFileSearch<'_> {
         ids: Vec<SnapshotId>,
         mut visit: impl FnMut(SnapshotId, &[HostFile]) -> ControlFlow<T>,
     ) -> Result<Searched<T>, Error> {
-        let Self { repository, cluster, identities } = self;
-        let (mut searched, mut first_error) = (Vec::new(), None);
+        let mut searched = Vec::new();
+        let mut first_error = None;
         for id in ids {
-            let read = async {
-                let manifest = repository.manifest(cluster, &id).await?.manifest;
-                let Some(archive) = &manifest.files else { return Ok(Vec::new()) };
-                if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
-                    return Ok(Vec::new());
-                }
-                let files = repository.host_files(&manifest, identities).await?;
-                searched.push(archive.fingerprint);
-                Ok::<_, Error>(files)
-            };
-            match read.await.map(|files| visit(id, &files)) {
-                Ok(ControlFlow::Break(found)) => return Ok(Searched::Found(found)),
-                Ok(ControlFlow::Continue(())) => {}
+            let files = match self.read_new_files(id, &mut searched).await {
+                Ok(files) => files,
                 // Each further request to a storage that is down would be retried for minutes.
                 Err(error) if !error.is_permanent() => return Err(error),
-                Err(error) => drop(first_error.get_or_insert(error)),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
+            if let ControlFlow::Break(found) = visit(id, &files) {
+                return Ok(Searched::Found(found));
             }
         }
+
         match first_error {
             Some(error) => Err(error),
             None if searched.is_empty() => Ok(Searched::NoHostFiles),
             None => Ok(Searched::Missing),
         }
+    }
+
+    /// Reads the host files of one snapshot, and adds their fingerprint to `searched`. Returns no
+    /// files if it is already there.
+    async fn read_new_files(
+        self,
+        id: SnapshotId,
+        searched: &mut Vec<Option<Sha256Digest>>,
+    ) -> Result<Vec<HostFile>, Error> {
+        let Self { repository, cluster, identities } = self;
+        let manifest = repository.manifest(cluster, &id).await?.manifest;
+        let Some(archive) = &manifest.files else { return Ok(Vec::new()) };
+        if archive.fingerprint.is_some() && searched.contains(&archive.fingerprint) {
+            return Ok(Vec::new());
+        }
+
+        let files = repository.host_files(&manifest, identities).await?;
+        searched.push(archive.fingerprint);
+        Ok(files)
     }
 }
