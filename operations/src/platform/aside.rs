@@ -44,10 +44,12 @@ pub fn move_aside(
         moves.push((member_dir, data_dir.join(format!("member.{timestamp}"))));
     }
 
-    for segment in wal_dir.map(list_wal_files).transpose()?.unwrap_or_default() {
-        let name = segment.file_name().unwrap_or_default().to_owned();
-        let aside_dir = segment.with_file_name(format!("aside.{timestamp}"));
-        moves.push((segment, aside_dir.join(name)));
+    if let Some(wal_dir) = wal_dir {
+        for segment in list_wal_files(wal_dir)? {
+            let name = segment.file_name().unwrap_or_default().to_owned();
+            let aside_dir = segment.with_file_name(format!("aside.{timestamp}"));
+            moves.push((segment, aside_dir.join(name)));
+        }
     }
     if moves.is_empty() {
         return Ok(Vec::new());
@@ -68,7 +70,8 @@ pub fn move_aside(
 
     // Otherwise, a power failure could bring the old data back after the next step has run.
     let paths = moves.iter().flat_map(|(from, to)| [from, to]);
-    for directory in paths.filter_map(|path| path.parent()).collect::<BTreeSet<_>>() {
+    let directories: BTreeSet<_> = paths.filter_map(|path| path.parent()).collect();
+    for directory in directories {
         durable::sync(directory)?;
     }
     Ok(moves.into_iter().map(|(_, to)| to).collect())
@@ -81,12 +84,14 @@ fn list_wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
         other => other?,
     };
 
-    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-    let is_wal = |path: &PathBuf| {
-        path.extension().is_some_and(|extension| extension == "wal" || extension == "tmp")
-    };
-    let paths: Vec<PathBuf> = paths.collect::<io::Result<_>>()?;
-    Ok(paths.into_iter().filter(is_wal).collect())
+    let mut files = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "wal" || extension == "tmp") {
+            files.push(path);
+        }
+    }
+    Ok(files)
 }
 
 #[cfg(test)]

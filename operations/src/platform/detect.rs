@@ -61,11 +61,17 @@ impl<'a> MemberSearch<'a> {
         hints: MemberHints<'a>,
     ) -> Self {
         let MemberHints { manifests, unit: name, data_dir, is_offline } = hints;
-        let units = UnitSearch { name, data_dir, endpoint: Some(&settings.config.etcd.endpoint) };
+        let endpoint = Some(settings.config.etcd.endpoint.as_str());
+        let units = if !is_offline && is_systemd_running() {
+            Some(UnitSearch { name, data_dir, endpoint })
+        } else {
+            None
+        };
+
         Self {
             host_name,
             manifests: Some(manifests),
-            units: (!is_offline && is_systemd_running()).then_some(units),
+            units,
             settings: Some(settings),
             record: None,
         }
@@ -99,20 +105,32 @@ pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result
 /// Returns the record that describes the member, unless the operator has named another unit.
 fn find_record(search: MemberSearch<'_>, view: &mut HostView<'_>) -> Result<Option<Record>, Error> {
     let Some(units) = search.units else { return Ok(None) };
-    let applies = |record: &Record| units.name.is_none_or(|name| record.has_unit(name));
-    let record = match (view, search.record) {
-        (HostView::Saved(files), _) => Record::find(files)?,
-        (HostView::Restored { saved: Some(saved), .. }, None) => {
+    let record = match view {
+        HostView::Saved(files) => Record::find(files)?,
+        HostView::Restored { saved: Some(saved), .. } if search.record.is_none() => {
             // A replacement machine may have been set up in another way than the saved host.
-            let record = Record::find(&saved.files)?
-                .filter(|it| applies(it) && is_set_up(search) != Some(true))
-                .map(Record::on_this_host);
-            saved.files.retain(|file| record.is_some() || !is_record(file));
-            record
+            if let Some(record) = Record::find(&saved.files)?
+                && !names_other_unit(units, &record)
+                && is_set_up(search) != Some(true)
+            {
+                Some(record.on_this_host())
+            } else {
+                saved.files.retain(|file| !is_record(file));
+                None
+            }
         }
-        (HostView::OnDisk | HostView::Restored { .. }, record) => record.cloned(),
+        HostView::OnDisk | HostView::Restored { .. } => search.record.cloned(),
     };
-    Ok(record.filter(applies).map(|record| record.with_data_dir(units.data_dir)))
+
+    let Some(record) = record else { return Ok(None) };
+    if names_other_unit(units, &record) {
+        return Ok(None);
+    }
+    Ok(Some(record.with_data_dir(units.data_dir)))
+}
+
+fn names_other_unit(units: UnitSearch<'_>, record: &Record) -> bool {
+    units.name.is_some_and(|name| !record.has_unit(name))
 }
 
 /// Returns whether this host's disk has a member's settings, or `None` if that cannot be read.
@@ -122,7 +140,10 @@ pub(crate) fn is_set_up(search: MemberSearch<'_>) -> Option<bool> {
 }
 
 fn configured_credentials(search: MemberSearch<'_>) -> Result<ConnectOptions, Error> {
-    search.settings.map_or_else(|| Ok(ConnectOptions::new("")), Settings::own_member)
+    match search.settings {
+        Some(settings) => settings.own_member(),
+        None => Ok(ConnectOptions::new("")),
+    }
 }
 
 fn detect_platform(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
@@ -141,50 +162,67 @@ fn detect_platform(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<D
     }
 
     let host_name = search.host_name;
-    let server = search.units.map_or(Ok(None), |it| k3s::find_member(it, host_name, &mut view));
-    let (server, server_problem) = match server {
-        Ok(Some(member)) if member.profile.is_configured => {
-            return Ok(Detection { member: Some(member), problem: None });
-        }
-        Ok(server) => (server, None),
-        Err(problem) => (None, Some(problem)),
-    };
-
-    let unit = match (search.units, &mut view) {
-        (None, _) => Ok(None),
-        (Some(units), HostView::OnDisk) => units.find_on_host(host_name),
-        (Some(units), HostView::Saved(files)) => Ok(saved_unit(files, host_name, units.name)),
-        (Some(units), HostView::Restored { saved, keeps_unknown_files, .. }) => {
-            if units.name.is_none() && belongs_to_distribution(saved.as_ref()) {
-                Ok(None)
-            } else {
-                find_unit(units, host_name, saved, *keeps_unknown_files)
+    let mut server = None;
+    let mut problem = None;
+    if let Some(units) = search.units {
+        match k3s::find_member(units, host_name, &mut view) {
+            Ok(Some(member)) if member.profile.is_configured => {
+                return Ok(Detection { member: Some(member), problem: None });
             }
+            Ok(unconfigured) => server = unconfigured,
+            Err(server_problem) => problem = Some(server_problem),
         }
-    };
-    // A server may have etcd's package only for its drills.
-    let has_server = server.is_some() || server_problem.is_some();
-    let is_named = search.units.is_some_and(|units| units.name.is_some());
-    let unit = match unit {
-        Ok(Some(unit)) if is_in_use(&unit) => Ok(Some(unit)),
-        Ok(Some(_)) if has_server => Ok(None),
-        Ok(Some(unit)) if !is_named && !is_backed_up(&unit, &view, host_name) => {
-            Err(UnitProblem::Unusable { unit: unit.name, reason: UNUSED_UNIT.to_owned() })
+        let has_server = server.is_some() || problem.is_some();
+
+        match find_etcd_unit(units, host_name, &mut view, has_server) {
+            Ok(Some(unit)) => {
+                let member = systemd::member(unit, &configured_credentials(search)?);
+                return Ok(Detection { member: Some(member), problem: None });
+            }
+            Ok(None) => {}
+            Err(unit_problem) => problem = Some(unit_problem),
         }
-        unit => unit,
-    };
-    if let Ok(Some(unit)) = unit {
-        let member = systemd::member(unit, &configured_credentials(search)?);
-        return Ok(Detection { member: Some(member), problem: None });
     }
 
-    let member = match (view, &pods) {
-        (HostView::Restored { saved: Some(saved), .. }, Some(pods)) => {
-            saved.host.as_ref().map(|host| kubeadm::member(host, pods))
+    if let HostView::Restored { saved: Some(saved), .. } = view
+        && let Some(host) = &saved.host
+        && let Some(pods) = &pods
+    {
+        return Ok(Detection { member: Some(kubeadm::member(host, pods)), problem });
+    }
+    Ok(Detection { member: server, problem })
+}
+
+/// Returns the unit of etcd that runs the member. `has_server` means that k3s or RKE2 is installed.
+fn find_etcd_unit(
+    units: UnitSearch<'_>,
+    host_name: &str,
+    view: &mut HostView<'_>,
+    has_server: bool,
+) -> Result<Option<Unit>, UnitProblem> {
+    let unit = match view {
+        HostView::OnDisk => units.find_on_host(host_name)?,
+        HostView::Saved(files) => saved_unit(files, host_name, units.name),
+        HostView::Restored { saved, keeps_unknown_files, .. } => {
+            if units.name.is_none() && belongs_to_distribution(saved.as_ref()) {
+                return Ok(None);
+            }
+            find_unit(units, host_name, saved, *keeps_unknown_files)?
         }
-        _ => None,
     };
-    Ok(Detection { member: member.or(server), problem: unit.err().or(server_problem) })
+    let Some(unit) = unit else { return Ok(None) };
+
+    if is_in_use(&unit) {
+        return Ok(Some(unit));
+    }
+    // A server may have etcd's package only for its drills.
+    if has_server {
+        return Ok(None);
+    }
+    if units.name.is_some() || is_backed_up(&unit, view, host_name) {
+        return Ok(Some(unit));
+    }
+    Err(UnitProblem::Unusable { unit: unit.name, reason: UNUSED_UNIT.to_owned() })
 }
 
 /// Returns `true` if a unit has a member's settings, or has held data.
@@ -229,14 +267,15 @@ pub(crate) fn default_layout(manifests: &Path) -> HostLayout {
 
 /// Returns the data directory of the member that a platform runs on this host, if any.
 pub(crate) fn own_data_dir() -> Option<PathBuf> {
-    Some(detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?.data_dir)
+    let member = detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?;
+    Some(member.data_dir)
 }
 
 /// Returns the file of the token that the data of this host's member at `endpoint` needs, if any.
 pub(crate) fn server_token_file(endpoint: &str) -> Option<PathBuf> {
     let member = detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?;
     let tokens = member.profile.tokens?;
-    member.platform.may_serve(endpoint, "").then_some(tokens.file)
+    if member.platform.may_serve(endpoint, "") { Some(tokens.file) } else { None }
 }
 
 /// The defaults of the commands that read or write Kubernetes objects on a control-plane host.
@@ -254,10 +293,11 @@ impl LocalControlPlane {
     /// Returns the control plane on this host, or `None` if this user can read none.
     #[must_use]
     pub fn detect() -> Option<Self> {
-        let search = MemberSearch {
-            units: is_systemd_running().then(UnitSearch::default),
-            ..MemberSearch::new("")
-        };
+        let mut search = MemberSearch::new("");
+        if !is_systemd_running() {
+            search.units = None;
+        }
+
         let member = detect(search, HostView::OnDisk).ok()?.member?;
         let control_plane = member.profile.control_plane?;
         Some(Self {

@@ -29,10 +29,15 @@ impl ExternalEtcd {
         saved: Option<&SavedFiles>,
     ) -> Result<Option<Self>, Error> {
         let path = manifests.join(API_SERVER);
-        let on_disk = StaticPod::read(&path).map_err(host_file_error(&path))?;
-        let pod = on_disk.or_else(|| find_pod(&saved?.files, API_SERVER));
-        let is_local = |url: &str| this_host::has_url(host_name, url);
-        Ok(pod.and_then(|pod| Self::of_api_server(&pod, manifests, is_local)))
+        let mut pod = StaticPod::read(&path).map_err(host_file_error(&path))?;
+        if pod.is_none()
+            && let Some(saved) = saved
+        {
+            pod = find_pod(&saved.files, API_SERVER);
+        }
+
+        let Some(pod) = pod else { return Ok(None) };
+        Ok(Self::of_api_server(&pod, manifests, |url| this_host::has_url(host_name, url)))
     }
 
     fn of_api_server(
@@ -40,13 +45,21 @@ impl ExternalEtcd {
         manifests: &Path,
         is_local: impl Fn(&str) -> bool,
     ) -> Option<Self> {
-        let endpoints = pod.flag("etcd-servers")?.split(',').map(str::trim);
-        let is_external = |url: &str| url.starts_with("http") && !is_local(url);
-        let path = |flag| pod.host_path_from_flag(flag);
-        endpoints.clone().all(is_external).then(|| Self {
-            endpoints: endpoints.map(str::to_owned).collect(),
-            cacert: path("etcd-cafile"),
-            certificate: path("etcd-certfile").zip(path("etcd-keyfile")),
+        let mut endpoints = Vec::new();
+        for url in pod.flag("etcd-servers")?.split(',').map(str::trim) {
+            if !url.starts_with("http") || is_local(url) {
+                return None;
+            }
+            endpoints.push(url.to_owned());
+        }
+
+        let cacert = pod.host_path_from_flag("etcd-cafile");
+        let certificate = pod.host_path_from_flag("etcd-certfile");
+        let key = pod.host_path_from_flag("etcd-keyfile");
+        Some(Self {
+            endpoints,
+            cacert,
+            certificate: certificate.zip(key),
             host_files: control_plane_files(&StaticPods::new(manifests)),
         })
     }

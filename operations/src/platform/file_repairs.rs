@@ -15,15 +15,18 @@ pub(crate) fn missing_files(
     service: ServiceCommands,
     manifests: &Path,
 ) -> (&'static str, String) {
-    match service.create_certificates.filter(|_| !health.lacks_shared_file()) {
-        Some((advice, command)) => (advice, command.to_owned()),
-        None => (
-            "etcd and the API server cannot start without the missing files, and newly generated \
-             files would not match the cluster. Copy the missing files from another control-plane \
-             host or from a backup. To see which files remain:",
-            format!("ls -lR {}/pki", kubernetes_dir(manifests)),
-        ),
+    if let Some((advice, command)) = service.create_certificates
+        && !health.lacks_shared_file()
+    {
+        return (advice, command.to_owned());
     }
+
+    (
+        "etcd and the API server cannot start without the missing files, and newly generated \
+         files would not match the cluster. Copy the missing files from another control-plane \
+         host or from a backup. To see which files remain:",
+        format!("ls -lR {}/pki", kubernetes_dir(manifests)),
+    )
 }
 
 /// Returns the advice and the command that make way for the saved CAs or server token.
@@ -50,14 +53,20 @@ pub(crate) fn default_settings(
     health: &HostHealth,
     member: Option<&LocalMember>,
 ) -> (&'static str, Vec<String>) {
-    let unit = member.and_then(|member| member.profile.runner.unit.as_ref());
-    let stop = unit.map(|unit| format!("systemctl stop {}", quote(unit)));
-    let moves = health.default_settings.iter().map(|file| {
+    let mut commands = Vec::new();
+    if let Some(member) = member
+        && let Some(unit) = &member.profile.runner.unit
+    {
+        commands.push(format!("systemctl stop {}", quote(unit)));
+    }
+    for file in &health.default_settings {
         let file = file.to_string_lossy();
         let aside = quote(&format!("{file}.etcdr-before"));
+        let file = quote(&file);
         // The stop can delete a file, as SQLite does with its WAL.
-        format!("{{ [ ! -e {0} ] || mv -T --backup=numbered {0} {aside}; }}", quote(&file))
-    });
+        commands.push(format!("{{ [ ! -e {file} ] || mv -T --backup=numbered {file} {aside}; }}"));
+    }
+
     let advice = if health.other_installation.is_some() {
         "This server is not the one in the backups. If it is to get their data, set its files \
          aside:"
@@ -65,7 +74,7 @@ pub(crate) fn default_settings(
         "etcd's settings here do not describe a cluster member, but the saved ones do. etcdr \
          overwrites no file, so move these aside. The recovery then restores the saved ones:"
     };
-    (advice, stop.into_iter().chain(moves).collect())
+    (advice, commands)
 }
 
 fn kubernetes_dir(manifests: &Path) -> String {

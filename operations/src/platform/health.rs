@@ -91,23 +91,32 @@ impl HostHealth {
                 &self.duplicate_manifests,
             ),
         ];
-        let lists = lists.into_iter().filter(|(_, files)| !files.is_empty());
-        let lists = lists.map(|(label, files)| format!("{label}: {}", format_paths(files)));
-        let address = self.foreign_client_address.map(|address| {
-            format!(
+
+        let mut sentences = Vec::new();
+        if let Some(other) = &self.other_installation {
+            sentences.push(other.description.clone());
+        }
+        for (label, files) in lists {
+            if !files.is_empty() {
+                sentences.push(format!("{label}: {}", format_paths(files)));
+            }
+        }
+        if let Some(address) = self.foreign_client_address {
+            sentences.push(format!(
                 "etcd's settings advertise {address} to clients, which is not an address of this \
                  host. Unless it leads here, change advertise-client-urls, and the clients"
-            )
-        });
-        let other = self.other_installation.iter().map(|other| other.description.clone());
-        other.chain(lists).chain(address).collect()
+            ));
+        }
+        sentences
     }
 
     /// Returns the task that remains if static pods lack their volumes.
     pub(crate) fn missing_mounts_task(&self) -> Option<String> {
+        if self.missing_mounts.is_empty() {
+            return None;
+        }
         let paths = format_paths(&self.missing_mounts);
-        let task = format!("Provide these hostPath volumes, which static pods need: {paths}");
-        (!self.missing_mounts.is_empty()).then_some(task)
+        Some(format!("Provide these hostPath volumes, which static pods need: {paths}"))
     }
 
     /// Returns the file of the server token, if it differs from the saved one.

@@ -36,15 +36,18 @@ pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
     let mut output = OutFile::create(destination).map_err(io::Error::other)?;
     io::Write::write_all(&mut output, bytes)?;
     set_owner(&output.current_path(), file.uid, file.gid)?;
-    output.set_mode(file.mode).and_then(|()| output.commit()).map_err(io::Error::other)
+    output.set_mode(file.mode).map_err(io::Error::other)?;
+    output.commit().map_err(io::Error::other)
 }
 
 /// Creates a saved directory with its mode and, when run as root, its owner, unless it exists.
 pub(crate) fn create_directory(directory: &HostDirectory) -> io::Result<()> {
     match directory.path.symlink_metadata() {
+        Ok(_) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        other => return other.map(drop),
+        Err(error) => return Err(error),
     }
+
     // An interrupted run must not leave a directory that etcd's user cannot enter.
     let temporary = directory.path.with_file_name(".etcdr-directory");
     create_dirs(&temporary, 0o755)?;

@@ -19,19 +19,29 @@ pub(crate) async fn find_member(host_name: &str) -> Option<String> {
     else {
         // A manifest that etcdr cannot use still runs a member.
         let pod = Path::new(MANIFESTS).join("etcd.yaml");
-        return pod.exists().then(|| pod.display().to_string());
+        return if pod.exists() { Some(pod.display().to_string()) } else { None };
     };
-    let units = match (member.map(|member| member.profile.runner), problem) {
-        (Some(runner), _) if runner.unit.is_none() => return Some(format!("a {}", runner.name)),
-        _ if !is_systemd_running() => return None,
-        (Some(runner), _) => Vec::from_iter(runner.unit),
-        (None, Some(UnitProblem::Ambiguous(units))) => units,
-        (None, Some(UnitProblem::Unusable { unit, .. } | UnitProblem::Masked(unit))) => vec![unit],
-        (None, None | Some(UnitProblem::NoEtcd { .. })) => Vec::new(),
+
+    let mut units = if let Some(member) = member {
+        let runner = member.profile.runner;
+        let Some(unit) = runner.unit else { return Some(format!("a {}", runner.name)) };
+        vec![unit]
+    } else {
+        match problem {
+            Some(UnitProblem::Ambiguous(units)) => units,
+            Some(UnitProblem::Unusable { unit, .. } | UnitProblem::Masked(unit)) => vec![unit],
+            Some(UnitProblem::NoEtcd { .. }) | None => Vec::new(),
+        }
     };
+    if !is_systemd_running() {
+        return None;
+    }
+
     // The etcd of a running drill is no member.
-    let units = units.into_iter().filter(|unit| !unit.contains("etcdr-drill"));
-    for unit in units.chain(["etcd.service", "etcdr-node.service"].map(Into::into)) {
+    units.retain(|unit| !unit.contains("etcdr-drill"));
+    units.push("etcd.service".to_owned());
+    units.push("etcdr-node.service".to_owned());
+    for unit in units {
         if is_in_use(&unit).await {
             return Some(unit);
         }

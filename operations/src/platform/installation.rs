@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 use etcdr_restore_engine::durable;
 use serde::{Deserialize, Serialize};
 
-use super::layout::host_file_error;
+use super::layout::{host_file_error, is_absent};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::program::run_program;
@@ -55,21 +55,28 @@ impl SetAside {
         now: DateTime<Utc>,
     ) -> Result<String, Error> {
         let absent = other.later_paths.iter().filter(|path| is_absent(path)).cloned().collect();
-        let new = Self { at: now, unit: other.unit.clone(), paths: Vec::new(), absent };
         // A path that is taken again belongs to yet another installation.
-        let is_same = |it: &&Self| other.paths.iter().all(|path| is_absent(&it.aside(path)));
-        let mut record = earlier.filter(is_same).cloned().unwrap_or(new);
+        let mut record = if let Some(earlier) = earlier
+            && other.paths.iter().all(|path| is_absent(&earlier.aside(path)))
+        {
+            earlier.clone()
+        } else {
+            Self { at: now, unit: other.unit.clone(), paths: Vec::new(), absent }
+        };
         record.paths.retain(|path| !other.paths.contains(path));
         record.paths.extend_from_slice(&other.paths);
         state::write_json(Path::new(RECORD), &record)
             .map_err(host_file_error(Path::new(RECORD)))?;
 
         record.stop().await?;
-        // The stop can delete a file, as SQLite does with its WAL.
-        for path in other.paths.iter().filter(|path| !is_absent(path)) {
-            durable::rename(path, &record.aside(path)).map_err(host_file_error(path))?;
+        for path in &other.paths {
+            // The stop can delete a file, as SQLite does with its WAL.
+            if !is_absent(path) {
+                durable::rename(path, &record.aside(path)).map_err(host_file_error(path))?;
+            }
         }
         record.systemctl(&["daemon-reload"]).await?;
+
         let suffix = suffix("before", record.at);
         Ok(format!("Stopped {}, and gave its files the suffix {suffix}", record.unit))
     }
@@ -77,17 +84,18 @@ impl SetAside {
     /// Starts the installation again. What has taken the place of its files is renamed.
     pub(crate) async fn put_back(&self, now: DateTime<Utc>) -> Result<String, Error> {
         self.stop().await?;
-        let make_way = |path: &Path| {
-            if is_absent(path) {
-                return Ok(());
+
+        for path in &self.absent {
+            if !self.paths.contains(path) {
+                make_way(path, now)?;
             }
-            durable::rename(path, &with_suffix(path, &suffix("undone", now)))
-                .map_err(host_file_error(path))
-        };
-        self.absent.iter().filter(|it| !self.paths.contains(it)).try_for_each(|it| make_way(it))?;
-        for path in self.paths.iter().rev().filter(|path| !is_absent(&self.aside(path))) {
-            make_way(path)?;
-            durable::rename(&self.aside(path), path).map_err(host_file_error(path))?;
+        }
+        for path in self.paths.iter().rev() {
+            let aside = self.aside(path);
+            if !is_absent(&aside) {
+                make_way(path, now)?;
+                durable::rename(&aside, path).map_err(host_file_error(path))?;
+            }
         }
 
         self.systemctl(&["daemon-reload"]).await?;
@@ -103,11 +111,16 @@ impl SetAside {
     /// Stops the unit, which fails if its file has been set aside already.
     async fn stop(&self) -> Result<(), Error> {
         let stopped = self.systemctl(&["stop", "--", &self.unit]).await;
-        let state = ["show", "--value", "--property=ActiveState", "--", &self.unit];
-        match self.systemctl(&state).await?.trim() {
-            "inactive" | "failed" => Ok(()),
-            state => stopped.and(Err(self.failure(format!("it is still {state}")))),
+
+        let arguments = ["show", "--value", "--property=ActiveState", "--", &self.unit];
+        let output = self.systemctl(&arguments).await?;
+        let state = output.trim();
+        if state == "inactive" || state == "failed" {
+            return Ok(());
         }
+
+        stopped?;
+        Err(self.failure(format!("it is still {state}")))
     }
 
     async fn systemctl(&self, arguments: &[&str]) -> Result<String, Error> {
@@ -119,6 +132,14 @@ impl SetAside {
     }
 }
 
+/// Renames what has taken the place of an installation's file, if anything has.
+fn make_way(path: &Path, now: DateTime<Utc>) -> Result<(), Error> {
+    if is_absent(path) {
+        return Ok(());
+    }
+    durable::rename(path, &with_suffix(path, &suffix("undone", now))).map_err(host_file_error(path))
+}
+
 fn suffix(word: &str, time: DateTime<Utc>) -> String {
     format!(".etcdr-{word}-{}", time.format("%Y%m%dT%H%M%SZ"))
 }
@@ -127,8 +148,4 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
-}
-
-fn is_absent(path: &Path) -> bool {
-    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }

@@ -48,5 +48,6 @@ pub(crate) fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
 /// Turns a clause into the start of a sentence.
 pub(crate) fn capitalize(clause: &str) -> String {
     let mut characters = clause.chars();
-    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
+    let Some(first) = characters.next() else { return String::new() };
+    first.to_uppercase().chain(characters).collect()
 }

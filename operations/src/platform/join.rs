@@ -171,63 +171,76 @@ pub fn next_step(
         return Err(Obstacle::OtherCluster(cluster));
     }
 
-    // Returns the number of voting members except `excluded`, and how many of them are serving.
-    let count_voters = |excluded: Option<MemberId>| {
-        let voters = members.iter().filter(|member| !member.learner && Some(member.id) != excluded);
-        let voter_ids: Vec<_> = voters.map(|member| member.id).collect();
-        let serving_voters = voter_ids.iter().filter(|id| serving.contains(id)).count();
-        (voter_ids.len(), serving_voters)
-    };
-
     // If the old member is still listed, it must be removed first.
-    let lost = own.lost.and_then(|lost_id| members.iter().find(|member| member.id == lost_id));
-    if let Some(lost) = lost {
+    if let Some(lost) = members.iter().find(|member| Some(member.id) == own.lost) {
         if serving.contains(&lost.id) {
             return Err(Obstacle::Alive(lost.id));
         }
-        if !has_peer_urls(lost, &own.peer_urls) || !(lost.name.is_empty() || lost.name == own.name)
-        {
+        let has_other_name = !lost.name.is_empty() && lost.name != own.name;
+        if has_other_name || !has_peer_urls(lost, &own.peer_urls) {
             return Err(Obstacle::Changed(lost.id));
         }
 
-        let (remaining_voters, serving_voters) = count_voters(Some(lost.id));
-        if remaining_voters == 0 {
+        let remaining = Voters::count(members, serving, Some(lost.id));
+        if remaining.total == 0 {
             return Err(Obstacle::Alone);
         }
 
         // The cluster needs a quorum both to commit the removal and to keep serving afterward.
-        let current_voters = remaining_voters + usize::from(!lost.learner);
-        let needed = quorum_size(current_voters).max(quorum_size(remaining_voters));
-        return if serving_voters >= needed {
-            Ok(Step::Remove(lost.id))
-        } else {
-            Err(Obstacle::TooFew { serving: serving_voters, needed })
-        };
+        let current_voters = remaining.total + usize::from(!lost.learner);
+        remaining.check_serving(quorum_size(current_voters).max(quorum_size(remaining.total)))?;
+        return Ok(Step::Remove(lost.id));
     }
 
-    // A learner without a name has been added, but has not started yet.
     if let Some(listed) = members.iter().find(|member| has_peer_urls(member, &own.peer_urls)) {
-        return if listed.learner && listed.name.is_empty() {
-            Ok(Step::Start {
-                member: listed.id,
-                cluster,
-                members: members.to_vec(),
-                initial_cluster: format_initial_cluster(members, listed.id, &own.name),
-            })
-        } else {
-            Err(Obstacle::UrlsTaken(listed.id))
-        };
+        // A learner without a name has been added, but has not started yet.
+        let awaits_start = listed.learner && listed.name.is_empty();
+        if !awaits_start {
+            return Err(Obstacle::UrlsTaken(listed.id));
+        }
+        return Ok(Step::Start {
+            member: listed.id,
+            cluster,
+            members: members.to_vec(),
+            initial_cluster: format_initial_cluster(members, listed.id, &own.name),
+        });
     }
 
     if let Some(learner) = members.iter().find(|member| member.learner) {
         return Err(Obstacle::AnotherLearner(learner.id));
     }
 
-    let (voters, serving_voters) = count_voters(None);
-    if serving_voters >= quorum_size(voters) {
-        Ok(Step::Add)
-    } else {
-        Err(Obstacle::TooFew { serving: serving_voters, needed: quorum_size(voters) })
+    let voters = Voters::count(members, serving, None);
+    voters.check_serving(quorum_size(voters.total))?;
+    Ok(Step::Add)
+}
+
+/// The number of voting members, and of those among them that are serving.
+struct Voters {
+    total: usize,
+    serving: usize,
+}
+
+impl Voters {
+    fn count(members: &[Member], serving: &BTreeSet<MemberId>, excluded: Option<MemberId>) -> Self {
+        let mut voters = Self { total: 0, serving: 0 };
+        for member in members {
+            if member.learner || Some(member.id) == excluded {
+                continue;
+            }
+            voters.total += 1;
+            if serving.contains(&member.id) {
+                voters.serving += 1;
+            }
+        }
+        voters
+    }
+
+    fn check_serving(&self, needed: usize) -> Result<(), Obstacle> {
+        if self.serving < needed {
+            return Err(Obstacle::TooFew { serving: self.serving, needed });
+        }
+        Ok(())
     }
 }
 
@@ -241,15 +254,20 @@ fn has_peer_urls(member: &Member, sorted_urls: &[String]) -> bool {
 /// Builds the value of `--initial-cluster`. Other members that have not started have no name yet,
 /// so their ID is used instead.
 fn format_initial_cluster(members: &[Member], own_id: MemberId, own_name: &str) -> String {
-    let pairs = members.iter().flat_map(|member| {
-        let name = match member.name.as_str() {
-            _ if member.id == own_id => own_name.to_owned(),
-            "" => member.id.to_string(),
-            name => name.to_owned(),
+    let mut pairs = Vec::new();
+    for member in members {
+        let name = if member.id == own_id {
+            own_name.to_owned()
+        } else if member.name.is_empty() {
+            member.id.to_string()
+        } else {
+            member.name.clone()
         };
-        member.peer_urls.iter().map(move |url| format!("{name}={url}"))
-    });
-    pairs.collect::<Vec<_>>().join(",")
+        for url in &member.peer_urls {
+            pairs.push(format!("{name}={url}"));
+        }
+    }
+    pairs.join(",")
 }
 
 impl OtherMembers {
@@ -278,11 +296,6 @@ impl OtherMembers {
         connect: &ConnectOptions,
         own: Option<MemberId>,
     ) -> Result<Self, NodeError> {
-        let timeout_error = |_| NodeError::Timeout {
-            endpoint: connect.endpoint.clone(),
-            call: "MemberList",
-            after: QUERY_TIMEOUT,
-        };
         let query = async {
             let client = Client::connect(connect).await?;
             let status = client.status().await?;
@@ -292,7 +305,13 @@ impl OtherMembers {
             let members = client.member_list(true).await?;
             Ok::<_, NodeError>((client, status, members))
         };
-        let response = response_timeout(QUERY_TIMEOUT, query).await.map_err(timeout_error)?;
+        let Ok(response) = response_timeout(QUERY_TIMEOUT, query).await else {
+            return Err(NodeError::Timeout {
+                endpoint: connect.endpoint.clone(),
+                call: "MemberList",
+                after: QUERY_TIMEOUT,
+            });
+        };
         let (client, status, members) = response?;
 
         let queried = members.iter().take(MAX_QUERIED_MEMBERS);
@@ -341,9 +360,11 @@ impl OtherMembers {
     /// its member.
     #[must_use]
     pub fn find_by_name_and_peer_urls(&self, own: &RejoiningMember) -> Option<MemberId> {
-        let is_match =
-            |member: &&Member| has_peer_urls(member, &own.peer_urls) && member.name == own.name;
-        self.members.iter().find(is_match).map(|member| member.id)
+        let member = self
+            .members
+            .iter()
+            .find(|member| member.name == own.name && has_peer_urls(member, &own.peer_urls))?;
+        Some(member.id)
     }
 
     /// Returns the member that has the peer URLs of `own`.
@@ -366,11 +387,17 @@ impl OtherMembers {
         if peers.iter().any(|(id, _)| !self.serving_ids.contains(id)) {
             tokio::time::sleep(HEARTBEAT_WATCH_TIME).await;
             if let Some(mut later) = self.read_peers_of_leader().await {
-                later.retain(|peer @ (_, bytes)| bytes.is_none() || !peers.contains(peer));
+                // A peer whose byte count has not changed has sent nothing in the meantime.
+                later.retain(|&(id, bytes)| bytes.is_none() || !peers.contains(&(id, bytes)));
                 peers = later;
             }
         }
-        Some(peers.into_iter().map(|(id, _)| id).chain(self.leader).collect())
+
+        let mut connected: Vec<_> = peers.into_iter().map(|(id, _)| id).collect();
+        if let Some(leader) = self.leader {
+            connected.push(leader);
+        }
+        Some(connected)
     }
 
     async fn read_peers_of_leader(&self) -> Option<Vec<(MemberId, Option<u64>)>> {
@@ -388,7 +415,9 @@ impl OtherMembers {
     /// Returns the step that will follow once the member `own.lost` has been stopped.
     pub(crate) fn next_step_once_stopped(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
         let mut serving = self.serving_ids.clone();
-        serving.retain(|id| Some(*id) != own.lost);
+        if let Some(lost) = own.lost {
+            serving.remove(&lost);
+        }
         next_step(own, self.cluster_id, &self.members, &serving)
     }
 
@@ -419,7 +448,9 @@ impl OtherMembers {
         // Prefer the leader. With password authentication, other members do not forward this
         // request to it (etcd 3.4, and 3.5 before 3.5.28).
         let leader = self.connect_to_leader().await;
-        let result = leader.as_ref().unwrap_or(&self.client).membership().promote(member).await;
+        let client = leader.as_ref().unwrap_or(&self.client);
+
+        let result = client.membership().promote(member).await;
         result.map_err(|error| Obstacle::Refused(error.to_string()))
     }
 
@@ -448,15 +479,11 @@ impl OtherMembers {
 
     /// Checks that the remaining voting members have a quorum without the member `leaving`.
     fn check_removable(&self, leaving: MemberId) -> Result<(), Obstacle> {
-        let voters = self.members.iter().filter(|member| !member.learner && member.id != leaving);
-        let voter_ids: Vec<_> = voters.map(|member| member.id).collect();
-        if voter_ids.is_empty() {
+        let remaining = Voters::count(&self.members, &self.serving_ids, Some(leaving));
+        if remaining.total == 0 {
             return Err(Obstacle::Alone);
         }
-
-        let serving = voter_ids.iter().filter(|id| self.serving_ids.contains(id)).count();
-        let needed = quorum_size(voter_ids.len());
-        if serving < needed { Err(Obstacle::TooFew { serving, needed }) } else { Ok(()) }
+        remaining.check_serving(quorum_size(remaining.total))
     }
 }
 

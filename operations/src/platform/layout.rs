@@ -32,10 +32,12 @@ impl HostLayout {
     /// are restored as parked manifests, because etcd would start an empty cluster without its
     /// data.
     pub(super) fn destination(&self, path: &Path) -> PathBuf {
-        match [ETCD, API_SERVER].into_iter().find(|name| path.ends_with(name)) {
-            Some(name) if self.is_manifest(path) => self.journal_dir.join(name),
-            _ => path.to_owned(),
+        for name in [ETCD, API_SERVER] {
+            if path.ends_with(name) && self.is_manifest(path) {
+                return self.journal_dir.join(name);
+            }
         }
+        path.to_owned()
     }
 
     pub(super) fn is_manifest(&self, path: &Path) -> bool {
@@ -56,9 +58,6 @@ impl HostLayout {
 
     /// Returns `true` if a saved file is missing on this host.
     pub(crate) fn lacks(&self, file: &HostFile) -> bool {
-        let is_absent = |path: &Path| {
-            path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
         let is_recovery_state = file.path.starts_with(&self.journal_dir);
         !is_recovery_state && is_absent(&file.path) && is_absent(&self.destination(&file.path))
     }
@@ -80,6 +79,10 @@ impl HostLayout {
     }
 }
 
+pub(super) fn is_absent(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
 /// Returns a function that converts an I/O error into an [`Error::HostFile`] for `path`.
 pub(crate) fn host_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
@@ -96,6 +99,7 @@ pub(crate) fn list_paths_with_prefix(
     let entries = fs::read_dir(directory).into_iter().flatten().flatten().take(MAX_DIR_ENTRIES);
     entries.filter_map(move |entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
-        (name.starts_with(&prefix) && !name.contains(".etcdr-partial")).then(|| entry.path())
+        let is_match = name.starts_with(&prefix) && !name.contains(".etcdr-partial");
+        if is_match { Some(entry.path()) } else { None }
     })
 }

@@ -39,7 +39,10 @@ pub(crate) struct ManualRestore<'a> {
 impl ManualRestore<'_> {
     /// Returns the restore steps for a `server` of k3s or RKE2, or else for a plain etcd.
     pub(crate) fn instructions(&self, server: Option<&ServerCommands>) -> Vec<RecoverInstruction> {
-        server.map_or_else(|| self.etcd_steps(), |server| self.server_steps(server))
+        match server {
+            Some(server) => self.server_steps(server),
+            None => self.etcd_steps(),
+        }
     }
 
     fn instruction_for_this_host(&self, why: &str, commands: Vec<String>) -> RecoverInstruction {
@@ -48,73 +51,95 @@ impl ManualRestore<'_> {
 
     /// Returns the command that restores the source into the data directory.
     fn restore_command(&self) -> String {
-        let restore =
+        let mut restore =
             self.base_restore_command.clone().args(["--data-dir"]).value(self.data_dir.display());
-        let restore = restore.args(self.is_kubernetes.then_some("--kubernetes"));
+        if self.is_kubernetes {
+            restore = restore.args(["--kubernetes"]);
+        }
         (self.render_command)(restore.args(["--replace", "--warnings-ok"]))
     }
 
     /// Returns the steps for an etcd that is a program of its own.
     fn etcd_steps(&self) -> Vec<RecoverInstruction> {
+        let mut steps = Vec::new();
+
+        let mut prepare = Vec::new();
+        if let Some(command) = &self.restore_files_command {
+            prepare.push(command.clone());
+        }
+        if let Some(verify) = &self.verify_command {
+            prepare.push((self.render_command)(verify.clone().args(["--warnings-ok"])));
+        }
+        if !prepare.is_empty() {
+            steps.push(self.instruction_for_this_host("Prepare the restore:", prepare));
+        }
+
+        if self.is_kubernetes {
+            let why = "If Cluster API manages this cluster, pause the Cluster object. Then \
+                       stop every kube-apiserver.";
+            steps.push(instruction_without_host(why, []));
+        }
+
         let directory = quote(&self.data_dir.to_string_lossy());
-        let verify = self
-            .verify_command
-            .clone()
-            .map(|verify| (self.render_command)(verify.args(["--warnings-ok"])));
-        let prepare: Vec<_> = self.restore_files_command.iter().cloned().chain(verify).collect();
+        let mut restore = vec![self.restore_command(), format!("test -d {directory}/member")];
+        let restore_why = "Restore this member. If etcd does not run as root, make sure that its \
+                           user owns the data directory:";
+        if let Some(unit) = self.unit {
+            let unit = quote(unit.trim_end_matches(".service"));
+            let stop = format!("systemctl stop {unit}");
+            steps.push(instruction_without_host("On every other etcd host:", [stop.clone()]));
 
-        let unit = self.unit.map(|unit| quote(unit.trim_end_matches(".service")));
-        let systemctl = |verb| unit.as_ref().map(|unit| format!("systemctl {verb} {unit}"));
-        let restore = [self.restore_command(), format!("test -d {directory}/member")];
-        let commands = systemctl("stop").into_iter().chain(restore).chain(systemctl("start"));
-        let (stop, start) = if unit.is_some() {
-            ("On every other etcd host:", None)
+            restore.insert(0, stop);
+            restore.push(format!("systemctl start {unit}"));
+            steps.push(self.instruction_for_this_host(restore_why, restore));
         } else {
-            (
-                "Stop etcd on every host, including this one, and keep it from restarting. If a \
-                 unit runs it, pass --unit to get the commands.",
-                Some("Start etcd on this host."),
-            )
-        };
+            let stop_why = "Stop etcd on every host, including this one, and keep it from \
+                            restarting. If a unit runs it, pass --unit to get the commands.";
+            steps.push(instruction_without_host(stop_why, []));
+            steps.push(self.instruction_for_this_host(restore_why, restore));
+            steps.push(instruction_without_host("Start etcd on this host.", []));
+        }
 
-        let stop_kubernetes = "If Cluster API manages this cluster, pause the Cluster object. Then \
-                               stop every kube-apiserver.";
-        let start_kubernetes = "Start the API servers. Restart every controller manager, \
-            scheduler and kubelet, because their caches are newer than the restored data.";
-        let steps = [
-            (!prepare.is_empty())
-                .then(|| self.instruction_for_this_host("Prepare the restore:", prepare)),
-            self.is_kubernetes.then(|| instruction_without_host(stop_kubernetes, [])),
-            Some(instruction_without_host(stop, systemctl("stop"))),
-            Some(self.instruction_for_this_host(
-                "Restore this member. If etcd does not run as root, make sure that its user \
-                 owns the data directory:",
-                commands.collect(),
-            )),
-            start.map(|why| instruction_without_host(why, [])),
-            Some(instruction_without_host(
-                "Add the other members with the commands that the restore prints. Start each one \
-                 with an empty data directory, and promote it before you add the next.",
-                [],
-            )),
-            self.is_kubernetes.then(|| instruction_without_host(start_kubernetes, [])),
-        ];
-        steps.into_iter().flatten().collect()
+        steps.push(instruction_without_host(
+            "Add the other members with the commands that the restore prints. Start each one \
+             with an empty data directory, and promote it before you add the next.",
+            [],
+        ));
+
+        if self.is_kubernetes {
+            let why = "Start the API servers. Restart every controller manager, \
+                       scheduler and kubelet, because their caches are newer than the restored \
+                       data.";
+            steps.push(instruction_without_host(why, []));
+        }
+        steps
     }
 
     fn server_steps(&self, server: &ServerCommands) -> Vec<RecoverInstruction> {
         const EXPORT_PATH: &str = "$PWD/etcd-restore.db";
         let program = server.distribution;
-        let mut prepare: Vec<_> = self.restore_files_command.iter().cloned().collect();
+
+        let mut prepare = Vec::new();
+        if let Some(command) = &self.restore_files_command {
+            prepare.push(command.clone());
+        }
+        let mut reset = Vec::new();
+        let mut finish = Vec::new();
         if let Some(name) = self.backup_name {
             let export = Subcommand::SnapshotExport.command().value(name);
             let export = export.args([EXPORT_PATH, "--bump-revision", "--warnings-ok"]);
             prepare.push((self.render_command)(export));
+            reset.push(server.reset(Some(EXPORT_PATH)));
+            finish.push(format!("rm {EXPORT_PATH}"));
+        } else {
+            // Without a snapshot, the reset keeps the data that is in the directory.
+            if !self.is_intact_data_dir {
+                reset.push(self.restore_command());
+            }
+            reset.push(server.reset(None));
         }
-        let reset = server.reset(self.backup_name.map(|_| EXPORT_PATH));
-        // Without a snapshot, the reset keeps the data that is in the directory.
-        let needs_restore = self.backup_name.is_none() && !self.is_intact_data_dir;
-        let restore = needs_restore.then(|| self.restore_command());
+        reset.push(server.start());
+        finish.push((self.render_command)(Subcommand::SnapshotSave.command()));
 
         let untested = format!(
             "These steps are based on the source code of {program} and are UNTESTED. On a new \
@@ -129,25 +154,20 @@ impl ManualRestore<'_> {
         );
         let rejoin_why = "On each other server in turn, make sure that it has this host's token, \
             and that its unit has no --server. Then join it without its old data:";
+        let finish_why =
+            "Delete any exported file, which contains every Secret, and take a snapshot:";
 
-        let mut steps = vec![
+        vec![
             self.instruction_for_this_host(&untested, prepare),
             instruction_without_host("On every server, including this one:", server.stop()),
-            self.instruction_for_this_host(
-                &reset_why,
-                restore.into_iter().chain([reset, server.start()]).collect(),
-            ),
+            self.instruction_for_this_host(&reset_why, reset),
             instruction_without_host(rejoin_why, server.rejoin(self.client_url)),
             instruction_without_host(
                 "On every agent node, discard the caches of the old cluster:",
                 [format!("systemctl restart {program}-agent")],
             ),
-        ];
-        let remove = self.backup_name.map(|_| format!("rm {EXPORT_PATH}"));
-        let save = (self.render_command)(Subcommand::SnapshotSave.command());
-        let why = "Delete any exported file, which contains every Secret, and take a snapshot:";
-        steps.push(self.instruction_for_this_host(why, remove.into_iter().chain([save]).collect()));
-        steps
+            self.instruction_for_this_host(finish_why, finish),
+        ]
     }
 }
 
@@ -183,27 +203,28 @@ pub(crate) fn rebuild_steps(
     serving: Option<&Member>,
     old_member: Option<&Member>,
 ) -> [RecoverInstruction; 2] {
+    let mut commands = Vec::new();
     // kubeadm refuses to join while the cluster lists a member or a ready Node of this name.
-    let remove_member = serving.zip(old_member).map(|(peer, member)| {
+    if let Some(peer) = serving
+        && let Some(member) = old_member
+    {
         let pki = "/etc/kubernetes/pki/etcd";
-        format!(
+        commands.push(format!(
             "kubectl -n kube-system exec {} -- etcdctl --cacert {pki}/ca.crt --cert \
-                 {pki}/server.crt --key {pki}/server.key member remove {}",
+             {pki}/server.crt --key {pki}/server.key member remove {}",
             quote(&format!("etcd-{}", peer.name)),
             member.id
-        )
-    });
-    let commands = remove_member.into_iter().chain([
-        format!("kubectl delete node {} --ignore-not-found", quote(name)),
-        "kubeadm token create --print-join-command".to_owned(),
-    ]);
+        ));
+    }
+    commands.push(format!("kubectl delete node {} --ignore-not-found", quote(name)));
+    commands.push("kubeadm token create --print-join-command".to_owned());
 
     let prepare = RecoverInstruction {
         host: serving.map(|peer| peer.name.clone()),
         why: "On a working control-plane host, remove the old member and Node of the host that \
                  you are rebuilding:"
             .to_owned(),
-        commands: commands.collect(),
+        commands,
     };
     let why = "Run the `kubeadm join` command that the previous step prints, and add \
                    --control-plane to it:";

@@ -51,9 +51,14 @@ impl LocalMember {
 
     /// Returns an address that etcd listens on for peers, and that this host does not have.
     pub(crate) fn lost_address(&self) -> Option<IpAddr> {
-        let addresses =
-            self.setting("listen-peer-urls")?.split(',').filter_map(parse_listen_address);
-        addresses.map(|address| address.ip()).find(|address| this_host::lacks_address(*address))
+        for url in self.setting("listen-peer-urls")?.split(',') {
+            if let Some(address) = parse_listen_address(url)
+                && this_host::lacks_address(address.ip())
+            {
+                return Some(address.ip());
+            }
+        }
+        None
     }
 
     /// Returns the data directory, and the WAL directory if it is separate.
@@ -102,11 +107,18 @@ pub(super) fn connect_with_own_certificate(
     endpoint: &str,
 ) -> ConnectOptions {
     let mut connect = configured.with_endpoint(endpoint);
-    let path = |names: [&str; 2]| names.into_iter().find_map(|name| settings.path(name));
-    if endpoint.starts_with("https") {
-        connect.cacert = connect.cacert.or(path(["trusted-ca-file", "peer-trusted-ca-file"]));
-        connect.cert = connect.cert.or(path(["peer-cert-file", "cert-file"]));
-        connect.key = connect.key.or(path(["peer-key-file", "key-file"]));
+    if !endpoint.starts_with("https") {
+        return connect;
+    }
+
+    if connect.cacert.is_none() {
+        connect.cacert = settings.path("trusted-ca-file").or(settings.path("peer-trusted-ca-file"));
+    }
+    if connect.cert.is_none() {
+        connect.cert = settings.path("peer-cert-file").or(settings.path("cert-file"));
+    }
+    if connect.key.is_none() {
+        connect.key = settings.path("peer-key-file").or(settings.path("key-file"));
     }
     connect
 }

@@ -18,17 +18,20 @@ pub(crate) fn has_any_peer_url(member: &Member, peer_urls: &str) -> bool {
 /// Returns the members in a value of `--initial-cluster`, with the client port of `endpoint`.
 pub(crate) fn parse_initial_cluster(pairs: &str, endpoint: &str) -> Vec<Member> {
     let port = endpoint.rsplit_once(':').map_or("2379", |(_, port)| port);
-    let parse_member = |pair: &str| {
-        let (name, url) = pair.split_once('=')?;
-        Some(Member {
+
+    let mut members = Vec::new();
+    for pair in pairs.split(',') {
+        let Some((name, url)) = pair.split_once('=') else { continue };
+        let Some((host, _)) = url.rsplit_once(':') else { continue };
+        members.push(Member {
             id: MemberId(0),
             name: name.to_owned(),
             peer_urls: vec![url.to_owned()],
-            client_urls: vec![format!("{}:{port}", url.rsplit_once(':')?.0)],
+            client_urls: vec![format!("{host}:{port}")],
             learner: false,
-        })
-    };
-    pairs.split(',').filter_map(parse_member).collect()
+        });
+    }
+    members
 }
 
 /// Parses one of etcd's listen URLs, whose host is an IP address or `localhost`.

@@ -6,7 +6,7 @@ use std::path::Path;
 /// signing key pair.
 #[must_use]
 pub fn is_authority(file: &Path) -> bool {
-    let name = file.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
+    let name = file.file_stem().unwrap_or_default().to_str().unwrap_or_default();
     name == "sa" || name == "ca" || name.ends_with("-ca")
 }
 

@@ -38,7 +38,6 @@ pub(crate) fn replacement_command((old, new): AddressChange, files: &str) -> Str
 /// Returns the addresses in `text`, in order. A part of a host name is no address, and neither is
 /// the name of a member or a Node.
 fn find_addresses(text: &str) -> Vec<(Range<usize>, IpAddr)> {
-    let is_separator = |it: char| !it.is_ascii_alphanumeric() && !".:-_".contains(it);
     let mut found = Vec::new();
     let mut start = 0;
     for piece in text.split_inclusive(is_separator) {
@@ -46,7 +45,7 @@ fn find_addresses(text: &str) -> Vec<(Range<usize>, IpAddr)> {
         // Outside an IPv6 address, a colon precedes a port or a value.
         let is_whole = word.parse::<IpAddr>().is_ok();
         let mut part_start = start;
-        for part in word.split(|it| it == ':' && !is_whole) {
+        for part in word.split(|character| character == ':' && !is_whole) {
             let range = part_start..part_start + part.len();
             part_start = range.end + 1;
             if let Ok(address) = part.parse()
@@ -60,11 +59,16 @@ fn find_addresses(text: &str) -> Vec<(Range<usize>, IpAddr)> {
     found
 }
 
+fn is_separator(character: char) -> bool {
+    !character.is_ascii_alphanumeric() && !".:-_".contains(character)
+}
+
 fn is_name(text: &str, range: &Range<usize>) -> bool {
     let before = text.get(..range.start).unwrap_or_default();
     let key = before.trim_end_matches([' ', '"', '\'', '=', ':']);
-    let keys = ["name", "NAME", "hostname-override", "system:node"];
-    keys.iter().any(|it| key.ends_with(it)) || text.as_bytes().get(range.end) == Some(&b'=')
+    let name_keys = ["name", "NAME", "hostname-override", "system:node"];
+    name_keys.iter().any(|name_key| key.ends_with(name_key))
+        || text.as_bytes().get(range.end) == Some(&b'=')
 }
 
 #[cfg(test)]

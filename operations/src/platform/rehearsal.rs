@@ -1,6 +1,6 @@
 //! Changes the saved files of a host so that a copy of it can affect nothing in its cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use etcdr_repository::HostFile;
 
@@ -30,34 +30,51 @@ pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObs
     files.retain(|file| !agent_config::is_restored_config(file));
     let Some(host) = saved_host(&files) else { return Ok(files) };
 
-    let etcd = files.iter().find(|file| file.path.ends_with(ETCD));
-    let manifests =
-        etcd.and_then(|file| file.path.parent()).map(Path::to_owned).unwrap_or_default();
+    let mut manifests = PathBuf::new();
+    if let Some(etcd) = files.iter().find(|file| file.path.ends_with(ETCD))
+        && let Some(parent) = etcd.path.parent()
+    {
+        manifests = parent.to_owned();
+    }
     let plugins = find_kms_plugins(&files);
     files.retain(|file| {
         !file.path.starts_with(&manifests)
             || plugins.iter().any(|plugin| plugin.manifest.as_ref() == Some(&file.path))
-            || [ETCD, API_SERVER].iter().any(|it| file.path.ends_with(it))
+            || file.path.ends_with(ETCD)
+            || file.path.ends_with(API_SERVER)
     });
 
-    let own_server = host.api_url().map_or(NO_SERVER.to_owned(), |(url, _)| url);
+    let own_server = match host.api_url() {
+        Some((url, _)) => url,
+        None => NO_SERVER.to_owned(),
+    };
     let mut egress = None;
-    for file in files.iter_mut().filter(|file| regular_file_content(file).is_some()) {
+    for file in &mut files {
+        if regular_file_content(file).is_none() {
+            continue;
+        }
         if file.path == manifests.join(API_SERVER) {
             let etcd = host.connect_options().endpoint;
-            let isolated =
-                host.api_server.as_ref().and_then(|pod| api_server::isolate(pod, &etcd, file));
-            let (pod, config) = isolated
-                .ok_or_else(|| cannot_isolate("the API server's manifest cannot be adapted"))?;
-            *file = with_text(file, pod.text().to_owned());
-            egress = Some(config);
+            if let Some(pod) = &host.api_server
+                && let Some((isolated, config)) = api_server::isolate(pod, &etcd, file)
+            {
+                *file = with_text(file, isolated.text().to_owned());
+                egress = Some(config);
+            } else {
+                return Err(cannot_isolate("the API server's manifest cannot be adapted"));
+            }
         } else if file.path.parent() == manifests.parent() && is_kubeconfig(file) {
             let server = if file.path.ends_with("kubelet.conf") { NO_SERVER } else { &own_server };
             *file = with_text(file, with_server(&text_of(file), server)?);
         }
     }
-    files.extend(egress);
-    saved_host(&files).as_ref().map_or(Ok(()), check_api_server)?;
+    if let Some(egress) = egress {
+        files.push(egress);
+    }
+
+    if let Some(isolated) = saved_host(&files) {
+        check_api_server(&isolated)?;
+    }
     Ok(files)
 }
 
@@ -70,14 +87,14 @@ fn is_kubeconfig(file: &HostFile) -> bool {
 fn with_server(kubeconfig: &str, server: &str) -> Result<String, MoveObstacle> {
     let mut text = String::new();
     for line in kubeconfig.lines() {
-        match line.split_once("server:") {
-            Some((indent, _)) if indent.trim().is_empty() => {
-                text.extend([indent, "server: ", server]);
-            }
-            _ if line.contains("server:") || line.contains("\"server\"") => {
-                return Err(cannot_isolate("a kubeconfig is not in the form that kubeadm writes"));
-            }
-            _ => text.push_str(line),
+        if let Some((indent, _)) = line.split_once("server:")
+            && indent.trim().is_empty()
+        {
+            text.extend([indent, "server: ", server]);
+        } else if line.contains("server:") || line.contains("\"server\"") {
+            return Err(cannot_isolate("a kubeconfig is not in the form that kubeadm writes"));
+        } else {
+            text.push_str(line);
         }
         text.push('\n');
     }
@@ -92,12 +109,14 @@ fn check_api_server(host: &Host) -> Result<(), MoveObstacle> {
     {
         return Err(cannot_isolate("the API server would use another etcd"));
     }
-    match pod.flag("advertise-address").and_then(first_address) {
-        Some(address) if Some(address) != first_address(&host.peer_urls) => {
-            Err(cannot_isolate("the API server has another address than etcd"))
-        }
-        _ => Ok(()),
+
+    if let Some(advertised) = pod.flag("advertise-address")
+        && let Some(address) = first_address(advertised)
+        && Some(address) != first_address(&host.peer_urls)
+    {
+        return Err(cannot_isolate("the API server has another address than etcd"));
     }
+    Ok(())
 }
 
 fn cannot_isolate(reason: &str) -> MoveObstacle {

@@ -101,7 +101,7 @@ impl Move<'_> {
     /// Returns the file that `path` leads to on this host, or else among the saved files.
     pub(super) fn read(&self, path: &Path) -> Result<Option<HostFile>, MoveObstacle> {
         for place in [path, &self.layout.destination(path)] {
-            match place.canonicalize().and_then(|real| read_host_file(&real)) {
+            match read_link_target(place) {
                 // A manifest keeps its path, by which it is parked.
                 Ok(file) if self.layout.is_manifest(path) => {
                     return Ok(Some(HostFile { path: path.to_owned(), ..file }));
@@ -121,8 +121,16 @@ impl Move<'_> {
     pub(crate) fn readdress(&self, file: &HostFile) -> Option<HostFile> {
         let text = text_of(file);
         let replaced = replace_addresses(&text, &self.changes);
-        (replaced != text).then(|| with_text(file, replaced))
+        if replaced == text {
+            return None;
+        }
+        Some(with_text(file, replaced))
     }
+}
+
+/// Reads the file that `path` leads to, after any symbolic links.
+fn read_link_target(path: &Path) -> io::Result<HostFile> {
+    read_host_file(&path.canonicalize()?)
 }
 
 /// Reads a regular file or a symbolic link.
@@ -135,8 +143,14 @@ pub(super) fn read_host_file(path: &Path) -> io::Result<HostFile> {
     } else {
         return Err(io::Error::other("it is not a regular file of at most 4 MiB"));
     };
-    let (mode, uid, gid) = (metadata.mode() & 0o777, metadata.uid(), metadata.gid());
-    Ok(HostFile { path: path.to_owned(), mode, uid, gid, content })
+
+    Ok(HostFile {
+        path: path.to_owned(),
+        mode: metadata.mode() & 0o777,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
+        content,
+    })
 }
 
 pub(crate) fn text_of(file: &HostFile) -> String {

@@ -88,12 +88,14 @@ impl ServerCommands {
     /// Returns the commands that join a stopped server to the one that has etcd's `client_url`.
     /// Without a configured token, the server would start an empty cluster.
     pub(crate) fn rejoin(&self, client_url: &str) -> Vec<String> {
-        let (token, directory) = (self.path("token"), self.drop_in_dir());
+        let token = self.path("token");
         let server = quote(&format!("server: {}", self.join_url(client_url)));
         let token_file = quote(&format!("token-file: {}", token.display()));
-        let [token, drop_in, directory, data] =
-            [token, directory.join("zz-etcdr-join.yaml"), directory, self.path("db/etcd")]
-                .map(|path| quote_paths(&[path]));
+
+        let token = quote_paths(&[token]);
+        let directory = quote_paths(&[self.drop_in_dir()]);
+        let drop_in = quote_paths(&[self.drop_in_dir().join("zz-etcdr-join.yaml")]);
+        let data = quote_paths(&[self.path("db/etcd")]);
         vec![
             format!("test -s {token}"),
             format!("mkdir -p {directory} {data}"),
@@ -109,21 +111,32 @@ impl ServerCommands {
 /// Returns the advice to install the version that these stored Nodes report, if they report one of
 /// k3s or RKE2.
 pub(crate) fn describe_version<'a>(nodes: impl Iterator<Item = &'a [u8]>) -> Option<String> {
-    let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b".+-".contains(byte);
-    let words = nodes.flat_map(|node| node.split(move |byte| !is_part(byte)));
-    let versions = words.filter_map(|word| {
-        let word = std::str::from_utf8(word).ok()?;
-        let (release, build) = word.get(word.find("v1.")?..)?.split_once('+')?;
-        let distribution = ["k3s", "rke2r"].into_iter().find(|it| build.starts_with(it))?;
-        // In protobuf, the tag of the next field can look like a letter or a digit.
-        let number =
-            build.get(distribution.len()..)?.chars().next().filter(char::is_ascii_digit)?;
-        Some(format!("{release}+{distribution}{number}"))
-    });
-    let versions: Vec<_> = versions.collect::<BTreeSet<_>>().into_iter().collect();
-    let versions = format_abbreviated_list(&versions);
-    (!versions.is_empty())
-        .then(|| format!("The Nodes in the backup ran {versions}. Install that version here"))
+    let mut versions = BTreeSet::new();
+    for node in nodes {
+        let words = node.split(|byte| !byte.is_ascii_alphanumeric() && !b".+-".contains(byte));
+        versions.extend(words.filter_map(parse_version));
+    }
+    if versions.is_empty() {
+        return None;
+    }
+
+    let versions = format_abbreviated_list(&Vec::from_iter(versions));
+    Some(format!("The Nodes in the backup ran {versions}. Install that version here"))
+}
+
+/// Returns the version of k3s or RKE2 within a word of a stored Node, such as `v1.31.4+k3s1`.
+fn parse_version(word: &[u8]) -> Option<String> {
+    let word = std::str::from_utf8(word).ok()?;
+    let start = word.find("v1.")?;
+    let (release, build) = word.get(start..)?.split_once('+')?;
+    let distribution = ["k3s", "rke2r"].into_iter().find(|name| build.starts_with(name))?;
+
+    // In protobuf, the tag of the next field can look like a letter or a digit.
+    let number = build.get(distribution.len()..)?.chars().next()?;
+    if !number.is_ascii_digit() {
+        return None;
+    }
+    Some(format!("{release}+{distribution}{number}"))
 }
 
 #[cfg(test)]

@@ -21,9 +21,15 @@ fn may_be_starting(
     current: Option<Process>,
     kubelet: Option<Process>,
 ) -> bool {
-    let is_young = |(_, age): Process| age < MAX_STARTING_AGE;
-    let has_exited = earlier.is_some_and(|(pid, _)| current.is_none_or(|(now, _)| now != pid));
-    !has_exited && current.or(kubelet).is_some_and(is_young)
+    if let Some((earlier_pid, _)) = earlier {
+        let is_still_running = current.is_some_and(|(pid, _)| pid == earlier_pid);
+        if !is_still_running {
+            return false;
+        }
+    }
+
+    let Some((_, age)) = current.or(kubelet) else { return false };
+    age < MAX_STARTING_AGE
 }
 
 /// Waits while a program is starting. Returns `None` if it was not starting in the first place, and
@@ -36,11 +42,14 @@ pub(crate) async fn wait_while_starting<F: Future<Output = bool>>(
 ) -> Option<bool> {
     let kubelet = ProcessFilter::in_host_network("kubelet").youngest();
     let mut current = process.youngest();
-    may_be_starting(None, current, kubelet).then_some(())?;
+    if !may_be_starting(None, current, kubelet) {
+        return None;
+    }
 
     let mut wait = PollTimer::start(on_event);
     while wait.sleep_before_retry(STARTUP_TIMEOUT, &format!("{program} to start")).await {
-        let earlier = std::mem::replace(&mut current, process.youngest());
+        let earlier = current;
+        current = process.youngest();
         if !may_be_starting(earlier, current, kubelet) || is_ready().await {
             return Some(false);
         }

@@ -139,6 +139,8 @@ pub(crate) fn search_command(files: &[PathBuf], text: &str) -> String {
 
 /// Returns the output of a program, or nothing if the program fails.
 pub(super) async fn query(program: &str, arguments: &[&str]) -> String {
-    let output = response_timeout(QUERY_TIMEOUT, run_program(program, arguments)).await;
-    output.ok().and_then(Result::ok).unwrap_or_default()
+    match response_timeout(QUERY_TIMEOUT, run_program(program, arguments)).await {
+        Ok(Ok(output)) => output,
+        Ok(Err(_)) | Err(_) => String::new(),
+    }
 }

@@ -48,14 +48,15 @@ struct StoredFile {
 
 impl From<Files> for Vec<StoredFile> {
     fn from(files: Files) -> Self {
-        let store = |HostFile { path, mode, uid, gid, content }| {
+        let mut stored = Vec::new();
+        for HostFile { path, mode, uid, gid, content } in files.0 {
             let (link, base64) = match content {
                 FileContent::Bytes(bytes) => (None, STANDARD.encode(bytes)),
                 FileContent::Link(target) => (Some(target), String::new()),
             };
-            StoredFile { path, mode, uid, gid, link, base64 }
-        };
-        files.0.into_iter().map(store).collect()
+            stored.push(StoredFile { path, mode, uid, gid, link, base64 });
+        }
+        stored
     }
 }
 
@@ -63,11 +64,16 @@ impl TryFrom<Vec<StoredFile>> for Files {
     type Error = base64::DecodeError;
 
     fn try_from(stored: Vec<StoredFile>) -> Result<Self, Self::Error> {
-        let load = |StoredFile { path, mode, uid, gid, link, base64 }| {
-            let bytes = FileContent::Bytes(STANDARD.decode(base64)?);
-            Ok(HostFile { path, mode, uid, gid, content: link.map_or(bytes, FileContent::Link) })
-        };
-        stored.into_iter().map(load).collect::<Result<_, _>>().map(Self)
+        let mut files = Vec::new();
+        for StoredFile { path, mode, uid, gid, link, base64 } in stored {
+            let bytes = STANDARD.decode(base64)?;
+            let content = match link {
+                Some(target) => FileContent::Link(target),
+                None => FileContent::Bytes(bytes),
+            };
+            files.push(HostFile { path, mode, uid, gid, content });
+        }
+        Ok(Self(files))
     }
 }
 
@@ -78,16 +84,29 @@ impl FileSwap {
         saved: &[HostFile],
         changed: &[HostFile],
     ) -> Result<Self, Error> {
-        let others = saved.iter().filter(|file| changed.iter().all(|it| it.path != file.path));
-        let (mut new, unchanged): (Vec<_>, _) = others.cloned().partition(|it| layout.lacks(it));
+        let mut new = Vec::new();
+        let mut unchanged = Vec::new();
+        for file in saved {
+            if changed.iter().any(|other| other.path == file.path) {
+                continue;
+            }
+            if layout.lacks(file) {
+                new.push(file.clone());
+            } else {
+                unchanged.push(file.clone());
+            }
+        }
         new.extend_from_slice(changed);
         // The manifests come last, so that the pods start with their keys in place.
         new.sort_by_key(|file| layout.is_manifest(&file.path));
 
         let mut old = Vec::new();
         for HostFile { path, .. } in &new {
-            let current = read_if_present(path)?.or(read_if_present(&layout.destination(path))?);
-            old.extend(current.map(|file| HostFile { path: path.clone(), ..file }));
+            let in_place = read_if_present(path)?;
+            let parked = read_if_present(&layout.destination(path))?;
+            if let Some(current) = in_place.or(parked) {
+                old.push(HostFile { path: path.clone(), ..current });
+            }
         }
         Ok(Self { new: Files(new), old: Files(old), unchanged: Files(unchanged) })
     }
@@ -97,9 +116,9 @@ impl FileSwap {
     }
 
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
-        let read = state::read_json_with_limit(path, MAX_RECORD_BYTES);
-        read.and_then(|swap| swap.ok_or(io::ErrorKind::NotFound.into()))
-            .map_err(host_file_error(path))
+        let swap =
+            state::read_json_with_limit(path, MAX_RECORD_BYTES).map_err(host_file_error(path))?;
+        swap.ok_or_else(|| host_file_error(path)(io::ErrorKind::NotFound.into()))
     }
 
     pub(crate) fn paths(&self) -> Vec<PathBuf> {
@@ -108,7 +127,11 @@ impl FileSwap {
 
     /// Writes the new files. etcd must be held down.
     pub(crate) fn apply(&self, layout: &HostLayout) -> Result<(), Error> {
-        self.new.0.iter().try_for_each(|file| replace(&layout.destination(&file.path), Some(file)))
+        for file in &self.new.0 {
+            let destination = layout.destination(&file.path);
+            replace(&destination, Some(file)).map_err(host_file_error(&destination))?;
+        }
+        Ok(())
     }
 
     /// Puts the old files back, and removes those that had none. A file that has been edited since
@@ -118,14 +141,15 @@ impl FileSwap {
             let destination = layout.destination(&new.path);
             let old = self.old.0.iter().find(|old| old.path == new.path);
             if let Some(current) = read_if_present(&destination)?
-                && old.into_iter().chain([new]).all(|known| known.content != current.content)
+                && current.content != new.content
+                && old.is_none_or(|old| current.content != old.content)
                 && let Some(bytes) = regular_file_content(&current)
             {
                 let name = format!("undone{}", new.path.display()).replace('/', "-");
                 outfile::replace(&layout.journal_dir.join(name), bytes)
                     .map_err(Error::HostWrite)?;
             }
-            replace(&destination, old)?;
+            replace(&destination, old).map_err(host_file_error(&destination))?;
         }
         Ok(())
     }
@@ -139,20 +163,21 @@ fn read_if_present(path: &Path) -> Result<Option<HostFile>, Error> {
 }
 
 /// Atomically puts `file` at `path`, or removes what is there.
-fn replace(path: &Path, file: Option<&HostFile>) -> Result<(), Error> {
-    let remove = |path: &Path| match durable::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    };
+fn replace(path: &Path, file: Option<&HostFile>) -> io::Result<()> {
     // The kubelet ignores a manifest whose name starts with a dot.
     let temporary = path.with_file_name(".etcdr-swap");
-    let result = remove(&temporary).and_then(|()| match file {
-        Some(file) => {
-            host_file::write(file, &temporary).and_then(|()| durable::rename(&temporary, path))
-        }
-        None => remove(path),
-    });
-    result.map_err(host_file_error(path))
+    remove_if_present(&temporary)?;
+
+    let Some(file) = file else { return remove_if_present(path) };
+    host_file::write(file, &temporary)?;
+    durable::rename(&temporary, path)
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    match durable::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 #[cfg(test)]

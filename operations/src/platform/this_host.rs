@@ -39,6 +39,9 @@ pub(crate) fn lacks_address(address: IpAddr) -> bool {
 /// Returns `true` if `address` is assigned to this host. Only local addresses can be bound, so this
 /// tries to bind it. Returns `false` on a system that allows binding any address.
 pub(crate) fn has_address(address: IpAddr) -> bool {
-    let can_bind = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
     can_bind(address) && !can_bind(UNASSIGNED_ADDRESS)
+}
+
+fn can_bind(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
 }

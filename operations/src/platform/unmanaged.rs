@@ -18,10 +18,20 @@ pub(crate) const NO_MEMBER_FINDING: &str = "This host has no etcd.yaml from kube
 
 /// Recognizes k3s or RKE2 without a unit, by the path of the data directory or of the saved token.
 pub(crate) fn guess_server(data_dir: &Path, saved: Option<&SavedFiles>) -> Option<ServerCommands> {
-    let paths = || std::iter::once(data_dir).chain(saved_server_token_path(saved));
-    let has_component = |name: &&str| paths().any(|path| path.iter().any(|part| part == *name));
-    let distribution = ["k3s", "rke2"].into_iter().find(has_component)?;
-    Some(ServerCommands::with_defaults(distribution, data_dir.ancestors().nth(3)?))
+    let token = saved_server_token_path(saved);
+    for distribution in ["k3s", "rke2"] {
+        if has_component(data_dir, distribution)
+            || token.is_some_and(|token| has_component(token, distribution))
+        {
+            let root = data_dir.ancestors().nth(3)?;
+            return Some(ServerCommands::with_defaults(distribution, root));
+        }
+    }
+    None
+}
+
+fn has_component(path: &Path, name: &str) -> bool {
+    path.iter().any(|component| component == name)
 }
 
 /// Returns the path of the k3s or RKE2 server token among the saved files.
@@ -36,11 +46,17 @@ pub(crate) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
         return token.with_file_name("db/etcd");
     }
 
-    let has_data = |dir: &&&str| Path::new(dir).join("member").is_dir();
-    let is_installed = |dir: &&&str| Path::new(dir.trim_end_matches("/db/etcd")).is_dir();
-    let detected = DEFAULT_DATA_DIRS
-        .iter()
-        .find(has_data)
-        .or_else(|| DEFAULT_DATA_DIRS.iter().rfind(is_installed));
-    detected.unwrap_or(&DEFAULT_DATA_DIRS[0]).into()
+    for directory in DEFAULT_DATA_DIRS {
+        let has_data = Path::new(directory).join("member").is_dir();
+        if has_data {
+            return directory.into();
+        }
+    }
+    for directory in DEFAULT_DATA_DIRS.into_iter().rev() {
+        let is_installed = Path::new(directory.trim_end_matches("/db/etcd")).is_dir();
+        if is_installed {
+            return directory.into();
+        }
+    }
+    DEFAULT_DATA_DIRS[0].into()
 }

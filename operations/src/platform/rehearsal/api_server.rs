@@ -51,21 +51,27 @@ pub(super) fn isolate(
     }
     // This plug-in ignores the egress configuration.
     let plugins = without_item(pod.flag("enable-admission-plugins"), "ImagePolicyWebhook");
-    let flags = [
-        ("etcd-servers", Some(etcd.to_owned())),
-        ("egress-selector-config-file", Some(egress.display().to_string())),
-        ("authorization-mode", modes),
-        ("enable-admission-plugins", plugins),
-    ];
 
-    let is_outgoing = |name: &str| OUTGOING_FLAGS.iter().any(|start| name.starts_with(start));
+    let mut flags = vec![
+        ("etcd-servers", etcd.to_owned()),
+        ("egress-selector-config-file", egress.display().to_string()),
+    ];
+    if let Some(modes) = modes {
+        flags.push(("authorization-mode", modes));
+    }
+    if let Some(plugins) = plugins {
+        flags.push(("enable-admission-plugins", plugins));
+    }
+
     let mut pod = pod.without_flags(is_outgoing)?;
     for (name, value) in flags {
-        if let Some(value) = value {
-            pod = pod.with_flag(name, &value, "client-ca-file")?;
-        }
+        pod = pod.with_flag(name, &value, "client-ca-file")?;
     }
     Some((pod, file))
+}
+
+fn is_outgoing(flag: &str) -> bool {
+    OUTGOING_FLAGS.iter().any(|start| flag.starts_with(start))
 }
 
 fn without_item(list: Option<&str>, unwanted: &str) -> Option<String> {

@@ -39,21 +39,23 @@ pub(crate) fn find_kms_plugins(files: &[HostFile]) -> Vec<KmsPlugin> {
         return Vec::new();
     };
     let Some(api_server) = StaticPod::from_host_file(manifest) else { return Vec::new() };
+
     let path = api_server.host_path_from_flag("encryption-provider-config");
-    let config = files.iter().find(|file| Some(&file.path) == path.as_ref());
     // The preflight check of the encryption keys reports a file that is missing or invalid.
-    let Some(Ok(config)) = config.map(|file| EncryptionConfig::parse(&text_of(file))) else {
+    let Some(config) = files.iter().find(|file| Some(&file.path) == path.as_ref()) else {
         return Vec::new();
     };
+    let Ok(config) = EncryptionConfig::parse(&text_of(config)) else { return Vec::new() };
 
     let mut plugins = Vec::new();
     for socket in config.kms_sockets() {
         let socket = api_server.host_path(&socket).unwrap_or(socket);
-        let is_candidate = |file: &&HostFile| {
+        let pod = files.iter().find(|file| {
             file.path.parent() == manifest.path.parent()
-                && ![ETCD, API_SERVER].iter().any(|name| file.path.ends_with(name))
-        };
-        let pod = files.iter().filter(is_candidate).find(|file| serves(file, &socket));
+                && !file.path.ends_with(ETCD)
+                && !file.path.ends_with(API_SERVER)
+                && serves(file, &socket)
+        });
         plugins.push(KmsPlugin { manifest: pod.map(|file| file.path.clone()), socket });
     }
     plugins
@@ -64,8 +66,11 @@ pub(crate) fn find_kms_plugins(files: &[HostFile]) -> Vec<KmsPlugin> {
 fn serves(manifest: &HostFile, socket: &Path) -> bool {
     let Some(pod) = StaticPod::from_host_file(manifest) else { return false };
     let name = socket.file_name().unwrap_or_default().to_string_lossy();
-    let is_shared = |dir: &Path| dir.components().count() <= 2 || dir == Path::new("/var/run");
     let mounts_directory =
         pod.host_paths().any(|dir| Some(dir) == socket.parent() && !is_shared(dir));
     mounts_directory || pod.text().contains(&format!("/{name}"))
+}
+
+fn is_shared(directory: &Path) -> bool {
+    directory.components().count() <= 2 || directory == Path::new("/var/run")
 }
