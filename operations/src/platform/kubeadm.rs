@@ -79,7 +79,7 @@ pub(super) fn with_staged_files(host: Host, staged: &[HostFile]) -> Host {
 
 pub(super) fn find_pod(files: &[HostFile], name: &str) -> Option<StaticPod> {
     for file in files.iter().filter(|file| file.path.ends_with(name)) {
-        let pod = StaticPod::from_host_file(file)?;
+        let Some(pod) = StaticPod::from_host_file(file) else { continue };
         // etcd's configuration file may have the name of its manifest.
         if pod.is_pod() {
             return Some(pod);
@@ -331,8 +331,11 @@ mod tests {
 
     #[test]
     fn configuration_with_the_name_of_a_manifest_is_not_taken_for_it() {
-        let texts =
-            [("/etc/etcd", "name: a"), ("/etc/kubernetes/manifests", "metadata: {name: b}")];
+        let texts = [
+            ("/etc/etcd", "name: a"),
+            ("/etc/etcd/broken", "["),
+            ("/etc/kubernetes/manifests", "metadata: {name: b}"),
+        ];
         let files = texts.map(|(directory, text)| {
             let (path, content) =
                 (Path::new(directory).join(ETCD), FileContent::Bytes(text.into()));

@@ -219,9 +219,14 @@ fn items(value: &Value) -> std::slice::Iter<'_, Value> {
     }
 }
 
-/// Replaces `$NAME`, `${NAME}` and `${NAME:-default}`. A variable that only the operator's shell
-/// had remains, so that the file is reported as missing.
+/// Replaces `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:+other}` and `$$`. A variable that only
+/// the operator's shell had remains, so that the file is reported as missing.
 fn interpolate(text: &str, variables: &BTreeMap<String, String>) -> String {
+    let sections = text.split("$$").map(|section| replace_variables(section, variables));
+    sections.collect::<Vec<_>>().join("$")
+}
+
+fn replace_variables(text: &str, variables: &BTreeMap<String, String>) -> String {
     let mut parts = text.split('$');
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -246,16 +251,22 @@ fn interpolate(text: &str, variables: &BTreeMap<String, String>) -> String {
     result
 }
 
-/// Returns the value of `NAME`, `NAME-default` or `NAME:-default`.
+/// Returns the value of `NAME`, `NAME-default` or `NAME+other`. With a colon before the sign, an
+/// empty variable counts as unset.
 fn evaluate<'a>(expression: &'a str, variables: &'a BTreeMap<String, String>) -> Option<&'a str> {
     let (name, modifier) = split_after_name(expression);
-    if let Some(value) = variables.get(name) {
-        let counts_as_unset = value.is_empty() && modifier.starts_with(':');
-        if !counts_as_unset {
-            return Some(value);
-        }
+    let mut value = variables.get(name).map(String::as_str);
+    if value == Some("") && modifier.starts_with(':') {
+        value = None;
     }
-    modifier.trim_start_matches(':').strip_prefix('-')
+
+    let modifier = modifier.trim_start_matches(':');
+    match (value, modifier.strip_prefix('+')) {
+        (Some(_), Some(other)) => Some(other),
+        (None, Some(_)) => Some(""),
+        (Some(value), None) => Some(value),
+        (None, None) => modifier.strip_prefix('-'),
+    }
 }
 
 /// Splits `text` into the name of a variable at its start, and the rest.
@@ -292,6 +303,11 @@ mod tests {
                 "",
                 "services: {etcd: {env_file: ['${A:-a}$STAGE', '${B}']}}",
                 "/app/.env? /app/adev /app/${B}",
+            ),
+            (
+                "",
+                "services: {etcd: {env_file: ['${STAGE:+a}', 'b${B+c}', '$$STAGE']}}",
+                "/app/.env? /app/a /app/b /app/$STAGE",
             ),
             (
                 "/e",
