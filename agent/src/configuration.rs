@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcdr_schemas::config::{Config, Problem};
 
-use crate::schedule;
+use etcdr_operations::support::schedule;
 use etcdr_operations::setup::settings::Settings;
 
 /// Validates `config` without contacting etcd or the storage backend. `variables` holds the

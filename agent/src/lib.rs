@@ -43,7 +43,7 @@
 //! All agents of a cluster identify a run by its scheduled time, even if their clocks differ:
 //!
 //! ```
-//! use etcdr_agent::schedule::Schedule;
+//! use etcdr_operations::support::schedule::Schedule;
 //! use etcdr_schemas::ClusterName;
 //!
 //! let cluster = ClusterName::default();
@@ -73,7 +73,6 @@ pub mod status;
 pub mod supervisor;
 
 pub use error::Error;
-pub use etcdr_operations::support::schedule;
 pub use run::DrillProgram;
 pub use serve::{AgentEnvironment, Notice, serve};
 pub use supervisor::{DesiredState, Supervisor};

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use crate::Error;
 use crate::pages::{self, ClusterPages};
 use crate::run::drilling::{SANDBOX_TEARDOWN_TIMEOUT, check_drill_exit};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 use crate::serve::{AgentEnvironment, Notice, bind_tcp_listener};
 
 /// The drill schedule that applies if `drills.cron` is not set.

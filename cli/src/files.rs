@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etcdr_operations::lookup::files::{ClusterFiles, Error, Fetcher, FileRepository, MAX_FILES};
+use etcdr_operations::lookup::files::{ClusterFiles, Fetcher, FileRepository, MAX_FILES};
+use etcdr_operations::Error;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{ClusterName, HasNotices as _, Progress};
 
@@ -28,7 +29,7 @@ impl<'a> ExternalSnapshots<'a> {
         }
 
         let repository = FileRepository::open(&global.settings, context::now()).await?;
-        output::print_notices(&repository.notices(), global.quiet);
+        output::print_notices(&repository.notices, global.quiet);
 
         let scratch_dir = std::env::temp_dir();
         let progress = progress::for_stderr(global.quiet);

@@ -25,7 +25,7 @@ pub mod reading;
 mod retention;
 pub mod writing;
 
-pub use crate::Error;
+use crate::Error;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};

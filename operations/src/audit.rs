@@ -28,7 +28,7 @@ use futures_util::Stream;
 use tokio::sync::watch;
 
 use crate::Clock;
-pub use crate::Error;
+use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::replicas::SecondarySnapshots;
 use crate::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};

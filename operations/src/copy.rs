@@ -30,7 +30,7 @@ pub use files::CopyFiles;
 pub use survey::{Survey, Wanted};
 
 use crate::Clock;
-pub use crate::Error;
+use crate::Error;
 use crate::archive::copy_hold_if_stronger;
 
 /// The parameters of a copy between two repositories.

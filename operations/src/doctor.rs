@@ -204,7 +204,7 @@ impl ConfigChecker<'_> {
     fn check_recipients(&mut self, chosen: &RecipientChoice) {
         const NAME: &str = "keys.recipients";
         if let Some(Notice { text: warning, .. }) =
-            chosen.notices.iter().find(|notice| notice.is_warning())
+            chosen.warning()
         {
             let advice = message![
                 "Run ",

@@ -54,7 +54,7 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{DrillId, ExitCode, HasNotices as _, Message, MessagePart, Notice};
 
-pub use crate::Error;
+use crate::Error;
 use crate::lookup::files::FileRepository;
 use crate::setup::settings::Settings;
 use defects::DefectFacts;

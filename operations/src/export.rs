@@ -12,7 +12,7 @@ use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 
-pub use crate::Error;
+use crate::Error;
 use crate::lookup::files::FetchedFile;
 use crate::support::stop::StopFlag;
 

@@ -53,7 +53,7 @@ pub async fn hold_folded(
     saved: &mut SaveOutcome,
     label: &str,
     now: DateTime<Utc>,
-) -> Result<Hold, archive::Error> {
+) -> Result<Hold, crate::Error> {
     let snapshot = saved.manifest.id;
     let cluster = &saved.manifest.cluster;
     let target = Target { repository, cluster, snapshot, point_in_time: None };

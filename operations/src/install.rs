@@ -16,7 +16,7 @@ use etcdr_schemas::{ClusterName, Notice};
 use futures_util::future::LocalBoxFuture;
 
 use crate::platform::agent_config::CONFIG_PATH;
-use crate::recover::Event;
+use crate::support::wait::Event;
 use crate::{Clock, Error};
 
 mod access;

@@ -21,7 +21,7 @@ use etcdr_schemas::manifest::{Encryption, Image};
 use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 
-pub use crate::Error;
+use crate::Error;
 pub use signing::{drop_earlier_key, replace_signing_key};
 
 pub use change::KeyChange;

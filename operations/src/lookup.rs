@@ -17,7 +17,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::temporary::TemporaryKey;
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
 
-pub use crate::Error;
+use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::files::{FetchedFile, Fetcher, FileRepository};
 use crate::setup::settings::Settings;

@@ -41,7 +41,7 @@ use etcdr_schemas::{
 };
 use futures_util::{StreamExt, stream};
 
-pub use crate::Error;
+use crate::Error;
 use crate::archive::required_snapshots;
 use crate::archive::{KnownSnapshots, prune as prune_changes};
 use crate::reports::audits;

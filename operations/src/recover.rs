@@ -23,9 +23,8 @@ use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 use crate::Error;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
 use crate::platform::agent_config;
+use crate::support::wait::Event;
 
-pub use crate::platform::health::MIN_FREE_BYTES;
-pub use crate::support::wait::Event;
 
 // Inputs and shared types.
 mod briefing;

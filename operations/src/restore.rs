@@ -34,11 +34,10 @@ use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, Snapsho
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
-pub use crate::Error;
+use crate::Error;
 use crate::archive::writing::accounts::stale_accounts_warning;
 use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
-pub use crate::lookup::BuildOptions;
 use crate::lookup::StoredSnapshot;
 use crate::save::v2_store::v2_keys_warning;
 use crate::setup::trust::memory::Memory;

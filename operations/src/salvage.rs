@@ -15,7 +15,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{Notice, Progress, Revision};
 use tokio::task::spawn_blocking;
 
-pub use crate::Error;
+use crate::Error;
 use crate::lookup::Resolver;
 use base_selection::ReplayBaseSelection;
 use member_dir::MemberDir;

@@ -13,6 +13,6 @@ pub mod schedule;
 pub(crate) mod skipped;
 pub mod stop;
 pub(crate) mod text_file;
-pub(crate) mod wait;
+pub mod wait;
 pub mod webhook;
 pub(crate) mod yaml_edit;

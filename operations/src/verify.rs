@@ -25,7 +25,7 @@ use etcdr_schemas::{
 };
 use tokio::task::spawn_blocking;
 
-pub use crate::Error;
+use crate::Error;
 use crate::archive::BuiltMoment;
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 use crate::{Error, interlock};
 
 /// The delay after which a scheduled run counts as overdue.
@@ -479,13 +479,12 @@ async fn save_snapshot(
     shared.emit_event(&Event::CaptureBegan { schedule: schedule.clone() });
 
     let SnapshotDestination { repository, secondary_name } = destination;
-    let (recipients, warnings) = if secondary_name.is_some() {
-        (shared.primary_repository_state.recipients(&settings)?, Vec::new())
+    let (recipients, warning) = if secondary_name.is_some() {
+        (shared.primary_repository_state.recipients(&settings)?, None)
     } else {
         let chosen = trust::resolve_recipients(shared, &settings, repository).await?;
-        let warnings: Vec<_> =
-            chosen.notices.iter().filter(|notice| notice.is_warning()).cloned().collect();
-        (chosen.recipients, warnings)
+        let warning = chosen.warning().cloned();
+        (chosen.recipients, warning)
     };
 
     let nonce = (shared.random_u32)();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::copy::{
-    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Error as CopyError, Survey,
+    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey,
     Wanted,
 };
 use etcdr_operations::lookup::replicas;
@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{SharedState, ShutdownPhase, monitor};
+use etcdr_operations::Error as OperationError;
 use crate::Error;
 use crate::claims::{self, HeldRunLock};
 use crate::event::{ArchiveReplication, CopyFailure, Event, SnapshotReplication};
@@ -336,7 +337,7 @@ async fn copy_snapshots(
     if let Err(error) = unlock_result {
         tracing::debug!(%error, "cannot release the replication lock");
     }
-    failure.map_or(Ok(report.totals.copied > 0), |error: CopyError| Err(error.into()))
+    failure.map_or(Ok(report.totals.copied > 0), |error: OperationError| Err(error.into()))
 }
 
 /// Waits until this agent is not taking a snapshot.
@@ -535,7 +536,7 @@ async fn copy_archive_to_replica(
         if copied.apart.contains(&newest.history) {
             let location = to.location().to_string();
             let history = newest.history;
-            return Err(copy::Error::OtherHistory { location, history }.into());
+            return Err(OperationError::OtherHistory { location, history }.into());
         }
         let pause = started_at.elapsed() * FULL_SYNC_PAUSE_FACTOR;
         let next_full_sync_at = started_at + pause.max(ARCHIVE_FULL_SYNC_INTERVAL);

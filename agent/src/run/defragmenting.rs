@@ -16,7 +16,7 @@ use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
 use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::setup::settings::Settings;
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a

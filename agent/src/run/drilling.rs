@@ -22,7 +22,7 @@ use crate::Error;
 use crate::claims::{self, LockAcquisition, lock_poll_interval};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 
 /// The time that a stopped drill is given to remove its sandbox.
 pub(crate) const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -9,7 +9,6 @@ use etcdr_node::Client;
 use etcdr_operations::Error as OperationError;
 use etcdr_operations::prune::{self, Rules, WhenFull};
 use etcdr_operations::setup::alias;
-use etcdr_operations::setup::settings::Error as SettingsError;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
@@ -21,8 +20,9 @@ use super::tasks::{NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
 use crate::claims::{self, LockAcquisition};
 use crate::event::{Event, PruneSummary};
-use crate::schedule::Schedule;
-use crate::{Error, maintenance};
+use etcdr_operations::support::schedule::Schedule;
+use crate::{maintenance};
+use crate::Error;
 
 /// The maximum time to sleep at once, because the system clock or the configuration may change.
 const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);
@@ -222,7 +222,7 @@ async fn prune_all_repositories(shared: &SharedState) {
             let now = (shared.clock)();
             match prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail).await
             {
-                Err(prune::Error::NoRule) => Ok(None),
+                Err(OperationError::NoRule) => Ok(None),
                 other => other.map(Some).map_err(|error| error.to_string()),
             }
         };
@@ -247,7 +247,7 @@ async fn prune_primary_repository(shared: &SharedState) {
 
     let pruning = async {
         let open =
-            async { Ok::<_, SettingsError>((settings.open().await?, settings.signing_key()?)) };
+            async { Ok::<_, OperationError>((settings.open().await?, settings.signing_key()?)) };
         let (repository, signer) = open.await.map_err(|error| error.to_string())?;
         let repository = repository.with_signer(signer);
 

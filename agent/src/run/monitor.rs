@@ -21,7 +21,7 @@ use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::maintenance::ProbeError;
 
 /// The interval at which the next run times are recomputed.

@@ -11,7 +11,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::SharedState;
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 
 /// The initial delay before a task that panicked is restarted. The delay doubles with each panic.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);

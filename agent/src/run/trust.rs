@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::setup::key_pairs;
-use etcdr_operations::setup::settings::{Error as SettingsError, Settings};
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::Error as OperationError;
 use etcdr_operations::setup::trust::memory::changes::MissingChanges;
 use etcdr_operations::setup::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::setup::trust::{self, RecipientChoice};
@@ -194,18 +195,17 @@ fn members_without_agent(
 
 /// Emits the chosen recipients, or the error if they are untrusted. Ignores other errors, because
 /// storage failures have their own events.
-fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, SettingsError>) {
+fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, OperationError>) {
     let (used, changed, note) = match chosen {
-        Ok(RecipientChoice { recipients, notices, .. }) => {
+        Ok(chosen @ RecipientChoice { recipients, .. }) => {
             let used = recipients
                 .as_ref()
                 .map(|recipients| recipients.texts().to_vec())
                 .unwrap_or_default();
-            let warning = notices.iter().find(|notice| notice.is_warning());
-            let note = notices.iter().find(|notice| !notice.is_warning());
-            (Some(used), warning.map(Notice::message), note.map(|note| note.text.clone()))
+            let note = chosen.note().map(|note| note.text.clone());
+            (Some(used), chosen.warning().map(Notice::message), note)
         }
-        Err(SettingsError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
+        Err(OperationError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
             (None, Some(error.to_string().into()), None)
         }
         Err(_) => return,

@@ -326,12 +326,10 @@ fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
 
     for (advice, expected) in cases {
         let status = healthy_agent();
-        let (next, next_parts) = advice.into_fields();
         let fault = KeyFault {
             pair: KeyPair::Signing,
             text: "The key `etcdr prune` is wrong".to_owned(),
-            next,
-            next_parts,
+            next: advice,
         };
         status.apply(&Event::KeyFaults(vec![fault]), noon());
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::TimeDelta;
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{ArchiveUpdate, Event};
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages::{self, Pages};
@@ -161,7 +162,7 @@ fn page_does_not_report_etcd_as_reachable_while_a_member_is_down() {
     assert!(pages::render(&status.report(noon()), &[]).contains("are reachable"));
 
     let mut members = members();
-    members[2].state = Err("connection refused".into());
+    members[2].state = Err(ProbeError::Unreachable("connection refused".into()));
     status.apply(&Event::Members(members), noon());
     let page = pages::render(&status.report(noon()), &[]);
     assert!(page.contains("snapshots can be taken") && !page.contains("are reachable"));
@@ -254,7 +255,7 @@ async fn readyz_fails_with_reasons_while_livez_succeeds() {
     let status = healthy_agent();
     let mut unreachable = members();
     for member in &mut unreachable {
-        member.state = Err("refused\r\nx: y".into());
+        member.state = Err(ProbeError::Unreachable("refused\r\nx: y".into()));
     }
     status.apply(&Event::Members(unreachable), noon());
     status.apply(&store_failed("503", false), noon());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{
     CapturedSnapshot, CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot,
     MemberState, ObservedMember, PruneSummary, ScheduleState, SnapshotReplication,
@@ -243,7 +244,7 @@ pub fn unhealthy_agent() -> AgentStatus {
     status.apply(&store_failed("403 AccessDenied", false), minutes_ago(2));
 
     let mut members = members();
-    members[0].state = Err("connection refused".into());
+    members[0].state = Err(ProbeError::Unreachable("connection refused".into()));
     status.apply(&Event::Members(members), minutes_ago(0));
     let dissent = Event::Dissent {
         members: vec![MemberId(0xfd42_2379_fda5_0e48)],

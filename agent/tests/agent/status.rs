@@ -396,7 +396,7 @@ fn readiness_follows_etcd_and_the_store() {
     assert!(status.report(noon()).ready);
 
     let mut polled = members();
-    polled[1].state = Err("refused".into());
+    polled[1].state = Err(ProbeError::Unreachable("refused".into()));
     status.apply(&Event::Members(polled), noon());
     // The agent can still take snapshots from another member.
     let report = status.report(noon());
@@ -412,7 +412,7 @@ fn readiness_follows_etcd_and_the_store() {
 
     // An unreachable remote member does not prevent snapshots.
     let mut polled = members();
-    polled[0].state = Err("refused".into());
+    polled[0].state = Err(ProbeError::Unreachable("refused".into()));
     status.apply(&Event::Members(polled), noon());
     let report = status.report(noon());
     assert!(report.ready && warning_codes(&report).contains(&"member.down"));
@@ -607,7 +607,7 @@ fn each_root_cause_raises_one_warning() {
     let members_down = |indexes: &[usize]| {
         let mut polled = members();
         for index in indexes {
-            polled[*index].state = Err("refused".into());
+            polled[*index].state = Err(ProbeError::Unreachable("refused".into()));
         }
         // etcd reports this error when it has no quorum.
         for state in polled.iter_mut().filter_map(|member| member.state.as_mut().ok()) {

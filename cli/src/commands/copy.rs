@@ -269,7 +269,7 @@ impl Args {
 
         let trusted = trust::assess_recipients(target, to, context::now()).await?.record()?;
         let (mut report, failure) = request.run(trusted.recipients.as_ref(), &context::now).await?;
-        report.add_notices(trusted.notices_at(NoticeLevel::Warning));
+        report.add_notices(trusted.warning().cloned());
         report.add_notices(
             key_pairs::check_signing_keys(target)
                 .map(|fault| NoticeKind::KeysSigningMismatch.with(fault.text)),
@@ -331,7 +331,7 @@ async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repositor
             Relation::Unknown(_) => from.location() == to.location(),
         };
     let location = to.location().to_string();
-    if is_same_repository { Err(copy::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
+    if is_same_repository { Err(etcdr_operations::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
 }
 
 /// Prints the warnings and notes of a copy, and returns its exit code.

@@ -454,14 +454,14 @@ async fn drill_with_injected_defects(
 
 /// Prints the notices, report and advice of a finished drill, and returns its exit code.
 fn print_drill_result(global: &Global, drilled: DrillResult) -> Result<ExitCode> {
-    output::print_notices(&drilled.notices(), false);
+    output::print_notices(&drilled.notices, false);
     let DrillResult { report, code, next, kept, .. } = drilled;
     let command_output = render::render_command_output(&report);
     output::print(global.output, report, |report| {
         [vec![render::render_report(report)], command_output].concat().join("\n")
     })?;
     if let Some(next) = next {
-        output::print_stderr(format!(" next: {}", exit::text_as_sentence(&next)));
+        output::print_stderr(format!(" next: {}", exit::text_as_sentence(&next.to_string())));
     }
     kept.iter().for_each(|sandbox| render::print_sandbox_instructions(sandbox));
     Ok(code)

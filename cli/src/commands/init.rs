@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_operations::setup::settings::Error;
+use etcdr_operations::Error;
 use etcdr_operations::setup::write_condition::unconditional_note;
 use etcdr_operations::setup::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};

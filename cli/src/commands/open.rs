@@ -111,7 +111,7 @@ impl Args {
         };
         drop(built_database);
 
-        output::print_notices(&running.notices(), false);
+        output::print_notices(&running.notices, false);
         if !self.socket && !global.quiet {
             output::print_notice(&NoticeKind::OpenLocalAccess.with(
                 "all users of this host can connect to this etcd, because of --socket=false",

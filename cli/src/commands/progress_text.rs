@@ -1,6 +1,6 @@
 //! The text that `recover` and `agent install` share: progress, findings and steps for hosts.
 
-use etcdr_operations::recover::Event;
+use etcdr_operations::support::wait::Event;
 use etcdr_schemas::report::RecoverInstruction;
 
 use crate::{output, text_wrap};

@@ -550,5 +550,5 @@ async fn save_snapshot_via_agent(address: String) -> Result<Vec<Notice>, AgentFa
 
     let saved = client.save(&NoProgress).await;
     let saved = saved.map_err(|error| AgentFailure::Failed(error.to_string()))?;
-    Ok(saved.notices())
+    Ok(saved.notices)
 }

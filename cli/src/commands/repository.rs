@@ -183,11 +183,11 @@ async fn print_repository_state(
         warnings: Vec::new(),
         notices: Vec::new(),
     }
-    .with_notices(chosen.notices_at(NoticeLevel::Warning))
+    .with_notices(chosen.warning().cloned())
     .with_notices(missing);
 
     output::print_notices(&report.notices(), global.quiet);
-    output::print_notices(&chosen.notices_at(NoticeLevel::Note), global.quiet);
+    output::print_notices(chosen.note().cloned().as_slice(), global.quiet);
     let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
     output::print(global.output, report, render_text)?;
     Ok(code)

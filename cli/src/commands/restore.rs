@@ -341,7 +341,7 @@ impl Args {
                     global,
                     &mut request,
                     &selected.notices,
-                    &source.notices(),
+                    &source.notices,
                     &stop,
                 )
                 .await;

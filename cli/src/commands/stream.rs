@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Error, Gaps, MomentName, SurveyedHistory};
+use etcdr_operations::archive::{self, Gaps, MomentName, SurveyedHistory};
+use etcdr_operations::Error;
 use etcdr_operations::exit_code;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;

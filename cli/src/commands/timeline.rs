@@ -66,7 +66,8 @@ impl Args {
 /// but `now` may refer to another one.
 async fn print_note_if_replica_is_newer(global: &Global) {
     let resolver = RecoveryPointLookup::new(global, MomentFlags::default()).resolver;
-    let Some(name) = resolver.select(&SnapshotName::now()).await.secondary else { return };
+    let (selection, _) = resolver.select(&SnapshotName::now()).await;
+ let Some(name) = selection.secondary else { return };
 
     let command = Subcommand::Timeline.args(["--repository"]).value(&name);
     let text = message![format!("repository {name} has newer recovery points; run "), command];

@@ -7,7 +7,7 @@ use clap::ArgMatches;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
 use etcdr_operations::install::upkeep::{self, Request};
-use etcdr_operations::recover::Event;
+use etcdr_operations::support::wait::Event;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{UpkeepInstallReport, UpkeepTask};
 use etcdr_schemas::units::Span;

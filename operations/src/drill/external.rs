@@ -19,9 +19,10 @@ use super::names;
 use super::request::{Choice, DrillRequest};
 use super::runner::ScenarioRunner;
 use crate::lookup::files::{
-    ClusterFiles, Error, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile,
+    ClusterFiles, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile,
     FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
+use crate::Error;
 use crate::restore::{self, OpenedSource};
 use crate::save::import;
 

@@ -24,7 +24,7 @@ use super::boot::{backend_quota_flag, member_ready_timeout};
 use super::request::{Caller, EtcdChoice};
 use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
-pub use crate::Error;
+use crate::Error;
 use crate::restore::OpenedSource;
 use api_server::ApiServer;
 

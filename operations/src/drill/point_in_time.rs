@@ -16,9 +16,11 @@ use super::abort::ScenarioAbort;
 use super::runner::{ResolvedPoint, ScenarioRunner};
 use super::{expected, names};
 use crate::archive::Finder;
-use crate::archive::{Error, FoundMoment, WrittenMoment};
+use crate::archive::{FoundMoment, WrittenMoment};
+use crate::Error;
 use crate::lookup::Query;
-use crate::restore::{self, BuildOptions, OpenedSource, Restorable};
+use crate::restore::{self, OpenedSource, Restorable};
+use crate::lookup::BuildOptions;
 use crate::setup::trust::memory::Memory;
 use crate::support::skipped::is_about_skipped_data;
 

@@ -17,7 +17,7 @@ use super::user::{self, USER};
 use crate::Error;
 use crate::platform::program::run_program;
 use crate::platform::systemd::units::missing_mount;
-use crate::recover::Event;
+use crate::support::wait::Event;
 
 /// Reads the file `$0` if it exists, and prints the owner of a new file.
 const TEST_SCRIPT: &str = r#"[ ! -e "$0" ] || cat "$0" >/dev/null

@@ -7,7 +7,7 @@ use super::Context;
 use super::changes::{previous_path, read_existing, remove_if_present};
 use super::units::{PACKAGED_UNITS_DIR, unit_path};
 use crate::platform::program::run_program;
-use crate::recover::Event;
+use crate::support::wait::Event;
 
 /// Returns those of `paths` that exist, with the previous versions that an update kept.
 pub(super) fn select_existing(paths: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {

@@ -8,7 +8,7 @@ use etcdr_schemas::{NoticeKind, SnapshotId};
 
 use super::Context;
 use crate::Error;
-use crate::recover::Event;
+use crate::support::wait::Event;
 use crate::setup::settings::Settings;
 use crate::setup::trust::check_before_signing;
 

@@ -25,7 +25,7 @@ use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
 use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
 use futures_util::future::try_join_all;
 
-pub use crate::Error;
+use crate::Error;
 use crate::save::import::TakenAt;
 use crate::setup::settings::Settings;
 use dating::DatedFile;

@@ -22,7 +22,7 @@ use etcdr_schemas::report::{KindChanges, StoredKey, UnreadRevisions};
 use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
-pub use crate::Error;
+use crate::Error;
 use crate::archive::{Finder, FoundMoment};
 use crate::support::file_stamp::FileStamp;
 

@@ -28,7 +28,7 @@ use super::etcd_settings::EtcdSettings;
 use super::moment::PointInTimeImport;
 use super::survivor::Survivor;
 use crate::Clock;
-pub use crate::Error;
+use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::{Query, Stored, find_snapshot, select_repository};
 use crate::restore::{self, PlannedRestore, Restorable};

@@ -13,7 +13,7 @@ use super::status::StartObstacle;
 use crate::platform::instructions::format_paths;
 
 /// The free space in bytes below which a disk is considered full.
-pub const MIN_FREE_BYTES: u64 = 64 << 20;
+pub(crate) const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The problems found on this host. The default value describes a healthy host.
 #[derive(Debug, Clone, Default)]

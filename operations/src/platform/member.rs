@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_schemas::address::socket_of;
 use etcdr_node::ConnectOptions;
 use etcdr_restore_engine::membership::parse_urls;
 use etcdr_restore_engine::plan::Target;
@@ -11,7 +12,7 @@ use etcdr_schemas::manifest::Member;
 
 use super::control::Platform;
 use super::peer_urls::{
-    format_initial_cluster, has_any_peer_url, parse_initial_cluster, parse_listen_address,
+    format_initial_cluster, has_any_peer_url, parse_initial_cluster,
 };
 use super::profile::Profile;
 use crate::platform::process_settings::{ProcessSettings, is_true};
@@ -52,7 +53,7 @@ impl LocalMember {
     /// Returns an address that etcd listens on for peers, and that this host does not have.
     pub(crate) fn lost_address(&self) -> Option<IpAddr> {
         for url in self.setting("listen-peer-urls")?.split(',') {
-            if let Some(address) = parse_listen_address(url)
+            if let Some(address) = socket_of(url)
                 && this_host::lacks_address(address.ip())
             {
                 return Some(address.ip());

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
+use etcdr_schemas::address::port_of;
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::durable::create_dirs;
@@ -38,7 +39,6 @@ use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::process_settings::ProcessSettings;
 use crate::platform::program::run_program;
-use crate::platform::this_host::port_of;
 use crate::support::wait::EventCallback;
 
 const JOURNAL_DIR: &str = "/var/lib/etcdr-recovery/member";

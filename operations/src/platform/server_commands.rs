@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use etcdr_schemas::address::with_port;
 use etcdr_schemas::message::quote;
 
 use crate::platform::instructions::format_abbreviated_list;
@@ -50,8 +51,7 @@ impl ServerCommands {
 
     /// Returns the URL at which to join the server that has etcd's `client_url`.
     pub(crate) fn join_url(&self, client_url: &str) -> String {
-        let host = client_url.rsplit_once(':').map_or(client_url, |(host, _)| host);
-        format!("{host}:{}", self.port)
+        with_port(client_url, self.port).unwrap_or_else(|| client_url.to_owned())
     }
 
     pub(crate) fn start(&self) -> String {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
+use etcdr_schemas::address::port_of;
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
@@ -106,7 +107,7 @@ fn loopback_url(advertised: &str, listen_urls: &[String]) -> Option<String> {
         return None;
     }
 
-    let (_, port) = advertised.rsplit_once(':')?;
+    let port = port_of(advertised)?;
     if !listen_urls.contains(&format!("http://0.0.0.0:{port}")) {
         return None;
     }

@@ -3,6 +3,8 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
+use etcdr_schemas::address::Address;
+
 /// An address that is reserved for documentation.
 const UNASSIGNED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
@@ -16,19 +18,14 @@ pub(crate) fn default_address() -> Option<IpAddr> {
 /// Returns whether the host in `url` is `host_name`, `localhost`, or an address of this host.
 #[must_use]
 pub fn has_url(host_name: &str, url: &str) -> bool {
-    let host = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let host = host.rsplit_once(':').map_or(host, |(host, _)| host).trim_matches(['[', ']']);
+    let Some(address) = Address::parse(url) else { return false };
+    let host = address.bare_host();
     match host.parse::<IpAddr>() {
         Ok(address) => has_address(address),
         Err(_) => {
             host == "localhost" || host == host_name || host.split('.').next() == Some(host_name)
         }
     }
-}
-
-/// Returns the port in a URL, or in an address with a port.
-pub(crate) fn port_of(url: &str) -> Option<u16> {
-    url.trim_end_matches('/').rsplit_once(':')?.1.parse().ok()
 }
 
 /// Returns `true` if no process on this host can listen on `address`.

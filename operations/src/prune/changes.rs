@@ -7,7 +7,8 @@ use etcdr_schemas::stream::SegmentKind;
 
 use crate::archive::{self, KnownSnapshots};
 use crate::reports::audits;
-use crate::setup::settings::{Error, Settings};
+use crate::setup::settings::{Settings};
+use crate::Error;
 
 /// The age that a page of the deletion log must have before it is merged with others.
 const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);

@@ -45,7 +45,7 @@ fn build_drill_notification(event: DrillEvent, report: &DrillReport) -> DrillNot
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
-    Settings(#[from] settings::Error),
+    Settings(#[from] crate::Error),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]

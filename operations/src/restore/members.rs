@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_restore_engine::kubernetes::Metadata;
-use etcdr_schemas::address::{Address, host_of};
+use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
@@ -17,7 +17,7 @@ use crate::lookup::records::RecordEvidence;
 use crate::save::health::{
     MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
 };
-use crate::support::peer_addresses::{Overlap, PeerAddresses, is_loopback_url};
+use crate::support::peer_addresses::{Overlap, PeerAddresses};
 use crate::support::response_timeout::response_timeout;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's

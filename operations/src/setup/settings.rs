@@ -20,7 +20,7 @@ use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, Sched
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{Sha256Digest, key_text};
 
-pub use crate::Error;
+use crate::Error;
 use crate::setup::state::{self, StateFolder, StateLookup, UsedRecipients};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 

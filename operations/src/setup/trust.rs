@@ -44,6 +44,20 @@ pub struct RecipientChoice {
     pub notices: Vec<Notice>,
 }
 
+impl RecipientChoice {
+    /// Returns the warning about the choice, if there is one.
+    #[must_use]
+    pub fn warning(&self) -> Option<&Notice> {
+        self.notices.iter().find(|notice| notice.is_warning())
+    }
+
+    /// Returns the note about this host's local state, if there is one.
+    #[must_use]
+    pub fn note(&self) -> Option<&Notice> {
+        self.notices.iter().find(|notice| !notice.is_warning())
+    }
+}
+
 /// Chooses the recipients for new snapshots, and records them in the local state.
 ///
 /// # Errors

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
 
+use etcdr_schemas::address::{Address, is_loopback_url};
 use etcdr_schemas::manifest::Member;
 
 /// The maximum number of addresses in a message.
@@ -13,7 +13,7 @@ const MAX_SHOWN_ADDRESSES: usize = 7;
 
 /// The hosts and ports of peer URLs. The scheme is ignored, because a cluster can switch to TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PeerAddresses(BTreeSet<(String, String)>);
+pub(crate) struct PeerAddresses(BTreeSet<(String, u16)>);
 
 /// The relation between the addresses of two clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +32,11 @@ impl PeerAddresses {
     }
 
     pub(crate) fn with_urls<'a>(mut self, urls: impl IntoIterator<Item = &'a str>) -> Self {
-        let addresses = urls.into_iter().filter_map(split_url);
-        self.0.extend(addresses.map(|(host, port)| (host.to_lowercase(), port.to_owned())));
+        for url in urls {
+            if let Some(Address { host, port: Some(port), .. }) = Address::parse(url) {
+                self.0.insert((host.to_lowercase(), port));
+            }
+        }
         self
     }
 
@@ -43,8 +46,8 @@ impl PeerAddresses {
 
     pub(crate) fn overlap(&self, other: &Self) -> Overlap {
         // Every host has the loopback addresses, so they do not identify one.
-        let is_on_shared_host = |(host, _): &(String, String)| {
-            !is_loopback_host(host) && other.0.iter().any(|(its, _)| its == host)
+        let is_on_shared_host = |(host, _): &(String, u16)| {
+            !is_loopback_url(host) && other.0.iter().any(|(its, _)| its == host)
         };
         if !self.0.is_disjoint(&other.0) {
             Overlap::Shared
@@ -63,20 +66,6 @@ impl fmt::Display for PeerAddresses {
         let more = if self.0.len() > shown.len() { " and more" } else { "" };
         write!(f, "{}{more}", shown.join(", "))
     }
-}
-
-/// Returns the host and the port of a URL.
-pub(crate) fn split_url(url: &str) -> Option<(&str, &str)> {
-    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').rsplit_once(':')
-}
-
-pub(crate) fn is_loopback_url(url: &str) -> bool {
-    split_url(url).is_some_and(|(host, _)| is_loopback_host(host))
-}
-
-fn is_loopback_host(host: &str) -> bool {
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]

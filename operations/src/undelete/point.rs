@@ -21,8 +21,9 @@ use crate::archive::{
     read_object_lifecycle_history, start_of_last_deletion,
 };
 use crate::lookup::key_reader::{
-    self, EncryptionConfig, Error, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
+    self, EncryptionConfig, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
+use crate::Error;
 use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.

@@ -312,7 +312,7 @@ async fn stopped_audit_records_the_pending_snapshots() {
     let mut budget = Budget::default();
     let mut raised = Stop::new(receiver.clone());
     let early = audit::run(&repository, &request, &mut budget, &clock, &mut raised, &progress);
-    assert!(matches!(early.await, Err(audit::Error::AuditInterrupted)));
+    assert!(matches!(early.await, Err(etcdr_operations::Error::AuditInterrupted)));
 
     // Stop the audit when verification starts. The second clock read is the budget check for the
     // first snapshot.

@@ -14,7 +14,8 @@ mod retained;
 mod world;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Error, Finder, FoundMoment, Gaps, HistoryQuestion};
+use etcdr_operations::archive::{self, Finder, FoundMoment, Gaps, HistoryQuestion};
+use etcdr_operations::Error;
 use etcdr_operations::lookup::{Query, Stored};
 use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningKey, sign};
 use etcdr_restore_engine::kubernetes::Selector;

@@ -8,7 +8,7 @@ use std::time::Instant;
 use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
 use etcdr_operations::platform::MANIFESTS;
-use etcdr_operations::recover::Event;
+use etcdr_operations::support::wait::Event;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ExitCode, NoProgress};

@@ -76,11 +76,11 @@ async fn drill_cluster(
     }
 
     let drilled = drill::run(settings, request, caller).await?;
-    for notice in drilled.notices() {
+    for notice in drilled.notices.iter().cloned() {
         output::print_notice(&notice.prefixed(format!("{cluster}: ")));
     }
     if let Some(next) = &drilled.next {
-        output::print_stderr(format!(" next: {cluster}: {}", exit::text_as_sentence(next)));
+        output::print_stderr(format!(" next: {cluster}: {}", exit::text_as_sentence(&next.to_string())));
     }
     Ok((args.report.store_and_notify(global, drilled.report).await, drilled.code))
 }

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::restore::Error;
+use etcdr_operations::Error;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;

@@ -152,7 +152,7 @@ pub(in crate::commands) async fn import_snapshot_file(
     let saved = import::import(repository, request, Box::new(chunks), &context::now, &progress);
     let mut saved = saved.await.map_err(Failure::during_operation(OperationKind::Save))?;
 
-    saved.add_notices(v2_keys_beside(file));
+    saved.notices.extend(v2_keys_beside(file));
     add_encryption_key_notices(global, Some(&mut saved), chosen).await;
     Ok((saved, is_signed))
 }

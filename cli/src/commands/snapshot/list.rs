@@ -204,7 +204,7 @@ async fn list_external_snapshots(
         );
     }
     output::print_notices(&notes, global.quiet);
-    notes.extend(files.repository.notices());
+    notes.extend(files.repository.notices.clone());
 
     let report = FileList {
         repository,

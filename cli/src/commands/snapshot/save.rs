@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
+use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest, Stages};
 use etcdr_operations::setup::key_pairs;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::setup::trust::{self, RecipientChoice};
@@ -205,7 +205,7 @@ impl Args {
 
         if !is_signed && let Some(first) = saved.first_mut() {
             let warning = save::unsigned_warning(&repository, &first.manifest).await;
-            first.add_notices(warning);
+            first.notices.extend(warning);
         }
         report_saved_snapshots(global, saved, is_signed)
     }
@@ -282,8 +282,8 @@ pub(super) async fn add_encryption_key_notices(
 ) {
     let Some(saved) = saved else { return };
     let faults = key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await;
-    saved.add_notices(faults.iter().map(key_pairs::KeyFault::notice));
-    saved.add_notices(chosen.notices());
+    saved.notices.extend(faults.iter().map(key_pairs::KeyFault::notice));
+    saved.notices.extend(chosen.notices.clone());
 }
 
 fn build_save_request(
@@ -310,7 +310,7 @@ fn report_saved_snapshots(
 ) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("no snapshot was saved, but no error was reported")?;
-    first.add_notices(saved.map(|other| {
+    first.notices.extend(saved.map(|other| {
         NoticeKind::SnapshotNoMajority.with(format!(
             "the members' data differs and there is no majority: snapshot {} contains the data of \
              member {}",
@@ -342,7 +342,7 @@ async fn save_snapshot_via_agent(
     let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
     let mut warnings = saved.notices;
     let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
-        SaveOutcome::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
+        SaveOutcome { manifest, notices: std::mem::take(&mut warnings), succession: Succession::Same, without_quorum: false, stages: Stages::default() }
     });
     report_saved_snapshots(global, snapshots.collect(), is_signed)
 }

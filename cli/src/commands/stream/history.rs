@@ -178,7 +178,7 @@ fn matches_all_resource_kinds(selector: &Selector) -> bool {
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<KeyMatches>, key_reader::Error> {
+) -> Result<Option<KeyMatches>, etcdr_operations::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
@@ -186,7 +186,7 @@ async fn search_latest_snapshot(
             .await
     };
     match read.await {
-        Err(error @ key_reader::Error::Ambiguous(_)) => Err(error),
+        Err(error @ etcdr_operations::Error::Ambiguous(_)) => Err(error),
         result => Ok(result.ok()),
     }
 }

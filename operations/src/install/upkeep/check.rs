@@ -23,7 +23,7 @@ use crate::install::store::report_checks;
 use crate::install::trusted_keys::report_distrusted;
 use crate::install::units::AGENT_UNIT;
 use crate::platform::host_role::{find_member, is_in_use};
-use crate::recover::Event;
+use crate::support::wait::Event;
 use crate::setup::settings::Settings;
 
 /// The directories that the sandbox of the units hides.

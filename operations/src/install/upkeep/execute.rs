@@ -16,7 +16,7 @@ use crate::install::error::failure_with;
 use crate::install::store::keep_local_state;
 use crate::platform::program::run_program;
 use crate::platform::systemd::units::RUNTIME_UNITS_DIR;
-use crate::recover::Event;
+use crate::support::wait::Event;
 use crate::reports::upkeep::UpkeepReader;
 use crate::setup::settings::Settings;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::{ClusterId, MemberId};
 
 use super::engine::Inspection;
@@ -14,7 +15,7 @@ use crate::platform::process_settings::ProcessSettings;
 use crate::platform::readdress::first_address;
 use crate::platform::status::query;
 use crate::platform::systemd::units::{UnitFiles, defining_files};
-use crate::platform::this_host::{has_address, has_url, port_of};
+use crate::platform::this_host::{has_address, has_url};
 
 /// The settings that are recorded as they are. Any other may be a secret.
 const PLAIN_SETTINGS: [&str; 6] = [

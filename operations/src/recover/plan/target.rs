@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use etcdr_schemas::address::is_loopback_url;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::{ClusterId, Revision};
 
@@ -11,7 +12,7 @@ use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::JoinOptions;
 use crate::restore::members::MemberStatus;
 use crate::restore::revision::was_restored_after_revision;
-use crate::support::peer_addresses::{Overlap, PeerAddresses, is_loopback_url};
+use crate::support::peer_addresses::{Overlap, PeerAddresses};
 
 /// The peer URL of an etcd without settings.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

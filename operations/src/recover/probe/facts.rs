@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::address::host_of;
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
@@ -29,14 +30,14 @@ use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::{MoveRecord, Proposal, Relocation};
 use crate::recover::request::{Action, JoinOptions};
 use crate::restore::members::{MemberState, MemberStatus, Peer};
-use crate::support::peer_addresses::{Overlap, PeerAddresses, split_url};
+use crate::support::peer_addresses::{Overlap, PeerAddresses};
 
 /// The time after which the same command no longer counts as a repetition.
 const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);
 
 fn label(name: &str, peer_url: Option<&str>) -> String {
-    match peer_url.and_then(split_url) {
-        Some((host, _)) => format!("{name} at {host}"),
+    match peer_url.and_then(host_of) {
+        Some(host) => format!("{name} at {host}"),
         None => name.to_owned(),
     }
 }

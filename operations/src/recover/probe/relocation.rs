@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use etcdr_schemas::address::host_of;
 use etcdr_repository::HostFile;
 use etcdr_schemas::message::quote;
 use etcdr_schemas::{Revision, SnapshotId};
@@ -32,7 +33,6 @@ use crate::platform::this_host::lacks_address;
 use crate::recover::context::Context;
 use crate::recover::host::relocation::{MoveRecord, Proposal, Relocation, peer_address};
 use crate::recover::request::{Action, Mode, Request};
-use crate::support::peer_addresses::split_url;
 
 /// The address of a member whose URLs have only names.
 const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -497,12 +497,12 @@ async fn check_names_lead_here(
     }
 
     for (kind, url) in urls {
-        let Some((name, _)) = split_url(url) else { continue };
+        let Some(name) = host_of(url) else { continue };
         if first_address(url).is_some() {
             continue;
         }
 
-        let leads_here = match tokio::net::lookup_host((name, 0)).await {
+        let leads_here = match tokio::net::lookup_host((name.as_str(), 0)).await {
             Ok(mut addresses) => addresses.any(|address| local.contains(address.ip())),
             Err(_) => false,
         };

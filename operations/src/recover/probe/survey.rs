@@ -1,5 +1,6 @@
 //! Finds the members of the cluster, and tells the current ones from the former ones.
 
+use etcdr_schemas::address::port_of;
 use etcdr_node::ConnectOptions;
 use etcdr_schemas::manifest::Member;
 
@@ -195,15 +196,11 @@ fn complete_if_changing(data: LocalDatabase, member: &MemberState) -> LocalDatab
 
 /// Returns `true` if a member uses the configured client port on an address of this host.
 fn is_on_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -> bool {
-    let own_port = port_text(&connect.endpoint);
+    let own_port = port_of(&connect.endpoint);
     member
         .client_urls
         .iter()
-        .any(|url| port_text(url) == own_port && this_host::has_url(host_name, url))
-}
-
-fn port_text(url: &str) -> Option<&str> {
-    url.rsplit_once(':').map(|(_, port)| port)
+        .any(|url| port_of(url) == own_port && this_host::has_url(host_name, url))
 }
 
 /// Returns the peers, with a mark on those that have left the cluster. The member list of a serving

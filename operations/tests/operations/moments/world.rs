@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
+use etcdr_operations::archive::{Finder, FoundMoment, MomentName};
+use etcdr_operations::Error;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{

@@ -112,6 +112,7 @@ mod node {
 
 mod operations {
     use etcdr_operations::restore;
+        use etcdr_repository::Identities;
     use etcdr_restore_engine::membership::InitialCluster;
     use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 
@@ -150,7 +151,7 @@ mod operations {
 }
 
 mod agent {
-    use etcdr_agent::schedule::Schedule;
+    use etcdr_operations::support::schedule::Schedule;
     use etcdr_schemas::ClusterName;
 
     #[test]

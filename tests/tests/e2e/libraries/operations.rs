@@ -101,7 +101,7 @@ impl RepositoryFixture {
         saved.unwrap().manifest
     }
 
-    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), export::Error> {
+    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), etcdr_operations::Error> {
         let Self { repository, identities, cluster, latest } = self;
         let id = repository.resolve(cluster, latest, now()).await.unwrap();
         let progress = no_progress();
@@ -274,7 +274,7 @@ async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
         prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun, WhenFull::Fail).await
     };
 
-    assert!(matches!(dry_run_prune(None).await, Err(prune::Error::NoRule)));
+    assert!(matches!(dry_run_prune(None).await, Err(etcdr_operations::Error::NoRule)));
     let report = dry_run_prune(Some(1)).await.unwrap();
     assert_eq!((report.totals.kept, report.totals.deleted), (1, 0));
 }

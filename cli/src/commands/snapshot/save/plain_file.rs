@@ -79,7 +79,7 @@ pub(super) async fn save_snapshot_to_file(global: &Global, file: PathBuf) -> Res
         .map_err(Failure::from_undiagnosed_error)?;
     let saved = saved.map_err(Failure::during_operation(OperationKind::Save))?;
 
-    let notices = saved.notices();
+    let notices = saved.notices.clone();
     output::print_notices(&notices, global.quiet);
     // Exit with 0 even after warnings: the file is complete, and scripts written for etcdctl treat
     // any other code as a failure.

@@ -1,10 +1,10 @@
 //! Finds the etcd units on this host that are configured to listen on a port.
 
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;
 use super::unit::Unit;
-use crate::platform::this_host::port_of;
 
 /// Returns the etcd unit that listens on the port of `address` when it runs, if there is one.
 #[must_use]

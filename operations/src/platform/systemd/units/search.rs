@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
+use etcdr_schemas::address::port_of;
 use etcdr_node::ProcessFilter;
 use etcdr_schemas::config::Config;
 
@@ -11,7 +12,7 @@ use super::files::UnitFiles;
 use super::unit::{Unit, real};
 use crate::platform::process::Process;
 use crate::platform::process_settings::ProcessSettings;
-use crate::platform::this_host::{self, port_of};
+use crate::platform::this_host::{self};
 
 /// The units that are assumed to run etcd, even if their command does not show it.
 const WELL_KNOWN_UNITS: [&str; 2] = ["etcd.service", "etcdr-node.service"];
