@@ -10,7 +10,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_operations::reports::drills::StoredDrills;
-use etcdr_operations::save::{LineageRemarks, Stages};
+use etcdr_operations::save::Stages;
 use etcdr_operations::setup::key_pairs::KeyFault;
 use etcdr_repository::{
     Candidate, Clusters, DeletedSnapshot, ImageBytes, SnapshotStates, StoreWait,
@@ -21,7 +21,7 @@ use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, Verdict};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, MemberId, MessagePart, Notice, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, Message, Notice, Quorum, Revision, SnapshotId};
 
 pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
@@ -93,9 +93,7 @@ pub enum Event {
         /// The error message.
         error: String,
         /// Advice on how to fix the error.
-        next: String,
-        /// The parts of `next`; empty if it is plain text.
-        next_parts: Vec<MessagePart>,
+        next: Message,
         /// `true` if writing a snapshot failed, and `false` if a read failed.
         write: bool,
         /// Whether the bucket or the repository's metadata is missing.
@@ -120,9 +118,7 @@ pub enum Event {
         /// means that no trusted list is available.
         used: Option<Vec<String>>,
         /// A warning that `etcdr.json` differs from this host's local state, with advice.
-        changed: Option<String>,
-        /// The parts of `changed`; empty if it is plain text.
-        changed_parts: Vec<MessagePart>,
+        changed: Option<Message>,
         /// An informational note on how this host's setup affects the recipients.
         note: Option<String>,
     },
@@ -372,11 +368,9 @@ pub struct CapturedSnapshot {
     /// The duration of each stage of the save.
     pub stages: Stages,
     /// The warnings raised while the snapshot was taken.
-    pub warnings: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// Warnings and notes about the etcd clusters that are backed up under this cluster name.
-    pub lineage: LineageRemarks,
+    pub lineage: Option<Notice>,
     /// Whether the cluster had no quorum.
     pub without_quorum: bool,
     /// Whether the snapshot was saved to a secondary repository because the primary is down.
@@ -469,9 +463,7 @@ pub struct CopyFailure {
     /// The error message.
     pub error: String,
     /// Advice on how to fix the error.
-    pub next: String,
-    /// The parts of `next`; empty if it is plain text.
-    pub next_parts: Vec<MessagePart>,
+    pub next: Message,
 }
 
 /// The progress of change archive replication to a secondary repository.
@@ -486,5 +478,3 @@ pub struct ArchiveReplication {
     /// The error from the last replication attempt, if that attempt failed.
     pub error: Option<String>,
 }
-
-etcdr_schemas::has_notices!(CapturedSnapshot { warnings: Warning });

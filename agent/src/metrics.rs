@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::sync::{Mutex, PoisonError};
 
-use etcdr_schemas::report::{AuditOutcome, Level, StatusReport, Upkeep};
+use etcdr_schemas::report::{AuditOutcome, Level, StatusReport};
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::registry::{Metric, Registry};
 
@@ -22,8 +22,7 @@ mod counters;
 mod gauges;
 mod upkeep;
 
-pub(crate) use clusters::encode_clusters_with_upkeep;
-pub use clusters::{CLUSTERS_TABLE, cluster_definitions, encode_clusters};
+pub use clusters::{CLUSTERS_TABLE, encode_clusters};
 
 /// The HTTP content type of the text that [`Metrics::encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -61,20 +60,10 @@ impl Metrics {
     /// process in bytes, if known.
     #[must_use]
     pub fn encode(&self, report: &StatusReport, memory: Option<u64>) -> String {
-        self.encode_with_upkeep(report, None, memory)
-    }
-
-    /// Like [`Self::encode`], with the cluster's last prune, audit and drill if they are known.
-    pub(crate) fn encode_with_upkeep(
-        &self,
-        report: &StatusReport,
-        upkeep: Option<&Upkeep>,
-        memory: Option<u64>,
-    ) -> String {
         let gauges = self.gauges.lock().unwrap_or_else(PoisonError::into_inner);
         gauges.set_from_report(report, memory);
         self.upkeep.clear();
-        self.upkeep.set(&[], upkeep);
+        self.upkeep.set(&[], report.upkeep.as_ref());
         encode_open_metrics(&self.registry)
     }
 }
@@ -279,10 +268,9 @@ const fn with_labels(labels: &'static [&'static str], row: MetricDefinition) -> 
     MetricDefinition { labels, ..row }
 }
 
-/// The definitions of the first 75 agent metrics, starting with the most important. [`definitions`]
-/// returns all of them.
+/// The definitions of all agent metrics, starting with the most important.
 #[rustfmt::skip]
-pub const TABLE: [MetricDefinition; 75] = [
+pub const TABLE: &[MetricDefinition] = &[
     gauge("etcdr_newest_restorable_snapshot_timestamp_seconds",
         "Unix time at which the newest restorable snapshot was started; 0 if there is none"),
     gauge("etcdr_newest_restorable_snapshot_age_seconds",
@@ -440,11 +428,6 @@ pub const TABLE: [MetricDefinition; 75] = [
          with other series")),
     with_labels(&["version", "agent"], gauge("etcdr_build_info",
         "Always 1; the labels are the etcdr version and the agent name")),
-];
-
-/// The remaining metrics. [`TABLE`] cannot grow, because its length is part of its public type.
-#[rustfmt::skip]
-const FURTHER_METRICS: &[MetricDefinition] = &[
     with_labels(&["code"], gauge("etcdr_warning_active",
         "1 for each code of an active warning, such as store.failed or file.failed")),
     with_labels(&["task"], gauge("etcdr_upkeep_timestamp_seconds",
@@ -455,12 +438,7 @@ const FURTHER_METRICS: &[MetricDefinition] = &[
          damaged, not_recorded, unknown (the repository has not been read)")),
 ];
 
-/// Returns the definitions of all agent metrics.
-pub fn definitions() -> impl Iterator<Item = &'static MetricDefinition> {
-    TABLE.iter().chain(FURTHER_METRICS)
-}
-
 /// Returns the definition of the metric called `name`.
 fn find_metric_definition(name: &str) -> Option<&'static MetricDefinition> {
-    definitions().find(|row| row.name == name)
+    TABLE.iter().find(|row| row.name == name)
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
@@ -122,13 +122,13 @@ pub async fn serve(
 
     let status_for_liveness = Arc::clone(&status);
     let status_for_limits = Arc::clone(&status);
-    let upkeep = Arc::clone(&status.upkeep);
     let start = AgentOptions {
         settings,
         load: outside.load,
         name,
         instance: outside.instance,
         tool_version,
+        upkeep: Arc::clone(&status.upkeep),
         observer: event_observer(status, metrics, Arc::clone(&clock)),
         clock,
         random: outside.random,
@@ -139,7 +139,7 @@ pub async fn serve(
             reloaded.send_modify(|settings| settings.config.clone_from(config));
         }),
     };
-    let result = run::run_reporting_upkeep(start, upkeep, command_receiver, stopping).await;
+    let result = run::run(start, command_receiver, stopping).await;
 
     // The servers stop only now, so that the status is available until the last snapshot ends.
     shutdown_sender.send_replace(true);
@@ -304,7 +304,15 @@ impl RepositoryAccess for ConfiguredRepository {
 
             let rules = Rules::from_config(config).map_err(box_error)?;
             let memory = Memory::from_settings(&settings);
-            let plan = prune::run(&repository, &config.cluster, rules, &memory, now, Mode::DryRun);
+            let plan = prune::run(
+                &repository,
+                &config.cluster,
+                rules,
+                &memory,
+                now,
+                Mode::DryRun,
+                WhenFull::Fail,
+            );
             let report = plan.await.map_err(box_error)?;
             Ok(serde_json::to_string(&report.report()).unwrap_or_default())
         })

@@ -53,21 +53,20 @@ pub async fn hold_folded(
     saved: &mut SaveOutcome,
     label: &str,
     now: DateTime<Utc>,
-) -> Result<Hold, archive::Error> {
+) -> Result<Hold, crate::Error> {
     let snapshot = saved.manifest.id;
     let cluster = &saved.manifest.cluster;
     let target = Target { repository, cluster, snapshot, point_in_time: None };
     let requested = target.new_hold(format!("folded from {label}"), None, None, now);
     let hold = archive::hold(repository, cluster, requested).await?;
 
-    let mut notices = saved.notices();
+    let notices = &mut saved.notices;
     // That note advises the hold which now exists.
     notices.retain(|notice| !notice.is(NoticeKind::ImportTakenAt));
     notices.push(NoticeKind::HoldFolded.with(message![
         "the snapshot is held. To let the retention policy delete it, run ",
         Subcommand::SnapshotHold.command().value(snapshot).args(["--release"])
     ]));
-    saved.set_notices(notices);
     Ok(hold)
 }
 

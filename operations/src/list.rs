@@ -5,18 +5,15 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Candidate, Clusters, Error, HoldState, Inventory, Lineages, Loss, PublicKey, Repository,
-    SnapshotTime, VerificationStatus, newest,
+    Candidate, Clusters, Error, HoldState, Inventory, Lineages, ListingScope, Loss, PublicKey,
+    Repository, SnapshotTime, VerificationStatus, newest,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
-use etcdr_schemas::{
-    ClusterName, HasNotices as _, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
-};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind, RaftIndex, Revision, SnapshotId};
 
 use crate::archive;
-use crate::audit;
-use crate::reports::drills;
+use crate::reports::{audits, drills};
 use crate::setup::trust::memory::{Memory, Missing};
 
 pub mod timeline;
@@ -36,9 +33,9 @@ const DATA_MISSING_REASON: &str = "the snapshot data is missing or has the wrong
 pub struct Listed {
     /// The snapshots of the cluster.
     pub list: SnapshotList,
+    /// The lineages of the snapshots.
+    pub lineages: Lineages,
     /// Notes about metadata that could not be read: holds, audit reports or drill reports.
-    pub notes: Vec<String>,
-    /// The warnings and notes as typed values with stable codes.
     pub notices: Vec<Notice>,
     /// The snapshots that are recorded in this host's local state but have disappeared.
     pub missing: Vec<Missing>,
@@ -59,24 +56,10 @@ pub async fn snapshots(
     drill_keys: &[PublicKey],
     now: DateTime<Utc>,
 ) -> Result<Listed, Error> {
-    Ok(snapshots_with_lineages(repository, cluster, memory, drill_keys, now).await?.0)
-}
-
-/// Lists the snapshots like [`snapshots`], and also groups them into lineages.
-///
-/// # Errors
-/// See [`snapshots`].
-pub async fn snapshots_with_lineages(
-    repository: &Repository,
-    cluster: &ClusterName,
-    memory: &Memory,
-    drill_keys: &[PublicKey],
-    now: DateTime<Utc>,
-) -> Result<(Listed, Lineages), Error> {
     let (inventory, mut manifests) = read_inventory(repository, cluster).await?;
 
     let mut notes = Vec::new();
-    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
+    let proofs = audits::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
     let proofs = default_on_error(proofs, "audit reports", &mut notes);
     let drills = read_drill_times(repository, cluster, &inventory, drill_keys, now).await;
     let drills = default_on_error(drills, "drill reports", &mut notes);
@@ -128,12 +111,12 @@ pub async fn snapshots_with_lineages(
         live_clusters: clusters.interleaved.iter().copied().collect(),
         snapshots,
         unusable: inventory.unusable.iter().cloned().chain(misnamed).collect(),
+        breaks: lineages.breaks(),
     };
 
     let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;
     missing.extend(missing_changes.into_iter().map(Missing::from));
-    let listed = Listed { list, notes: Vec::new(), notices: Vec::new(), missing };
-    Ok((listed.with_notices(notes), lineages))
+    Ok(Listed { list, lineages, notices: notes, missing })
 }
 
 /// Lists the objects of a cluster, and summarizes its usable manifests.
@@ -142,13 +125,14 @@ async fn read_inventory(
     cluster: &ClusterName,
 ) -> Result<(Inventory, BTreeMap<SnapshotId, ManifestSummary>), Error> {
     let mut manifests = BTreeMap::new();
-    let inventory = Inventory::read(repository, cluster, |id, examined| {
-        if let Ok(examined) = examined
-            && let Ok(manifest) = &examined.manifest
-        {
-            manifests.insert(*id, ManifestSummary::from_manifest(manifest));
-        }
-    });
+    let inventory =
+        Inventory::read(repository, cluster, ListingScope::WithoutArchive, |id, examined| {
+            if let Ok(examined) = examined
+                && let Ok(manifest) = &examined.manifest
+            {
+                manifests.insert(*id, ManifestSummary::from_manifest(manifest));
+            }
+        });
     let inventory = inventory.await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;
@@ -277,5 +261,3 @@ impl ManifestSummary {
         }
     }
 }
-
-etcdr_schemas::has_notices!(Listed { notes: Note });

@@ -26,8 +26,8 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::retention::{self, Policy, Verdict};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, RecordedDeletions,
-    Repository, StoreFault, SweepSummary, newest,
+    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, ListingScope,
+    RecordedDeletions, Repository, StoreFault, SweepSummary, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -41,10 +41,10 @@ use etcdr_schemas::{
 };
 use futures_util::{StreamExt, stream};
 
-pub use crate::Error;
+use crate::Error;
 use crate::archive::required_snapshots;
 use crate::archive::{KnownSnapshots, prune as prune_changes};
-use crate::audit;
+use crate::reports::audits;
 use crate::setup::trust::memory::Memory;
 use hosts::HostHistory;
 
@@ -78,6 +78,17 @@ pub enum Mode<'a> {
     },
 }
 
+/// The action to take if there is no space for the deletion log, even after garbage collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WhenFull {
+    /// Returns the storage backend's error.
+    Fail,
+    /// Deletes the snapshots' data first, regardless of the grace period, and logs the deletions
+    /// afterwards. After a failure, snapshots that the policy does not keep may be listed without
+    /// their data until the next prune.
+    DeleteFirst,
+}
+
 /// The retention rules for a prune.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules<'a> {
@@ -106,35 +117,10 @@ pub async fn run(
     memory: &Memory,
     now: DateTime<Utc>,
     mode: Mode<'_>,
+    when_full: WhenFull,
 ) -> Result<PruneReport, Error> {
-    let result = apply_policy(repository, cluster, rules, memory, now, mode, WhenFull::Fail).await;
-    record::record_result(repository, cluster, now, mode, result).await
-}
-
-/// Like [`run`]. If there is no space to log the deletions, deletes the snapshots' data first,
-/// regardless of the grace period, and logs the deletions afterwards.
-///
-/// # Errors
-/// Returns the errors of [`run`]. After a failure, snapshots that the policy does not keep may be
-/// listed without their data until the next prune.
-pub async fn run_deleting_first(
-    repository: &Repository,
-    cluster: &ClusterName,
-    rules: Rules<'_>,
-    memory: &Memory,
-    now: DateTime<Utc>,
-    mode: Mode<'_>,
-) -> Result<PruneReport, Error> {
-    let when_full = WhenFull::DeleteFirst;
     let result = apply_policy(repository, cluster, rules, memory, now, mode, when_full).await;
     record::record_result(repository, cluster, now, mode, result).await
-}
-
-/// The action to take if there is no space for the deletion log, even after garbage collection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WhenFull {
-    Fail,
-    DeleteFirst,
 }
 
 async fn apply_policy(
@@ -387,7 +373,11 @@ async fn read_prune_input(
     now: DateTime<Utc>,
 ) -> Result<PruneInput, Error> {
     let mut hosts = HostHistory::default();
-    let mut inventory = Inventory::read(repository, cluster, |_, read| hosts.add(read)).await?;
+    let mut inventory =
+        Inventory::read(repository, cluster, ListingScope::WithoutArchive, |_, read| {
+            hosts.add(read)
+        })
+        .await?;
     inventory.add_unlisted(repository, cluster, |_, read| hosts.add(read)).await?;
     if inventory.objects.count == 0 {
         repository.require_cluster(cluster).await?;
@@ -403,7 +393,8 @@ async fn read_prune_input(
         }
     }
 
-    let proofs = audit::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
+    let proofs =
+        audits::read_snapshot_results(repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
     Ok(PruneInput { inventory, holds, candidates, hosts, warnings })
 }

@@ -2,7 +2,6 @@
 
 pub(crate) mod alternative;
 pub(crate) mod at_rest;
-pub(crate) mod byte_size;
 pub(crate) mod download_cache;
 pub(crate) mod fan_out;
 pub(crate) mod file_stamp;
@@ -14,6 +13,6 @@ pub mod schedule;
 pub(crate) mod skipped;
 pub mod stop;
 pub(crate) mod text_file;
-pub(crate) mod wait;
+pub mod wait;
 pub mod webhook;
 pub(crate) mod yaml_edit;

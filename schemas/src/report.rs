@@ -34,19 +34,18 @@ mod stream;
 mod timeline;
 mod trust;
 pub mod undelete;
-mod unevaluated;
 mod upkeep;
 mod verify;
 mod version;
 
 pub use audit::{
     ArchiveAudit, AuditInventory, AuditOrder, AuditOutcome, AuditReader, AuditReport, AuditResult,
-    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, AuditWithArchive,
-    DamagedChanges, SegmentRange,
+    AuditSample, AuditSet, AuditSettings, AuditState, AuditTotals, AuditVerdict, DamagedChanges,
+    SegmentRange,
 };
 pub use clusters::{
-    ClusterFailure, ClusterProblem, ClusterStatus, ClustersReport, CopySet, DrillSet, ProblemKind,
-    RepositoryStatus,
+    ClusterFailure, ClusterProblem, ClusterStatus, ClusterUpkeep, ClustersReport, CopySet,
+    DrillSet, ProblemKind, RepositoryStatus,
 };
 pub use config_check::{Checked, ConfigCheck, ConfigCheckReport};
 pub use contents::{
@@ -79,7 +78,7 @@ pub use prune::{
 };
 pub use recover::{
     Instead, RecoverCause, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport,
-    RecoverSource, RecoverStep, RecoverWithCause,
+    RecoverSource, RecoverStep,
 };
 pub use restore::{
     CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
@@ -104,12 +103,9 @@ pub use stream::{
     HashedRevision, KeyChange, KeyHistoryReport, PrunedStream, StreamLag, StreamPart, StreamReport,
     StreamStatus, StreamVerifyReport,
 };
-pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport, WithBreaks};
+pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
-pub use unevaluated::Unevaluated;
-pub use upkeep::{
-    ClusterUpkeep, ClustersWithUpkeep, Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask, WithUpkeep,
-};
+pub use upkeep::{Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask};
 pub use verify::{Verdict, VerifyReport};
 pub use version::{FormatVersions, VersionReport};
 
@@ -166,9 +162,7 @@ impl_named! {
     RestoreReceipt => "restore-receipt",
     DemoReport => "demo",
     AuditReport => "audit",
-    AuditWithArchive => "audit",
     AuditSet => "audit-set",
-    AuditSet<AuditWithArchive> => "audit-set",
     DrillReport => "drill",
     DrillSet => "drill-set",
     CopySet => "copy-set",
@@ -184,7 +178,6 @@ impl_named! {
     KeyHistoryReport => "key-history",
     TimelineReport => "timeline",
     RecoverReport => "recover",
-    RecoverWithCause => "recover",
     UndeleteReport => "undelete",
     OpenReport => "open",
     KeyListReport => "key-list",

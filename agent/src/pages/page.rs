@@ -2,28 +2,19 @@
 //! color alone.
 
 use etcdr_operations::save::parse_alarm;
-use etcdr_schemas::report::{
-    BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask, WithUpkeep,
-};
+use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
 
-use super::format::{bytes, moment, relative, span, upkeep_run};
+use super::format::{moment, relative, span, upkeep_run};
 use super::headline;
 use super::html::Html;
 use super::{changes, chart};
 use crate::status::health;
+use etcdr_schemas::units::format_bytes;
 
-/// Renders the status page as a complete HTML document.
+/// Renders the status page as a complete HTML document, with a table of the `breaks` between
+/// lineages.
 #[must_use]
-pub fn render(report: &StatusReport) -> String {
-    render_with_history(&WithUpkeep::new(report.clone(), None, Vec::new()), &[])
-}
-
-/// Renders the status page with the upkeep and a table of the breaks between lineages.
-pub(super) fn render_with_history(
-    status: &WithUpkeep<StatusReport>,
-    breaks: &[BreakReport],
-) -> String {
-    let report = &status.report;
+pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
 
     let mut html = Html::default();
@@ -40,7 +31,7 @@ pub(super) fn render_with_history(
     headline::write_health_card(&mut html, report, &health);
     headline::write_warnings(&mut html, report, &health);
     write_summary_cards(&mut html, report);
-    write_upkeep(&mut html, status);
+    write_upkeep(&mut html, report);
     write_snapshot_history(&mut html, report);
     write_breaks(&mut html, breaks);
     changes::write_change_archive_section(&mut html, report);
@@ -66,16 +57,16 @@ fn write_header(html: &mut Html, report: &StatusReport) {
     html.push_text_between("", relative(report.started_at, report.at), "</span></header>");
 }
 
-fn write_upkeep(html: &mut Html, status: &WithUpkeep<StatusReport>) {
-    let Some(upkeep) = &status.upkeep else { return };
+fn write_upkeep(html: &mut Html, report: &StatusReport) {
+    let Some(upkeep) = &report.upkeep else { return };
 
     html.push_markup("<section><h2>Upkeep, by any host</h2><dl>");
     for task in UpkeepTask::ALL {
         html.push_text_between("<dt>Last ", task.name(), "</dt>");
-        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), status.report.at), "</dd>");
+        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), report.at), "</dd>");
     }
     html.push_markup("</dl>");
-    for note in &status.notices {
+    for note in &report.notices {
         html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
     }
     html.push_markup("</section>");
@@ -117,7 +108,7 @@ fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
             "</td>",
         );
         html.push_markup("<td class=\"num wide\">");
-        html.push_text(entry.stored_size.map_or("–".to_owned(), bytes));
+        html.push_text(entry.stored_size.map_or("–".to_owned(), format_bytes));
         let duration =
             entry.seconds.map_or("–".to_owned(), |duration| format!("{duration:.1} s"));
         html.push_text_between("</td><td class=\"num wide\">", duration, "</td></tr>");
@@ -187,10 +178,13 @@ fn write_repository_card(html: &mut Html, report: &StatusReport) {
         Some(stored) => {
             let noun = if stored.snapshots == 1 { "snapshot" } else { "snapshots" };
             let value = format!("{} {noun}", stored.snapshots);
-            let mut detail =
-                format!("{}, listed {}", bytes(stored.bytes), relative(stored.at, report.at));
+            let mut detail = format!(
+                "{}, listed {}",
+                format_bytes(stored.bytes),
+                relative(stored.at, report.at)
+            );
             if stored.unlisted_images > 0 {
-                let size = bytes(stored.unlisted_bytes);
+                let size = format_bytes(stored.unlisted_bytes);
                 detail =
                     format!("{detail}; plus {size} from deleted snapshots or unfinished uploads");
             }
@@ -262,8 +256,8 @@ fn write_quota_card(html: &mut Html, report: &StatusReport) {
     html.push_text_between("<section><h2>etcd quota</h2><b>", value, "</b><p>");
     html.push_text(format!(
         "{} of {}, {percent_used:.0}\u{a0}%",
-        bytes(quota.size),
-        bytes(quota.quota)
+        format_bytes(quota.size),
+        format_bytes(quota.quota)
     ));
 
     html.push_text_between(
@@ -316,9 +310,13 @@ fn write_member_rows(html: &mut Html, member: &MemberStatus, report: &StatusRepo
         member.version.as_deref().unwrap_or("–"),
         "</td>",
     );
-    html.push_text_between("<td class=\"num\">", member.db_size.map_or("–".to_owned(), bytes), "");
+    html.push_text_between(
+        "<td class=\"num\">",
+        member.db_size.map_or("–".to_owned(), format_bytes),
+        "",
+    );
     if let Some(used) = member.db_size_in_use {
-        html.push_text_between("<br><span class=\"soft\">", bytes(used), " in use</span>");
+        html.push_text_between("<br><span class=\"soft\">", format_bytes(used), " in use</span>");
     }
     let revision = member.revision.map_or("–".to_owned(), |revision| revision.to_string());
     html.push_text_between("</td><td class=\"num wide\">", revision, "</td></tr>");

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
-use crate::schedule::Schedule;
+use etcdr_operations::support::schedule::Schedule;
 use crate::{Error, interlock};
 
 /// The delay after which a scheduled run counts as overdue.
@@ -479,12 +479,12 @@ async fn save_snapshot(
     shared.emit_event(&Event::CaptureBegan { schedule: schedule.clone() });
 
     let SnapshotDestination { repository, secondary_name } = destination;
-    let (recipients, warnings) = if secondary_name.is_some() {
-        (shared.primary_repository_state.recipients(&settings)?, Vec::new())
+    let (recipients, warning) = if secondary_name.is_some() {
+        (shared.primary_repository_state.recipients(&settings)?, None)
     } else {
         let chosen = trust::resolve_recipients(shared, &settings, repository).await?;
-        let warnings = chosen.notices_at(NoticeLevel::Warning);
-        (chosen.recipients, warnings)
+        let warning = chosen.warning().cloned();
+        (chosen.recipients, warning)
     };
 
     let nonce = (shared.random_u32)();
@@ -494,8 +494,7 @@ async fn save_snapshot(
     snapshot_source::choose_source(shared, &settings, &mut request)?;
     let failures = shared.upkeep.failed_ancestor_checks.clone();
     let check = AncestorCheck::new(&settings, initiator).with_failures(failures);
-    let save =
-        save::save_with_check(repository, request, Some(&check), &*shared.clock, progress, gate);
+    let save = save::save(repository, request, Some(&check), &*shared.clock, progress, gate);
     let mut saved = takeover::save_unless_waiting(shared, initiator, Box::pin(save)).await?;
 
     for snapshot in &saved {
@@ -512,7 +511,7 @@ async fn save_snapshot(
 
     // The status page reports these warnings separately. Attach them here for the requester.
     if let Some(first) = saved.first_mut() {
-        first.add_notices(warnings);
+        first.notices.extend(warnings);
     }
     Ok(saved)
 }
@@ -534,13 +533,11 @@ fn emit_snapshot_saved(
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
-        warnings: Vec::new(),
-        notices: Vec::new(),
+        notices: saved.notices.iter().filter(|notice| notice.is_warning()).cloned().collect(),
         lineage: saved.lineage(),
         without_quorum: saved.without_quorum,
         failed_over,
     };
-    let captured = captured.with_notices(saved.notices_at(NoticeLevel::Warning));
     shared.emit_event(&Event::Captured(Box::new(captured)));
 }
 

@@ -7,9 +7,8 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
 use etcdr_operations::Error as OperationError;
-use etcdr_operations::prune::{self, Rules};
+use etcdr_operations::prune::{self, Rules, WhenFull};
 use etcdr_operations::setup::alias;
-use etcdr_operations::setup::settings::Error as SettingsError;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
@@ -21,8 +20,9 @@ use super::tasks::{NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
 use crate::claims::{self, LockAcquisition};
 use crate::event::{Event, PruneSummary};
-use crate::schedule::Schedule;
-use crate::{Error, maintenance};
+use etcdr_operations::support::schedule::Schedule;
+use crate::{maintenance};
+use crate::Error;
 
 /// The maximum time to sleep at once, because the system clock or the configuration may change.
 const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);
@@ -220,8 +220,9 @@ async fn prune_all_repositories(shared: &SharedState) {
                 Rules::from_config(&replica_settings.config).map_err(|error| error.to_string())?;
             let memory = Memory::from_settings(&replica_settings);
             let now = (shared.clock)();
-            match prune::run(&repository, cluster, rules, &memory, now, mode).await {
-                Err(prune::Error::NoRule) => Ok(None),
+            match prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail).await
+            {
+                Err(OperationError::NoRule) => Ok(None),
                 other => other.map(Some).map_err(|error| error.to_string()),
             }
         };
@@ -246,7 +247,7 @@ async fn prune_primary_repository(shared: &SharedState) {
 
     let pruning = async {
         let open =
-            async { Ok::<_, SettingsError>((settings.open().await?, settings.signing_key()?)) };
+            async { Ok::<_, OperationError>((settings.open().await?, settings.signing_key()?)) };
         let (repository, signer) = open.await.map_err(|error| error.to_string())?;
         let repository = repository.with_signer(signer);
 
@@ -254,7 +255,7 @@ async fn prune_primary_repository(shared: &SharedState) {
         let mode = prune::Mode::Execute { by: Some(&shared.identity.name) };
         let memory = Memory::from_settings(&settings);
         let rules = Rules::from_config(&settings.config).map_err(|error| error.to_string())?;
-        let run = prune::run(&repository, cluster, rules, &memory, now, mode);
+        let run = prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail);
         run.await.map_err(|error| error.to_string())
     };
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::setup::key_pairs;
-use etcdr_operations::setup::settings::{Error as SettingsError, Settings};
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::Error as OperationError;
 use etcdr_operations::setup::trust::memory::changes::MissingChanges;
 use etcdr_operations::setup::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::setup::trust::{self, RecipientChoice};
@@ -15,7 +16,7 @@ use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{HasNotices as _, Message, Notice, NoticeKind, NoticeLevel, SnapshotId};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
@@ -169,7 +170,7 @@ fn members_without_agent(
 ) -> Vec<(String, Option<DateTime<Utc>>)> {
     let covered_members: BTreeSet<_> =
         announcements.iter().filter_map(|announcement| announcement.member).collect();
-    // Agents of earlier versions do not announce their member.
+    // An agent announces no member until it has identified its own, and could cover any of them.
     let has_unknown_member = |announcement: &AgentRecipients| {
         announcement.member.is_none()
             && is_announced_within(announcement, RECIPIENT_ANNOUNCEMENT_TTL, now)
@@ -194,25 +195,23 @@ fn members_without_agent(
 
 /// Emits the chosen recipients, or the error if they are untrusted. Ignores other errors, because
 /// storage failures have their own events.
-fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, SettingsError>) {
+fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, OperationError>) {
     let (used, changed, note) = match chosen {
-        Ok(chosen @ RecipientChoice { recipients, note, .. }) => {
+        Ok(chosen @ RecipientChoice { recipients, .. }) => {
             let used = recipients
                 .as_ref()
                 .map(|recipients| recipients.texts().to_vec())
                 .unwrap_or_default();
-            let warning = chosen.notices_at(NoticeLevel::Warning).first().map(Notice::message);
-            (Some(used), warning, note.clone())
+            let note = chosen.note().map(|note| note.text.clone());
+            (Some(used), chosen.warning().map(Notice::message), note)
         }
-        Err(SettingsError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
+        Err(OperationError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
             (None, Some(error.to_string().into()), None)
         }
         Err(_) => return,
     };
 
-    let (changed, changed_parts) = changed.map(Message::into_fields).unzip();
-    let changed_parts = changed_parts.unwrap_or_default();
-    shared.emit_event(&Event::Recipients { used, changed, changed_parts, note });
+    shared.emit_event(&Event::Recipients { used, changed, note });
 }
 
 #[cfg(test)]
@@ -220,6 +219,7 @@ mod tests {
     use etcdr_schemas::MemberId;
 
     use super::*;
+    use etcdr_operations::maintenance::ProbeError;
 
     #[test]
     fn missing_agent_is_reported_only_if_several_members_have_agents() {
@@ -238,7 +238,7 @@ mod tests {
             ("one never was", &[(Some(1), 0), (Some(2), 1)], &[("c", None)]),
             ("one for all", &[(Some(1), 0)], &[]),
             ("one is left", &[(Some(1), 0), (Some(2), 30)], &[("b", Some(30)), ("c", None)]),
-            ("an earlier version", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
+            ("an unknown member", &[(Some(1), 0), (Some(2), 1), (None, 1)], &[]),
             ("it was one, and is gone", &[(Some(1), 0), (Some(2), 1), (None, 9)], &[("c", None)]),
         ];
 
@@ -248,7 +248,7 @@ mod tests {
             own: id == 1,
             voter: true,
             client_urls: Vec::new(),
-            state: Err(String::new()),
+            state: Err(ProbeError::Unreachable(String::new())),
         };
         let members: Vec<_> = [(1, "a"), (2, "b"), (3, "c")].into_iter().map(member).collect();
 

@@ -13,8 +13,7 @@ use etcdr_schemas::report::{
     StreamStatus, Verdict, VerifyStatus,
 };
 use etcdr_schemas::{
-    ClusterId, HasNotices as _, MemberId, Message, NoticeKind, NoticeLevel, Quorum, Revision,
-    SnapshotId,
+    ClusterId, HasNotices as _, MemberId, NoticeKind, NoticeLevel, Quorum, Revision, SnapshotId,
 };
 
 mod etcd;
@@ -150,10 +149,9 @@ impl ObservedState {
             Event::Alarms(alarms) => self.update_alarms(alarms, now),
             Event::Schedules(schedules) => self.update_schedules(schedules, now),
             Event::Catalog(catalog) => self.record_repository_listing(catalog, now),
-            Event::StoreFailed { error, next, next_parts, write, gone } => {
+            Event::StoreFailed { error, next, write, gone } => {
                 self.is_repository_gone = *gone;
-                let advice = Message::from_fields(next, next_parts);
-                self.record_store_failure(error, advice, *write, now);
+                self.record_store_failure(error, next.clone(), *write, now);
             }
             Event::FailedOver { repository, id } => self.record_failover(repository, *id, now),
             Event::StoreAnswered => self.record_store_success(now),
@@ -321,7 +319,9 @@ impl ObservedState {
         self.last_consistency_check_at =
             captured.manifest.last_full().map(|last| last.at).max(self.last_consistency_check_at);
 
-        if let Some(warning) = captured.lineage.notices_at(NoticeLevel::Warning).first() {
+        if let Some(warning) = &captured.lineage
+            && warning.is_warning()
+        {
             self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
         }
         if !captured.failed_over {
@@ -352,8 +352,8 @@ impl ObservedState {
 
         self.last_saved_snapshot = Some(manifest.id);
         let has_unreached_members = !manifest.unasked.is_empty();
-        let notices = captured.notices();
-        let other_notices = notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
+        let other_notices =
+            captured.notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
         for notice in other_notices.take(5) {
             let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
             self.active_warnings.raise_with_cause(

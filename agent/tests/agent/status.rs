@@ -4,6 +4,7 @@ use chrono::TimeDelta;
 use etcdr_agent::event::{
     ClaimOutcome, Event, FailureCause, ListedSnapshot, ObservedMember, ScheduleState,
 };
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::pause::SharedPause;
@@ -221,7 +222,7 @@ fn recent_snapshot_with_a_lower_revision_is_reported_as_a_rollback() {
     assert!(rollback.urgent && rollback.text.contains("revision 90"), "{rollback:?}");
     assert!(!warning_codes(&report).contains(&"age.over_target"), "one cause is one item");
 
-    let page = etcdr_agent::pages::render(&report);
+    let page = etcdr_agent::pages::render(&report, &[]);
     assert!(page.contains("etcd was rolled back") && !page.contains("Snapshot overdue"));
 
     // Without the earlier snapshot, there is nothing to compare against.
@@ -329,7 +330,7 @@ fn interleaved_clusters_raise_an_urgent_warning_until_one_remains() {
 
     // A saved snapshot that detects the other cluster raises the warning immediately.
     let Event::Captured(mut saved) = snapshot_saved(None, minutes_ago(1), &[]) else { panic!() };
-    saved.lineage.warning = Some("two clusters".to_owned());
+    saved.lineage = Some(etcdr_schemas::NoticeKind::ClusterInterleaved.with("two clusters"));
     status.apply(&Event::Captured(saved), noon());
     assert_eq!(warning_codes(&status.report(noon())), ["cluster.interleaved"]);
 }
@@ -395,22 +396,23 @@ fn readiness_follows_etcd_and_the_store() {
     assert!(status.report(noon()).ready);
 
     let mut polled = members();
-    polled[1].state = Err("refused".into());
+    polled[1].state = Err(ProbeError::Unreachable("refused".into()));
     status.apply(&Event::Members(polled), noon());
     // The agent can still take snapshots from another member.
     let report = status.report(noon());
     assert!(report.ready && warning_codes(&report).contains(&"member.own_down"), "{report:#?}");
 
-    let polled = members()
-        .into_iter()
-        .map(|member| ObservedMember { state: Err("refused".into()), ..member });
+    let polled = members().into_iter().map(|member| ObservedMember {
+        state: Err(ProbeError::Unreachable("refused".into())),
+        ..member
+    });
     status.apply(&Event::Members(polled.collect()), noon());
     let reason = "all etcd members are unreachable; local member: refused";
     assert_eq!(status.report(noon()).not_ready, [reason]);
 
     // An unreachable remote member does not prevent snapshots.
     let mut polled = members();
-    polled[0].state = Err("refused".into());
+    polled[0].state = Err(ProbeError::Unreachable("refused".into()));
     status.apply(&Event::Members(polled), noon());
     let report = status.report(noon());
     assert!(report.ready && warning_codes(&report).contains(&"member.down"));
@@ -554,11 +556,10 @@ fn events_raise_and_clear_conditions() {
             "repository.changed",
             Event::Recipients {
                 used: None,
-                changed_parts: Vec::new(),
                 changed: Some("it adds the recipient x".into()),
                 note: None,
             },
-            Event::Recipients { used: None, changed_parts: Vec::new(), changed: None, note: None },
+            Event::Recipients { used: None, changed: None, note: None },
         ),
         (
             "snapshots.missing",
@@ -606,7 +607,7 @@ fn each_root_cause_raises_one_warning() {
     let members_down = |indexes: &[usize]| {
         let mut polled = members();
         for index in indexes {
-            polled[*index].state = Err("refused".into());
+            polled[*index].state = Err(ProbeError::Unreachable("refused".into()));
         }
         // etcd reports this error when it has no quorum.
         for state in polled.iter_mut().filter_map(|member| member.state.as_mut().ok()) {

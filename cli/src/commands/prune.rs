@@ -4,13 +4,14 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use etcdr_operations::exit_code;
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
 };
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
@@ -220,11 +221,8 @@ async fn prune_backups(
     let archive_retention =
         prune::archive_retention(&global.settings, &repository, cluster, now).await?;
     let rules = Rules { changes: archive_retention, ..rules };
-    let report = if *delete_first {
-        prune::run_deleting_first(&repository, cluster, rules, &memory, now, mode).await
-    } else {
-        prune::run(&repository, cluster, rules, &memory, now, mode).await
-    };
+    let when_full = if *delete_first { WhenFull::DeleteFirst } else { WhenFull::Fail };
+    let report = prune::run(&repository, cluster, rules, &memory, now, mode, when_full).await;
     let report = report.map_err(Failure::during_prune(*delete_first))?;
     // A policy in flags is usually for one run.
     let mut typed = ConfigOverrides::default();
@@ -247,7 +245,7 @@ async fn prune_backups(
 fn render_text(report: &PruneReport) -> String {
     let ids = ShortSnapshotIds::new(report.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = report.snapshots.iter().map(|snapshot| {
-        let size = output::format_bytes(snapshot.stored_size);
+        let size = format_bytes(snapshot.stored_size);
         [
             ids.abbreviate(&snapshot.id),
             size,
@@ -266,12 +264,12 @@ fn render_text(report: &PruneReport) -> String {
 
     if let Some(archive) = &report.stream {
         let would = if report.dry_run { "would be " } else { "" };
-        let kept = output::format_bytes(archive.kept_bytes);
-        let deleted = output::format_bytes(archive.deleted_bytes);
+        let kept = format_bytes(archive.kept_bytes);
+        let deleted = format_bytes(archive.deleted_bytes);
         // Writing to a String cannot fail.
         let _ = write!(text, "\nchange archive: {kept} kept, {deleted} {would}deleted");
         if archive.held > 0 {
-            let held = output::format_bytes(archive.held_bytes);
+            let held = format_bytes(archive.held_bytes);
             let _ = write!(text, "\n{held} of archived changes kept only because of holds");
         }
         if archive.withheld > 0 {
@@ -322,9 +320,9 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     let mut text = format!(
         "{} kept ({}), {} {would}deleted ({})",
         totals.kept,
-        output::format_bytes(totals.kept_bytes),
+        format_bytes(totals.kept_bytes),
         totals.deleted,
-        output::format_bytes(totals.deleted_bytes),
+        format_bytes(totals.deleted_bytes),
     );
 
     // Writing to a String cannot fail.
@@ -333,12 +331,12 @@ fn render_totals(totals: &PruneTotals, dry_run: bool, grace: Span) -> String {
     }
     if totals.swept > 0 {
         let count = counted(totals.swept, "orphaned object");
-        let size = output::format_bytes(totals.swept_bytes);
+        let size = format_bytes(totals.swept_bytes);
         let _ = write!(text, "\n{count} {would}removed ({size})");
     }
     if totals.waiting > 0 {
         let count = counted(totals.waiting, "orphaned object");
-        let size = output::format_bytes(totals.waiting_bytes);
+        let size = format_bytes(totals.waiting_bytes);
         let _ = write!(text, "\n{count} still within the grace period ({size})");
     }
     if totals.withheld > 0 {

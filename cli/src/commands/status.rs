@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_agent::admin::{Client, Credentials};
+use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_agent::pages::format::{last_passed_drill, relative, span, upkeep_run};
 use etcdr_agent::status::health;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask, WithUpkeep,
+    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask,
 };
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -121,18 +122,18 @@ impl Args {
         };
 
         // With --watch, a refresh for every report would cost storage requests every few seconds.
-        let is_first = Cell::new(true);
+        let refresh = Cell::new(Refresh::MembersAndRepository);
         let fetch_report = async || {
-            let mut status = client.status_with_upkeep(is_first.replace(false)).await?;
-            let versions = status.report.members.iter().filter_map(|it| it.version.as_deref());
+            let mut report = client.status(refresh.replace(Refresh::Members)).await?;
+            let versions = report.members.iter().filter_map(|it| it.version.as_deref());
             let newest = versions.filter_map(|text| text.parse().ok()).max();
-            status.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
-            let code = match overall_health(&status.report).level {
+            report.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
+            let code = match overall_health(&report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
                 HealthLevel::Lost => ExitCode::Failed,
             };
-            Ok((status, code))
+            Ok((report, code))
         };
         self.print_reports(global, &stop, fetch_report, render_text).await
     }
@@ -171,16 +172,15 @@ fn overall_health(report: &StatusReport) -> Health {
     report.health.clone().unwrap_or_else(|| health(report, None))
 }
 
-fn render_text(status: &WithUpkeep<StatusReport>) -> String {
+fn render_text(report: &StatusReport) -> String {
     match table::max_width() {
-        Some(columns) => brief::render(status, &overall_health(&status.report), columns),
-        None => render_full_status(status),
+        Some(columns) => brief::render(report, &overall_health(report), columns),
+        None => render_full_status(report),
     }
 }
 
 /// Renders the complete report, for `--wide` or when stdout is not a terminal.
-fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
-    let report = &status.report;
+fn render_full_status(report: &StatusReport) -> String {
     let health = overall_health(report);
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
@@ -227,7 +227,7 @@ fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
     lines.extend(
         report.stream.as_ref().map(|stream| render_change_archive_state(stream, report.at)),
     );
-    lines.extend(render_upkeep(status));
+    lines.extend(render_upkeep(report));
     lines.extend(render_latest_checks(report));
     if let Some(capture) = &report.capture {
         lines.push(format!("saving a snapshot    started {}", relative(capture.since, report.at)));
@@ -243,7 +243,7 @@ fn render_full_status(status: &WithUpkeep<StatusReport>) -> String {
     }
 
     lines.push(String::new());
-    lines.extend(render_notes(status));
+    lines.extend(render_notes(report));
     for warning in brief::warnings_not_in_health_summary(report, &health) {
         lines.push(text_wrap::wrap_labeled_line(&brief::warning_line(warning)));
         lines.push(text_wrap::wrap_labeled_line(&format!("  next: {}", warning.next)));
@@ -257,11 +257,11 @@ fn render_storage_usage(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
     let mut lines =
-        vec![format!("stored               {snapshots}, {}", output::format_bytes(stored.bytes))];
+        vec![format!("stored               {snapshots}, {}", format_bytes(stored.bytes))];
 
     if stored.unlisted_images > 0 {
         let count = counted(stored.unlisted_images, "object");
-        let size = output::format_bytes(stored.unlisted_bytes);
+        let size = format_bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
         lines.push(format!("{:VALUE_START_COLUMN$}{text}", ""));
     }
@@ -293,18 +293,18 @@ fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> Str
 }
 
 /// Renders the cluster's last prune, audit and drill, if the agent has read them.
-fn render_upkeep(status: &WithUpkeep<StatusReport>) -> Vec<String> {
-    let Some(upkeep) = &status.upkeep else { return Vec::new() };
+fn render_upkeep(report: &StatusReport) -> Vec<String> {
+    let Some(upkeep) = &report.upkeep else { return Vec::new() };
     let line = |task: UpkeepTask| {
         let label = format!("last {}", task.name());
-        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), status.report.at))
+        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), report.at))
     };
     UpkeepTask::ALL.map(line).into()
 }
 
 /// Renders the notes, such as those on missing upkeep.
-fn render_notes<T, U>(status: &WithUpkeep<T, U>) -> Vec<String> {
-    let notes = status.notices.iter();
+fn render_notes(report: &StatusReport) -> Vec<String> {
+    let notes = report.notices.iter();
     notes.map(|note| text_wrap::wrap_labeled_line(&format!("note: {}", note.text))).collect()
 }
 
@@ -335,9 +335,8 @@ fn render_latest_checks(report: &StatusReport) -> Vec<String> {
 /// Renders the database size relative to its quota, and the estimated time until it is full.
 fn render_quota_usage(report: &StatusReport) -> Option<String> {
     let usage = report.quota.as_ref();
-    let usage = usage.map(|quota| {
-        format!("{} of {}, ", output::format_bytes(quota.size), output::format_bytes(quota.quota))
-    });
+    let usage = usage
+        .map(|quota| format!("{} of {}, ", format_bytes(quota.size), format_bytes(quota.quota)));
 
     let state = if report.refuses_writes() {
         format!("WRITES ARE REJECTED: run {}", Subcommand::Recover.args(["--reclaim-space"]))
@@ -397,8 +396,8 @@ fn render_members_table(report: &StatusReport) -> String {
             member.id.to_string(),
             state.to_owned(),
             member.version.clone().unwrap_or_else(|| "-".to_owned()),
-            member.db_size.map_or("-".to_owned(), output::format_bytes),
-            member.db_size_in_use.map_or("-".to_owned(), output::format_bytes),
+            member.db_size.map_or("-".to_owned(), format_bytes),
+            member.db_size_in_use.map_or("-".to_owned(), format_bytes),
         ]
     };
 

@@ -9,14 +9,13 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Candidate, Repository, SnapshotTime, VerificationStatus};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, AuditWithArchive,
-    FileState, Finding, FindingKind, Level, Severity,
+    AuditInventory, AuditOutcome, AuditReport, AuditResult, AuditState, FileState, Finding,
+    FindingKind, Level, Severity,
 };
 use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
 
 use super::checkpoints::AuditCheckpointWriter;
 use super::findings::Findings;
-use super::history::{self, EarlierAudits};
 use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
 use crate::Clock;
@@ -24,6 +23,7 @@ use crate::lookup::files::{
     ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
     MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
+use crate::reports::audits::EarlierAudits;
 use crate::verify;
 
 /// A file that is still being written.
@@ -139,7 +139,7 @@ pub async fn run_on_files(
         let now = clock();
         if checkpoints.is_due(now) {
             let report = audit.build_report(&queue, AuditState::Running, now);
-            checkpoints.save_progress(AuditWithArchive::new(report, None), now).await;
+            checkpoints.save_progress(report, now).await;
         }
     };
     fetcher.progress.end();
@@ -151,10 +151,10 @@ pub async fn run_on_files(
     let target_age = configured_target_age(fetcher.settings);
     audit.check_freshness(&mut freshness, &read_budget, target_age, clock()).await;
 
-    let report = AuditWithArchive::new(audit.build_report(&queue, state, clock()), None);
+    let report = audit.build_report(&queue, state, clock());
     let is_starved = state == AuditState::OutOfBudget && !budget.has_read_bytes();
-    let (written, _) = super::write_final_report(report, request, is_starved, checkpoints).await;
-    Ok(Audited { report: written.report, resumed: sequence > 0, key: None })
+    let (report, _) = super::write_final_report(report, request, is_starved, checkpoints).await;
+    Ok(Audited { report, resumed: sequence > 0, key: None })
 }
 
 /// The state of an audit of external snapshots before any file is downloaded.
@@ -180,11 +180,8 @@ impl<'a> ExternalSnapshotAudit<'a> {
         let listing = repository.examine_files(&request.cluster, MAX_FILES).await?;
         let ids: Vec<_> = listing.complete().map(|file| file.facts.id).collect();
 
-        let resume = request.resume.then_some(&request.selection);
         let names = reports.reports(&request.cluster).await?.into_iter().map(|(name, _)| name);
-        let query =
-            history::EarlierAuditsQuery { snapshot_ids: &ids, selection_to_resume: resume, now };
-        let mut history = history::read(reports, &request.cluster, names, query).await?;
+        let mut history = super::read_earlier_audits(reports, request, names, &ids, now).await?;
 
         let mut template = history.resumable_report.take().unwrap_or_else(|| {
             let mut settings = request.selection.audit_settings(request.seed);
@@ -195,7 +192,7 @@ impl<'a> ExternalSnapshotAudit<'a> {
 
         template.tool_version.clone_from(&request.tool_version);
         template.inventory.objects = repository.objects;
-        let mut notes = repository.notes.clone();
+        let mut notes = repository.notices.iter().map(|note| note.text.clone()).collect::<Vec<_>>();
         notes.extend(
             (listing.older > 0)
                 .then(|| format!("skipped {}", counted(listing.older, "older file"))),

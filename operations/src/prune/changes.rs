@@ -6,8 +6,9 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
 
 use crate::archive::{self, KnownSnapshots};
-use crate::audit;
-use crate::setup::settings::{Error, Settings};
+use crate::reports::audits;
+use crate::setup::settings::{Settings};
+use crate::Error;
 
 /// The age that a page of the deletion log must have before it is merged with others.
 const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);
@@ -37,7 +38,7 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
     let mut inventory = repository.inventory(cluster).await?;
     inventory.add_unlisted(&repository, cluster, |_, _| ()).await?;
     let proofs =
-        audit::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
+        audits::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);
 
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };

@@ -18,6 +18,7 @@ use etcdr_schemas::{
 use futures_util::stream;
 use tokio::sync::mpsc;
 
+use super::Stages;
 use crate::save::SaveOutcome;
 use crate::save::ingest::{self, SnapshotUploadTarget, UploadedSnapshot};
 use crate::{Clock, Error};
@@ -137,8 +138,14 @@ pub async fn import(
 
     let Committed { manifest, succession } =
         repository.commit(manifest, request.signing_key.as_ref()).await?;
-    let warnings = import_warnings(form, &manifest.id);
-    Ok(SaveOutcome::new(manifest, succession).with_notices(warnings).with_notices(notes))
+    let notices = import_warnings(form, &manifest.id).into_iter().chain(notes).collect();
+    Ok(SaveOutcome {
+        manifest,
+        notices,
+        succession,
+        without_quorum: false,
+        stages: Stages::default(),
+    })
 }
 
 /// Builds a manifest for an imported file, containing only the information found in the file

@@ -23,9 +23,10 @@ use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::archive::read_loss_and_last_change;
 use crate::lookup::data_loss::Backups;
 use crate::lookup::files::{
-    ClusterFiles, DataOrder, Error, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
+    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
 };
+use crate::Error;
 use crate::reports::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
 use crate::support::fan_out::fan_out;
@@ -74,7 +75,7 @@ pub(super) async fn read_cluster_statuses(
     let (mut clusters, mut notes) = match &files {
         Some(files) => {
             let (clusters, note) = files.clusters_and_notes().await?;
-            (clusters, files.notices().into_iter().chain(note).collect())
+            (clusters, files.notices.iter().cloned().chain(note).collect())
         }
         None => (repository.clusters().await?, Vec::new()),
     };
@@ -141,7 +142,7 @@ async fn read_cluster_status(
     let read = async {
         let slot = listing_slots.acquire().await;
         let listed = if measures_sizes {
-            reader.repository.cluster_overview(&status.cluster).await?
+            reader.repository.overview(&status.cluster).await?
         } else {
             reader.repository.snapshot_overview(&status.cluster).await?
         };

@@ -42,6 +42,7 @@ pub(crate) fn request(selection: Selection) -> AuditRequest {
         cluster: ClusterName::default(),
         selection,
         resume: false,
+        reverify: None,
         limits: Limits::default(),
         secondaries: Vec::new(),
         identities: Identities::none(),
@@ -311,7 +312,7 @@ async fn stopped_audit_records_the_pending_snapshots() {
     let mut budget = Budget::default();
     let mut raised = Stop::new(receiver.clone());
     let early = audit::run(&repository, &request, &mut budget, &clock, &mut raised, &progress);
-    assert!(matches!(early.await, Err(audit::Error::AuditInterrupted)));
+    assert!(matches!(early.await, Err(etcdr_operations::Error::AuditInterrupted)));
 
     // Stop the audit when verification starts. The second clock read is the budget check for the
     // first snapshot.

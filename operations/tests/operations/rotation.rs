@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chrono::Utc;
-use etcdr_operations::keys::{Error, RotateRequest, Rotated};
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::keys::{RotateRequest, Rotated};
+use etcdr_operations::Error;
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::keys::{AgePair, generate};
@@ -235,7 +236,8 @@ async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
     let mode = Mode::Execute { by: None };
     let now = Utc::now();
     let rules = Rules { retention: &policy, grace, changes: Span::days(7) };
-    let pruned = prune::run(&fixture.repository, &cluster, rules, &memory, now, mode);
+    let pruned =
+        prune::run(&fixture.repository, &cluster, rules, &memory, now, mode, WhenFull::Fail);
     let pruned = pruned.await.unwrap();
     let deleted: Vec<_> =
         pruned.snapshots.iter().filter(|row| row.action == PruneAction::Delete).collect();
@@ -258,7 +260,7 @@ async fn forged_replacement_is_not_accepted() {
     // The forged snapshot has the same time and the new recipient, but different contents.
     let forged_id = SnapshotId::new(id_at_hour(1).time(), id_at_hour(1).revision(), 77);
     let options = crate::support::test_seal_options(&new);
-    let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, ());
+    let upload = fixture.repository.begin_image(&cluster, options, forged_id.time(), 77, (), 0);
     let mut upload = upload.await.unwrap();
     upload.write(snapshot_data(9).into()).await.unwrap();
     let (staged, ()) = upload.finish().await.unwrap();

@@ -100,9 +100,9 @@ fn hash_kv_matches_the_values_reported_by_etcd() {
 
     for (name, revision, compact, hash) in cases {
         let db = open_golden(name);
-        let actual = hash_kv(&db, Some(Revision(revision))).unwrap();
+        let actual = hash_kv(&db, Some(Revision(revision)), 2).unwrap();
         assert_eq!((actual.hash, actual.compact_revision), (hash, compact), "{name} at {revision}");
-        assert_eq!(key_space(&db, Some(Revision(revision))).unwrap().hash, actual);
+        assert_eq!(key_space(&db, Some(Revision(revision)), 2).unwrap().hash, actual);
     }
 }
 
@@ -112,14 +112,14 @@ fn live_key_count_is_correct_at_every_revision() {
     let count_at = |revision| live_keys(&db, Some(Revision(revision))).unwrap();
     let actual: Vec<_> = (2..=12).map(count_at).collect();
     assert_eq!(actual, [1, 1, 2, 3, 2, 3, 6, 7, 8, 9, 6]);
-    assert_eq!(key_space(&db, None).unwrap().live_keys, 6);
+    assert_eq!(key_space(&db, None, 2).unwrap().live_keys, 6);
 }
 
 #[test]
 fn compacted_and_future_revisions_are_rejected() {
     let db = open_golden("compacted-3.4.23.db");
     for revision in [5, 13] {
-        let error = hash_kv(&db, Some(Revision(revision))).unwrap_err();
+        let error = hash_kv(&db, Some(Revision(revision)), 2).unwrap_err();
         assert!(matches!(error, Error::NotCovered { .. }), "{error}");
     }
 }

@@ -1,7 +1,8 @@
 //! Runs the checks that can refuse a restore, and adds the commands that override a refusal.
 
 use etcdr_operations::restore::old_cluster;
-use etcdr_operations::restore::{self, Error, PlannedRestore, RestoreRefusal};
+use etcdr_operations::restore::{self, PlannedRestore, RestoreRefusal};
+use etcdr_operations::Error;
 use etcdr_schemas::{Message, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use super::Args;
@@ -75,7 +76,7 @@ fn with_override_commands(refusal: RestoreRefusal, args: &Args) -> Failure {
     let advice = message![advice, " To restore anyway, run ", rerun.args(["--force"]), "."];
 
     let mut failure = Failure::from(Error::Restore(refusal));
-    let advice = failure.diagnosis.advice().then(advice);
+    let advice = failure.diagnosis.next.clone().then(advice);
     failure.diagnosis = failure.diagnosis.with_advice(advice);
     failure
 }

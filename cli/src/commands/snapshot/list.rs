@@ -5,9 +5,8 @@ use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::{status, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{
-    FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary, WithBreaks,
-};
+use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel};
 
 use crate::failure::Result;
@@ -60,10 +59,8 @@ impl Args {
         let cluster = &global.cluster;
         let drill_keys = global.settings.drill_public_keys()?;
 
-        let (listed, lineages) =
-            list::snapshots_with_lineages(&repository, cluster, &memory, &drill_keys, now).await?;
-        let notes = listed.notices();
-        let Listed { mut list, missing, .. } = listed;
+        let listed = list::snapshots(&repository, cluster, &memory, &drill_keys, now).await?;
+        let Listed { mut list, notices, missing, .. } = listed;
 
         name_cache::record_snapshot_ids(
             global,
@@ -81,7 +78,7 @@ impl Args {
                     .with(format!("{}: {}", unusable.key, unusable.reason)),
             );
         }
-        notes.iter().for_each(output::print_notice);
+        notices.iter().for_each(output::print_notice);
         output::print_notices(&notes_below_table(&list), global.quiet);
         if list.snapshots.is_empty() && !global.quiet {
             let cluster = &list.cluster;
@@ -91,7 +88,7 @@ impl Args {
 
         let is_intact = list.unusable.is_empty() && missing.is_empty();
         let code = if is_intact { ExitCode::Done } else { ExitCode::Warnings };
-        output::print(global.output, WithBreaks::new(list, lineages.breaks()), render_text)?;
+        output::print(global.output, list, render_text)?;
         Ok(code)
     }
 }
@@ -123,7 +120,7 @@ fn notes_below_table(list: &SnapshotList) -> Vec<Notice> {
     notes
 }
 
-fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList>) -> String {
+fn render_text(list: &SnapshotList) -> String {
     let ids = ShortSnapshotIds::new(list.snapshots.iter().map(|snapshot| &snapshot.id));
     let rows = list.snapshots.iter().map(|snapshot| {
         let taken = snapshot.taken_at.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
@@ -131,8 +128,8 @@ fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList
             ids.abbreviate(&snapshot.id),
             taken.unwrap_or_else(|| "unknown".to_owned()),
             snapshot.revision.to_string(),
-            output::format_bytes(snapshot.plain_size),
-            output::format_bytes(snapshot.stored_size),
+            format_bytes(snapshot.plain_size),
+            format_bytes(snapshot.stored_size),
             snapshot.server_version.clone().unwrap_or_else(|| "-".into()),
             render_remarks(snapshot),
         ]
@@ -147,7 +144,7 @@ fn render_text(WithBreaks { report: list, breaks, .. }: &WithBreaks<SnapshotList
         ("ETCD", 4),
         ("REMARKS", 0),
     ];
-    output::render_table(columns, &rows.collect::<Vec<_>>()) + &output::render_breaks(breaks)
+    output::render_table(columns, &rows.collect::<Vec<_>>()) + &output::render_breaks(&list.breaks)
 }
 
 /// Returns the text of a snapshot's REMARKS column.
@@ -207,7 +204,7 @@ async fn list_external_snapshots(
         );
     }
     output::print_notices(&notes, global.quiet);
-    notes.extend(files.repository.notices());
+    notes.extend(files.repository.notices.clone());
 
     let report = FileList {
         repository,
@@ -248,7 +245,7 @@ fn external_snapshot_row(file: &SnapshotFile) -> [String; 7] {
         file.taken_at
             .map_or("unknown".to_owned(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string()),
         file.time_from.map_or("-", |source| source.name()).to_owned(),
-        output::format_bytes(file.size),
+        format_bytes(file.size),
         file.form.clone(),
         file.name.clone(),
         remark.to_owned(),

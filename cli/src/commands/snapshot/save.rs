@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest};
+use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest, Stages};
 use etcdr_operations::setup::key_pairs;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::setup::trust::{self, RecipientChoice};
@@ -16,6 +16,7 @@ use etcdr_operations::{Error, OperationKind};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::units::{Size, Span, UnitError};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 use tokio::task::JoinSet;
@@ -67,10 +68,6 @@ pub(in crate::commands) struct Args {
     ///
     /// - etcdr does not prompt for a password.
     file: Option<PathBuf>,
-
-    /// Has no effect, because an existing FILE is always replaced; accepted for older scripts
-    #[arg(long = "replace", requires = "file", hide = true)]
-    _replace: bool,
 
     #[command(flatten)]
     etcd: EtcdFlags,
@@ -208,7 +205,7 @@ impl Args {
 
         if !is_signed && let Some(first) = saved.first_mut() {
             let warning = save::unsigned_warning(&repository, &first.manifest).await;
-            first.add_notices(warning);
+            first.notices.extend(warning);
         }
         report_saved_snapshots(global, saved, is_signed)
     }
@@ -256,8 +253,7 @@ pub(in crate::commands) async fn try_save_snapshot(
     let check = AncestorCheck::new(&global.settings, Initiator::Operator);
     tasks.spawn(async move {
         let check = Some(&check);
-        save::save_with_check(&repository, request, check, &context::now, &progress, &AlwaysCommit)
-            .await
+        save::save(&repository, request, check, &context::now, &progress, &AlwaysCommit).await
     });
 
     let saved = tasks
@@ -286,8 +282,8 @@ pub(super) async fn add_encryption_key_notices(
 ) {
     let Some(saved) = saved else { return };
     let faults = key_pairs::faults(&global.settings, chosen.recipients.as_ref()).await;
-    saved.add_notices(faults.iter().map(key_pairs::KeyFault::notice));
-    saved.add_notices(chosen.notices());
+    saved.notices.extend(faults.iter().map(key_pairs::KeyFault::notice));
+    saved.notices.extend(chosen.notices.clone());
 }
 
 fn build_save_request(
@@ -314,7 +310,7 @@ fn report_saved_snapshots(
 ) -> Result<ExitCode> {
     let mut saved = saved.into_iter();
     let mut first = saved.next().context("no snapshot was saved, but no error was reported")?;
-    first.add_notices(saved.map(|other| {
+    first.notices.extend(saved.map(|other| {
         NoticeKind::SnapshotNoMajority.with(format!(
             "the members' data differs and there is no majority: snapshot {} contains the data of \
              member {}",
@@ -344,9 +340,9 @@ async fn save_snapshot_via_agent(
     let saved = client.save(progress.as_ref()).await?;
 
     let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
-    let mut warnings = saved.notices();
+    let mut warnings = saved.notices;
     let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
-        SaveOutcome::new(manifest, Succession::Same).with_notices(std::mem::take(&mut warnings))
+        SaveOutcome { manifest, notices: std::mem::take(&mut warnings), succession: Succession::Same, without_quorum: false, stages: Stages::default() }
     });
     report_saved_snapshots(global, snapshots.collect(), is_signed)
 }
@@ -365,8 +361,8 @@ pub(in crate::commands) fn report_saved_snapshot(
             "saved revision {} of cluster {}: {} stored as {}",
             manifest.revision,
             manifest.cluster,
-            output::format_bytes(manifest.image.plain_size),
-            output::format_bytes(manifest.image.stored_size),
+            format_bytes(manifest.image.plain_size),
+            format_bytes(manifest.image.stored_size),
         ));
     }
 

@@ -12,6 +12,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{
     ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
 };
@@ -177,7 +178,7 @@ fn matches_all_resource_kinds(selector: &Selector) -> bool {
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<KeyMatches>, key_reader::Error> {
+) -> Result<Option<KeyMatches>, etcdr_operations::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
@@ -185,7 +186,7 @@ async fn search_latest_snapshot(
             .await
     };
     match read.await {
-        Err(error @ key_reader::Error::Ambiguous(_)) => Err(error),
+        Err(error @ etcdr_operations::Error::Ambiguous(_)) => Err(error),
         result => Ok(result.ok()),
     }
 }
@@ -322,8 +323,8 @@ fn build_table_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String
         let description = match change.version {
             _ if change.deleted => "deleted".to_owned(),
             _ if change.deleting => "being deleted".to_owned(),
-            1 => format!("created, {}", output::format_bytes(change.size)),
-            _ => format!("changed, {}", output::format_bytes(change.size)),
+            1 => format!("created, {}", format_bytes(change.size)),
+            _ => format!("changed, {}", format_bytes(change.size)),
         };
         let time_qualifier = if change.late { " or earlier" } else { "" };
         let time = format!("{}{time_qualifier}", change.at.format(time_format));

@@ -1,5 +1,6 @@
 //! Restores this host's data directory in place, as a single-member cluster.
 
+use crate::lookup::Purpose;
 use std::sync::Arc;
 
 use etcdr_restore_engine::membership::InitialCluster;
@@ -47,6 +48,7 @@ pub(crate) async fn restore_in_place(
     let new_file = context.new_file;
     let create_file = move || new_file(Some(&host.data_dir));
     let build_options = BuildOptions {
+        purpose: Purpose::Restore,
         history: RESTORED_HISTORY,
         file: &create_file,
         progress: &resolver.progress,
@@ -58,6 +60,17 @@ pub(crate) async fn restore_in_place(
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 
     let history = if point_in_time.is_some() { RESTORED_HISTORY } else { History::All };
+    let mut selection = Selection {
+        kubernetes: !journal.is_plain_etcd,
+        history,
+        drop_expired: journal.drops_leased_keys,
+        ..Selection::default()
+    };
+    if journal.drops_leased_keys {
+        selection.taken_at = Some(journal.began_at);
+        selection.expired_at = Some(journal.began_at + MAX_LEASE_TTL);
+    }
+
     let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
     let command = "etcdr restore".to_owned();
     let token = journal.token.clone();
@@ -65,14 +78,7 @@ pub(crate) async fn restore_in_place(
         bump,
         mark_compacted: matches!(bump, Bump::By(_)),
         replace: true,
-        selection: Selection {
-            kubernetes: !journal.is_plain_etcd,
-            history,
-            drop_expired: journal.drops_leased_keys,
-            taken_at: journal.drops_leased_keys.then_some(journal.began_at),
-            expired_at: journal.drops_leased_keys.then(|| journal.began_at + MAX_LEASE_TTL),
-            ..Selection::default()
-        },
+        selection,
         ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
     };
 

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{Error, Finder, FoundMoment, MomentName};
+use etcdr_operations::archive::{Finder, FoundMoment, MomentName};
+use etcdr_operations::Error;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{
@@ -456,7 +457,8 @@ impl TestRepository {
         let options = SealOptions { level: 1, workers: 1, ..SealOptions::new(None) };
         let repository = &self.repository;
         let hasher = RunningSha256::new();
-        let upload = repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher);
+        let upload =
+            repository.begin_image(&self.cluster, options, id.time(), self.nonce, hasher, 0);
         let mut upload = upload.await.unwrap();
         upload.write(Bytes::from(data.clone())).await.unwrap();
         let (staged, _) = upload.finish().await.unwrap();

@@ -44,13 +44,13 @@ mod restore_engine {
         let mut image = writer.finish()?.into_inner();
 
         let db = Db::open(image.clone())?;
-        assert_eq!(check(&db, &NoProgress)?, []);
+        assert_eq!(check(&db, 1, &NoProgress)?, []);
         assert_eq!(facts::facts(&db)?.revision, Revision(2));
         assert_eq!(scan::live_keys(&db, None)?, 1);
 
         // The check detects one flipped bit in the ID of the root page.
         image[2 * 4096] ^= 1;
-        let findings = check(&Db::open(image)?, &NoProgress)?;
+        let findings = check(&Db::open(image)?, 1, &NoProgress)?;
         assert_eq!(findings[0].code, "bolt.page.id");
         Ok(())
     }
@@ -79,7 +79,7 @@ mod repository {
 
         let cluster = ClusterName::default();
         let options = SealOptions::new(None);
-        let mut upload = repository.begin_image(&cluster, options, now, 7, ()).await?;
+        let mut upload = repository.begin_image(&cluster, options, now, 7, (), 0).await?;
         upload.write("the bytes of a snapshot file".into()).await?;
         let (staged, ()) = upload.finish().await?;
         let stored =
@@ -112,6 +112,7 @@ mod node {
 
 mod operations {
     use etcdr_operations::restore;
+        use etcdr_repository::Identities;
     use etcdr_restore_engine::membership::InitialCluster;
     use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 
@@ -119,7 +120,7 @@ mod operations {
     fn compiles_and_runs() -> Result<(), Box<dyn std::error::Error>> {
         tokio::runtime::Runtime::new()?.block_on(async {
             let file = "../restore-engine/tests/data/history-3.5.30.db";
-            let opened = restore::open_file(file.into(), false).await?;
+            let opened = restore::open_file(file.into(), false, Identities::none()).await?;
             let planned = opened.plan(RestoreOptions {
                 command: "etcdr restore --file snapshot.db".to_owned(),
                 initial_cluster: InitialCluster::parse("a=http://localhost:2380")?,
@@ -137,6 +138,9 @@ mod operations {
                 skip_hash_check: false,
                 keep_alarms: false,
                 selection: Selection::default(),
+                owner: None,
+                has_receipt_in_volume: false,
+                pinned_name: None,
                 now: chrono::DateTime::UNIX_EPOCH,
             })?;
             assert_eq!(planned.report().members.len(), 1);
@@ -147,7 +151,7 @@ mod operations {
 }
 
 mod agent {
-    use etcdr_agent::schedule::Schedule;
+    use etcdr_operations::support::schedule::Schedule;
     use etcdr_schemas::ClusterName;
 
     #[test]

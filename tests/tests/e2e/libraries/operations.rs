@@ -13,7 +13,7 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_node::ConnectOptions;
 use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
 use etcdr_operations::export::{self, Destination};
-use etcdr_operations::prune::{self, Mode, Rules};
+use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::save::host_files::FileSelection;
 use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
@@ -101,7 +101,7 @@ impl RepositoryFixture {
         saved.unwrap().manifest
     }
 
-    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), export::Error> {
+    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), etcdr_operations::Error> {
         let Self { repository, identities, cluster, latest } = self;
         let id = repository.resolve(cluster, latest, now()).await.unwrap();
         let progress = no_progress();
@@ -132,6 +132,9 @@ fn restore_options(root: &Path) -> RestoreOptions {
         skip_hash_check: false,
         keep_alarms: false,
         selection: Selection::default(),
+        owner: None,
+        has_receipt_in_volume: false,
+        pinned_name: None,
         now: now(),
     }
 }
@@ -209,7 +212,7 @@ async fn snapshot_and_file_restore_to_the_same_result() {
         .await
         .unwrap();
     let by_image = restore::open_image(repository, &manifest, identities).await.unwrap();
-    let by_file = restore::open_file(snapshot_file(), false).await.unwrap();
+    let by_file = restore::open_file(snapshot_file(), false, Identities::none()).await.unwrap();
 
     let mut results = Vec::new();
     for opened in [by_name, by_image, by_file] {
@@ -244,7 +247,7 @@ async fn interrupted_restore_writes_nothing() {
     let stop = StopFlag::default();
     stop.raise();
 
-    let planned = restore::open_file(snapshot_file(), false)
+    let planned = restore::open_file(snapshot_file(), false, Identities::none())
         .await
         .unwrap()
         .plan(restore_options(dir.path()))
@@ -268,10 +271,10 @@ async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
         let grace = Span::days(1);
         let changes = Span::days(7);
         let rules = Rules { retention: &policy, grace, changes };
-        prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun).await
+        prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun, WhenFull::Fail).await
     };
 
-    assert!(matches!(dry_run_prune(None).await, Err(prune::Error::NoRule)));
+    assert!(matches!(dry_run_prune(None).await, Err(etcdr_operations::Error::NoRule)));
     let report = dry_run_prune(Some(1)).await.unwrap();
     assert_eq!((report.totals.kept, report.totals.deleted), (1, 0));
 }
@@ -298,7 +301,8 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         pace: None,
         agreement: AgreementPolicy::new(&AgreementConfig::default(), true),
     };
-    let saved = save::save(repository, request, &now, &no_progress(), &AlwaysCommit).await.unwrap();
+    let saved =
+        save::save(repository, request, None, &now, &no_progress(), &AlwaysCommit).await.unwrap();
     let manifest = &saved.first().unwrap().manifest;
     assert_eq!(manifest.revision.0, live.revision());
 
@@ -308,6 +312,7 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
         cluster: cluster.clone(),
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },
         resume: false,
+        reverify: None,
         limits: Limits::default(),
         secondaries: Vec::new(),
         identities: identities.clone(),

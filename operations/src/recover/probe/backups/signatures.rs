@@ -9,24 +9,20 @@ use crate::archive::Finder;
 use crate::lookup::Query;
 use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
-use crate::recover::request::{Action, RecoveryRequest};
+use crate::recover::request::{Action, Request};
 
 impl AvailableBackups {
     /// Sets `unverified`.
-    pub(super) async fn check_signatures(
-        &mut self,
-        request: &RecoveryRequest,
-        finder: &Finder<'_>,
-    ) {
+    pub(super) async fn check_signatures(&mut self, request: &Request, finder: &Finder<'_>) {
         let (wanted, chosen) = match &request.action {
-            Action::RestoreBackup(name) => (name.clone(), Some(name.clone())),
+            Action::RestoreBackup(name) => (name.clone(), name.clone()),
             Action::Recover => {
-                let first = self.recovery_points.first();
-                (SnapshotName::now(), first.and_then(|point| point.name.parse().ok()))
+                let Some(first) = self.recovery_points.first() else { return };
+                let Ok(name) = first.name.parse() else { return };
+                (SnapshotName::now(), name)
             }
             _ => return,
         };
-        let Some(chosen) = chosen else { return };
 
         self.unverified = Query::new(&chosen, false).find_unverified(finder).await;
         if let Some(unverified) = &mut self.unverified {
@@ -38,15 +34,17 @@ impl AvailableBackups {
     /// them as root. An operator who has named unverified data also gets its files.
     pub(super) async fn prefer_signed_files(
         &mut self,
-        request: &RecoveryRequest,
+        request: &Request,
         context: &Context<'_>,
-        (finder, verifying): (&Finder<'_>, &VerifyingRepository),
+        finder: &Finder<'_>,
+        verifying: &VerifyingRepository,
         snapshots: &[SnapshotId],
         host: Option<&LocalMember>,
     ) -> Result<(), Error> {
         if self.unverified.is_some() && request.action != Action::Recover {
             return Ok(());
         }
+
         let Finder { cluster, identities, now, .. } = *finder;
         let repository = &verifying.repository;
         let used: Vec<_> = self.saved_directories.keys().copied().collect();
@@ -58,6 +56,7 @@ impl AvailableBackups {
         let mut verified = self.clone();
         let finder = Finder::new(repository, cluster, identities, now);
         verified.read_host_files(request, context, &finder, &signed, host).await?;
+
         if verified.saved_hosts.is_empty() && verified.host_files.is_none() {
             let text = format!("no signed snapshot has host files: {}", rejected.reason);
             context.report_notice(&NoticeKind::SnapshotUnverified.with(text));
