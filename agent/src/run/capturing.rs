@@ -509,9 +509,9 @@ async fn save_snapshot(
     shared.last_saved_snapshot.send_replace(ids);
     verify_and_send_heartbeat(shared, repository, &saved).await;
 
-    // The status page reports these warnings separately. Attach them here for the requester.
+    // The status page reports this warning separately. Attach it here for the requester.
     if let Some(first) = saved.first_mut() {
-        first.notices.extend(warnings);
+        first.notices.extend(warning);
     }
     Ok(saved)
 }
