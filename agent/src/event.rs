@@ -18,7 +18,7 @@ use etcdr_repository::{
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::pause::SharedPause;
-use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, Verdict};
+use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, VerifyVerdict};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, MemberId, Message, Notice, Quorum, Revision, SnapshotId};
@@ -153,21 +153,21 @@ pub enum Event {
         holder: Option<String>,
     },
     /// A snapshot is waiting for a round of defragmentation to finish.
-    CaptureWaits {
+    SaveWaits {
         /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
         /// The name of the agent that runs the defragmentation.
         holder: String,
     },
     /// The agent started to take a snapshot.
-    CaptureBegan {
+    SaveBegan {
         /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
     },
     /// A snapshot was saved.
-    Captured(Box<CapturedSnapshot>),
+    Saved(Box<SavedSnapshot>),
     /// An attempt to take a snapshot failed, and no snapshot was recorded.
-    CaptureFailed {
+    SaveFailed {
         /// The name of the schedule, or `None` for an on-demand snapshot.
         schedule: Option<String>,
         /// The error message.
@@ -191,7 +191,7 @@ pub enum Event {
         /// The verification level.
         level: Level,
         /// The result of the verification.
-        verdict: Verdict,
+        verdict: VerifyVerdict,
     },
     /// New drill reports were read from the repository.
     Drills(Arc<StoredDrills>),
@@ -360,7 +360,7 @@ pub enum ClaimOutcome {
 
 /// A snapshot that this agent has just saved.
 #[derive(Debug, Clone)]
-pub struct CapturedSnapshot {
+pub struct SavedSnapshot {
     /// The name of the schedule, or `None` for an on-demand snapshot.
     pub schedule: Option<String>,
     /// The snapshot manifest.

@@ -231,8 +231,8 @@ fn defragmentation_refusal((slot, claim): &(Slot, Claim)) -> Refusal {
     let agent = claim.record.agent.clone();
     match slot.schedule.as_str() {
         DEFRAGMENT_LOCK_NAME => Refusal::NotMine,
-        ON_DEMAND_LOCK_NAME => Refusal::CapturingBy(agent, None),
-        schedule => Refusal::CapturingBy(agent, Some(schedule.to_owned())),
+        ON_DEMAND_LOCK_NAME => Refusal::SavingBy(agent, None),
+        schedule => Refusal::SavingBy(agent, Some(schedule.to_owned())),
     }
 }
 

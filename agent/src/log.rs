@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::Notice;
 use etcdr_schemas::pause::SharedPause;
-use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, Verdict};
+use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, VerifyVerdict};
 use etcdr_schemas::{MemberId, Revision, SnapshotId};
 use tracing::{debug, error, info, warn};
 
 use crate::event::{
-    ArchiveUpdate, CapturedSnapshot, ClaimOutcome, Event, ObservedMember, PruneSummary,
+    ArchiveUpdate, ClaimOutcome, Event, ObservedMember, PruneSummary, SavedSnapshot,
 };
 
 /// The clock skew, in seconds, at which a warning is logged.
@@ -160,18 +160,18 @@ impl Log {
 /// Logs an event that needs no deduplication.
 fn log_event(event: &Event) {
     match event {
-        Event::Captured(captured) => log_snapshot(captured),
-        Event::CaptureWaits { schedule, holder } => {
+        Event::Saved(captured) => log_snapshot(captured),
+        Event::SaveWaits { schedule, holder } => {
             let schedule = schedule.as_deref().unwrap_or("on demand");
             info!(
                 schedule,
                 holder, "waiting for defragmentation to finish before taking a snapshot"
             );
         }
-        Event::CaptureBegan { schedule } => {
+        Event::SaveBegan { schedule } => {
             info!(schedule = schedule.as_deref().unwrap_or("on demand"), "taking a snapshot");
         }
-        Event::CaptureFailed { schedule, error, again, .. } => {
+        Event::SaveFailed { schedule, error, again, .. } => {
             let schedule = schedule.as_deref().unwrap_or("on demand");
             error!(schedule, error, again, "snapshot failed");
         }
@@ -258,14 +258,14 @@ fn log_shared_pause(pause: &SharedPause) {
 
 /// Logs the result of a verification. A successful read-back is part of every snapshot, so it is
 /// logged at `debug` level.
-fn log_verification(id: &SnapshotId, level: Level, verdict: &Verdict) {
+fn log_verification(id: &SnapshotId, level: Level, verdict: &VerifyVerdict) {
     match verdict {
-        Verdict::Damaged(found) => error!(%id, %level, found, "snapshot is corrupt"),
-        Verdict::Unchecked(reason) => {
+        VerifyVerdict::Damaged(found) => error!(%id, %level, found, "snapshot is corrupt"),
+        VerifyVerdict::Unchecked(reason) => {
             warn!(%id, %level, reason, "snapshot was saved but could not be verified");
         }
-        Verdict::Good if level > Level::Object => info!(%id, %level, "snapshot verified"),
-        Verdict::Good => debug!(%id, %level, "snapshot read back after upload"),
+        VerifyVerdict::Good if level > Level::Object => info!(%id, %level, "snapshot verified"),
+        VerifyVerdict::Good => debug!(%id, %level, "snapshot read back after upload"),
     }
 }
 
@@ -304,7 +304,7 @@ fn log_store_wait(wait: &StoreWait) {
 }
 
 /// Logs a saved snapshot, followed by its notes and warnings.
-fn log_snapshot(captured: &CapturedSnapshot) {
+fn log_snapshot(captured: &SavedSnapshot) {
     let manifest = &captured.manifest;
     let stages = captured.stages;
     info!(

@@ -24,8 +24,8 @@ use tokio::time::{sleep, timeout};
 use crate::Error;
 use crate::pages::{self, ClusterPages};
 use crate::run::drilling::{SANDBOX_TEARDOWN_TIMEOUT, check_drill_exit};
-use etcdr_operations::support::schedule::Schedule;
 use crate::serve::{AgentEnvironment, Notice, bind_tcp_listener};
+use etcdr_operations::support::schedule::Schedule;
 
 /// The drill schedule that applies if `drills.cron` is not set.
 const DEFAULT_DRILL_CRON: &str = "15 5 * * *";

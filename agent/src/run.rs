@@ -34,7 +34,6 @@ use tasks::BackgroundTasks;
 
 mod archive_monitor;
 mod archiving;
-mod capturing;
 mod copying;
 mod defragmenting;
 pub(crate) mod drilling;
@@ -45,6 +44,7 @@ mod membership;
 mod monitor;
 mod pauses;
 mod requests;
+mod saving;
 mod snapshot_source;
 mod snapshot_turn;
 mod store_monitor;
@@ -173,12 +173,7 @@ impl SharedState {
         let schedule = schedule.map(str::to_owned);
         let message = error.to_string();
         let cause = FailureCause::from_error(error);
-        self.emit_event(&Event::CaptureFailed {
-            schedule,
-            error: message,
-            cause,
-            again: will_retry,
-        });
+        self.emit_event(&Event::SaveFailed { schedule, error: message, cause, again: will_retry });
         if cause == FailureCause::Store {
             self.report_store_failure(error, true);
         }
@@ -339,7 +334,7 @@ fn start_background_tasks(
         let name = schedule.name.clone();
         let stop = stop.clone();
         tasks.start(&schedule.name, move || {
-            capturing::run_snapshot_schedule(shared, name, stop).boxed()
+            saving::run_snapshot_schedule(shared, name, stop).boxed()
         });
     }
 
@@ -471,7 +466,7 @@ async fn shut_down(
     let drain = async {
         tasks.join_all().await;
         while requests.join_next().await.is_some() {}
-        capturing::take_shutdown_snapshot(shared).await;
+        saving::take_shutdown_snapshot(shared).await;
     };
     if timeout_at(deadline, drain).await.is_err() {
         tracing::warn!("shutdown grace period expired; aborting running operations");

@@ -193,7 +193,7 @@ fn arrange_full_help(command: Command) -> Command {
 /// Returns the flags of `command` that inherited the heading of a flattened struct declared before
 /// them.
 ///
-/// clap creates a group for each flattened struct, named after the struct. `MomentFlags` is
+/// clap creates a group for each flattened struct, named after the struct. `PointFlags` is
 /// excluded because it has no heading of its own.
 fn find_misplaced_flags(command: &Command) -> Vec<Id> {
     let is_struct = |id: &str| id.starts_with(char::is_uppercase) && id != "MomentFlags";

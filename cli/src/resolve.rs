@@ -3,7 +3,7 @@
 use etcdr_operations::lookup::Purpose;
 use std::path::Path;
 
-use etcdr_operations::archive::{BuiltMoment, Finder, FoundMoment, MakeFile};
+use etcdr_operations::archive::{BuiltPoint, Finder, FoundPoint, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{
     self, BuildOptions, DATABASE, Locate, Lookup, Reference, Resolution, Resolver, Scope,
@@ -21,14 +21,14 @@ use crate::{context, name_cache, output, progress, replicas, times};
 
 /// The flag that controls whether a name may refer to a point in time between two snapshots.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
-pub(crate) struct MomentFlags {
+pub(crate) struct PointFlags {
     /// Ignore the change archive. @TIME and @rREVISION then select the last snapshot at or before
     /// that point
     #[arg(long)]
     pub(crate) snapshot_only: bool,
 }
 
-impl MomentFlags {
+impl PointFlags {
     /// The flags for commands that operate only on snapshots.
     pub(crate) const SNAPSHOT_ONLY: Self = Self { snapshot_only: true };
 }
@@ -87,7 +87,7 @@ pub(crate) struct RecoveryPointLookup<'a> {
 impl<'a> RecoveryPointLookup<'a> {
     /// Creates a lookup for a read-only command. It searches every repository, unless the user
     /// chose one.
-    pub(crate) fn new(global: &'a Global, flags: MomentFlags) -> Self {
+    pub(crate) fn new(global: &'a Global, flags: PointFlags) -> Self {
         let scope = if global.has_explicit_repository() {
             Scope::OneRepository
         } else {
@@ -106,7 +106,7 @@ impl<'a> RecoveryPointLookup<'a> {
 
     /// Creates a lookup that is limited to the current repository, for a command that modifies the
     /// repository or has already selected one.
-    pub(crate) fn in_one_repository(global: &'a Global, flags: MomentFlags) -> Self {
+    pub(crate) fn in_one_repository(global: &'a Global, flags: PointFlags) -> Self {
         let mut lookup = Self::new(global, flags);
         lookup.resolver.scope = Scope::OneRepository;
         lookup
@@ -137,7 +137,7 @@ impl<'a> RecoveryPointLookup<'a> {
     pub(crate) async fn find_source(
         &self,
         reference: &Reference,
-    ) -> Result<ResolvedWithNotices<Source<FoundMoment>>> {
+    ) -> Result<ResolvedWithNotices<Source<FoundPoint>>> {
         self.require_repository(reference)?;
         self.report_lookup(reference, self.resolver.look_up(reference, Locate).await).await
     }
@@ -148,7 +148,7 @@ impl<'a> RecoveryPointLookup<'a> {
         &self,
         reference: &Reference,
         file: &MakeFile<'_>,
-    ) -> Result<ResolvedWithNotices<Source<BuiltMoment>>> {
+    ) -> Result<ResolvedWithNotices<Source<BuiltPoint>>> {
         self.report_lookup(reference, self.look_up_and_build(reference, file).await?).await
     }
 
@@ -157,7 +157,7 @@ impl<'a> RecoveryPointLookup<'a> {
         &self,
         reference: &Reference,
         file: &MakeFile<'_>,
-    ) -> Result<Lookup<Source<BuiltMoment>>> {
+    ) -> Result<Lookup<Source<BuiltPoint>>> {
         self.require_repository(reference)?;
         let options = BuildOptions {
             purpose: Purpose::Read,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use etcdr_repository::Identities;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Sha256Digest};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
@@ -33,7 +33,7 @@ pub(crate) fn read(data: &[u8]) -> Option<usize> {
         let repository = repository(store).await;
 
         let cluster: ClusterName = "default".parse().expect("a name");
-        let history: HistoryId = "cdf818194e3a8c32-0000".parse().expect("a history");
+        let history: TimelineId = "cdf818194e3a8c32-0000".parse().expect("a history");
         let segments = repository.segments(&cluster, history).await.expect("memory is listed");
         let identities = Identities::default();
         repository.read_segment(segments.first()?, &identities).await.ok()
@@ -55,7 +55,7 @@ pub(crate) fn fix(data: &mut Vec<u8>) {
         return;
     };
 
-    let Ok(mut head) = serde_json::from_slice::<SegmentHead>(&data[head_start..head_end]) else {
+    let Ok(mut head) = serde_json::from_slice::<SegmentHeader>(&data[head_start..head_end]) else {
         return;
     };
     head.body.stored_size = (data.len() - body_start) as u64;

@@ -29,7 +29,7 @@ use crate::Error;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
-pub use reading::builder::WrittenMoment;
+pub use reading::builder::WrittenPoint;
 pub use reading::deletions::{
     Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
 };
@@ -37,9 +37,9 @@ pub(crate) use reading::deletions::{
     deleted_keys_created_after, is_routinely_deleted, read_object_lifecycle_history,
     start_of_last_deletion,
 };
-pub use reading::fallback::{BuiltMoment, MakeFile};
+pub use reading::fallback::{BuiltPoint, MakeFile};
 pub(crate) use reading::finder::Search;
-pub use reading::finder::{Finder, FoundMoment, LastChange, MomentName};
+pub use reading::finder::{Finder, FoundPoint, LastChange, PointName};
 pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
 pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
@@ -53,12 +53,12 @@ pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,
 };
-pub use reading::survey::{SurveyedHistory, SurveyedSegment, survey};
+pub use reading::survey::{SurveyedSegment, SurveyedTimeline, survey};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub(crate) use retention::expiration::delete_timelines;
 pub use retention::expiration::{infer_agent_retention, prune};
 pub(crate) use retention::holds::copy_hold_if_stronger;
-pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_moment, release};
+pub use retention::holds::{HoldEntry, hold, holds_of, holds_of_point, release};
 pub(crate) use retention::merged::{
     MergedSegmentCheck, delete_merged_segments, find_merged_segments,
 };

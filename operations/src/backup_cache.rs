@@ -17,7 +17,7 @@ use etcdr_repository::{
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::manifest::Image;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Revision, SnapshotId};
 
 mod bodies;
@@ -78,9 +78,9 @@ pub(crate) enum ObjectRequest {
     /// A listing of some of a timeline's segments.
     SegmentListing(SegmentQuery),
     /// The merged segment that starts at a revision, which is looked up without a listing.
-    MergedSegment((HistoryId, Revision)),
+    MergedSegment((TimelineId, Revision)),
     /// The record that describes the start of a timeline.
-    TimelineRecord(HistoryId),
+    TimelineRecord(TimelineId),
     /// The manifest of a snapshot.
     Manifest(SnapshotId),
     /// The ID of the snapshot that a name such as `latest` resolves to.
@@ -98,18 +98,18 @@ pub(crate) enum ObjectRequest {
 /// The result of reading an [`ObjectRequest`], together with its cache key.
 pub(crate) enum ObjectContent {
     SnapshotListing(Arc<Listing>),
-    TimelineListing(Vec<HistoryId>),
+    TimelineListing(Vec<TimelineId>),
     DeletionLog(Ledger),
     SegmentListing(SegmentQuery, Vec<ListedSegment>),
-    MergedSegment((HistoryId, Revision), Option<ListedSegment>),
+    MergedSegment((TimelineId, Revision), Option<ListedSegment>),
     /// A listed merged segment that has expired since.
     DeletedSegment(ListedSegment),
-    TimelineRecord(HistoryId, CachedRead<(HistoryRecord, bool)>),
+    TimelineRecord(TimelineId, CachedRead<(TimelineRecord, bool)>),
     Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
     SnapshotIdForName(String, CachedRead<SnapshotId>),
-    SegmentHeader(String, Box<CachedRead<SegmentHead>>),
+    SegmentHeader(String, Box<CachedRead<SegmentHeader>>),
     /// A header, and an entry that has the rest of its segment.
-    PrefetchedSegment(ListedSegment, Box<SegmentHead>),
+    PrefetchedSegment(ListedSegment, Box<SegmentHeader>),
     ReceiveTimes(String, CachedRead<ChangeReceiveTimes>),
     LastMvccRecords((String, Revision), CachedRead<Vec<RawMvccRecord>>),
     MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>),
@@ -185,15 +185,15 @@ pub(crate) struct ClusterBackupCache {
     /// being rebuilt.
     pub(crate) damaged_segments: BTreeSet<String>,
     snapshots: Option<Arc<Listing>>,
-    timeline_ids: Option<Vec<HistoryId>>,
+    timeline_ids: Option<Vec<TimelineId>>,
     deletion_log: Option<Ledger>,
     segments: Vec<(SegmentQuery, Vec<ListedSegment>)>,
-    merged_segments: BTreeMap<(HistoryId, Revision), Option<ListedSegment>>,
-    timeline_records: BTreeMap<HistoryId, CachedRead<(HistoryRecord, bool)>>,
+    merged_segments: BTreeMap<(TimelineId, Revision), Option<ListedSegment>>,
+    timeline_records: BTreeMap<TimelineId, CachedRead<(TimelineRecord, bool)>>,
     manifests: BTreeMap<SnapshotId, CachedRead<LoadedManifest>>,
     states: BTreeMap<SnapshotId, State>,
     snapshot_ids_by_name: BTreeMap<String, CachedRead<SnapshotId>>,
-    segment_headers: BTreeMap<String, CachedRead<SegmentHead>>,
+    segment_headers: BTreeMap<String, CachedRead<SegmentHeader>>,
     prefetched_segments: BTreeMap<String, ListedSegment>,
     prefetched_bytes: u64,
     receive_times: BTreeMap<String, CachedRead<ChangeReceiveTimes>>,
@@ -279,7 +279,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns the IDs of the cluster's timelines, in ascending order.
-    pub(crate) fn timeline_ids(&self) -> Result<&[HistoryId], UncachedObjects> {
+    pub(crate) fn timeline_ids(&self) -> Result<&[TimelineId], UncachedObjects> {
         self.timeline_ids.as_deref().ok_or_else(|| ObjectRequest::TimelineListing.into())
     }
 
@@ -293,15 +293,15 @@ impl ClusterBackupCache {
     /// key is configured, only a signed record is.
     pub(crate) fn timeline_record(
         &self,
-        id: HistoryId,
-    ) -> Result<&CachedRead<(HistoryRecord, bool)>, UncachedObjects> {
+        id: TimelineId,
+    ) -> Result<&CachedRead<(TimelineRecord, bool)>, UncachedObjects> {
         self.timeline_records.get(&id).ok_or_else(|| ObjectRequest::TimelineRecord(id).into())
     }
 
     /// Returns the timelines whose record was requested and is unavailable, with the reasons.
     pub(crate) fn unavailable_records(
         &self,
-    ) -> impl Iterator<Item = (HistoryId, &Arc<RepositoryError>)> {
+    ) -> impl Iterator<Item = (TimelineId, &Arc<RepositoryError>)> {
         let failed =
             self.timeline_records.iter().filter_map(|(id, it)| Some((*id, it.as_ref().err()?)));
         failed.filter(|(_, error)| is_unavailable(error))
@@ -334,7 +334,7 @@ impl ClusterBackupCache {
     pub(crate) fn segment_header(
         &self,
         segment: &ListedSegment,
-    ) -> Result<&CachedRead<SegmentHead>, UncachedObjects> {
+    ) -> Result<&CachedRead<SegmentHeader>, UncachedObjects> {
         self.segment_headers
             .get(segment.key())
             .ok_or_else(|| ObjectRequest::SegmentHeader(segment.clone()).into())

@@ -203,9 +203,7 @@ impl ConfigChecker<'_> {
     /// Reports the recipients that snapshots are encrypted to, and the source of that list.
     fn check_recipients(&mut self, chosen: &RecipientChoice) {
         const NAME: &str = "keys.recipients";
-        if let Some(Notice { text: warning, .. }) =
-            chosen.warning()
-        {
+        if let Some(Notice { text: warning, .. }) = chosen.warning() {
             let advice = message![
                 "Run ",
                 Subcommand::RepositoryShow,

@@ -12,12 +12,12 @@ use etcdr_restore_engine::kubernetes::AmbiguousKind;
 use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, FindingKind};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Message, Revision, SnapshotId};
 
 use self::recover::RecoverError;
 use self::restore::RestoreRefusal;
-use crate::archive::MomentName;
+use crate::archive::PointName;
 use crate::install::InstallError;
 use crate::node::survivor::Survivor;
 use crate::save::ancestor::LivingAncestor;
@@ -283,11 +283,11 @@ pub enum Error {
         "timeline {history} already exists in {location}, and its contents differ from those \
          in the source repository"
     )]
-    OtherHistory {
+    OtherTimeline {
         /// The URL of the destination.
         location: String,
         /// The ID of the timeline.
-        history: HistoryId,
+        history: TimelineId,
     },
 
     // Changing keys.
@@ -419,7 +419,7 @@ pub enum Error {
     )]
     Replaced {
         /// The ID of the newer timeline.
-        newest: HistoryId,
+        newest: TimelineId,
     },
     /// No snapshot or segment covers the requested recovery point.
     #[error("no recovery point matches {wanted}{}", nearest_recovery_points_hint(*before, *after))]
@@ -451,7 +451,7 @@ pub enum Error {
     )]
     OtherCluster {
         /// The requested recovery point.
-        wanted: MomentName,
+        wanted: PointName,
         /// The ID of the earlier etcd cluster.
         cluster_id: ClusterId,
     },
@@ -460,7 +460,7 @@ pub enum Error {
     #[error("{wanted} refers to a state that was discarded when the cluster was rolled back")]
     SetBack {
         /// The requested recovery point.
-        wanted: MomentName,
+        wanted: PointName,
         /// The time at which the cluster was in that state, before the rollback.
         at: DateTime<Utc>,
     },

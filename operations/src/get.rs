@@ -12,7 +12,7 @@ use etcdr_schemas::{
 };
 
 use crate::Error;
-use crate::archive::{FoundMoment, MakeFile};
+use crate::archive::{FoundPoint, MakeFile};
 use crate::backup_cache::is_unreadable_object;
 use crate::lookup::depth::{Locate, Verify};
 use crate::lookup::files::FetchedFile;
@@ -43,7 +43,7 @@ impl Keys {
         Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
     }
 
-    fn from_point_in_time(source: KeySource, point: &FoundMoment) -> Self {
+    fn from_point_in_time(source: KeySource, point: &FoundPoint) -> Self {
         let keys = Self::new(source, point.pinned_name());
         Self { cluster_id: Some(point.history.cluster_id), ..keys }
     }
@@ -116,7 +116,7 @@ impl Resolver<'_> {
 
     async fn open_verified_keyspace(
         &self,
-        source: Source<FoundMoment>,
+        source: Source<FoundPoint>,
         new_file: &MakeFile<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<Keys, Error> {
@@ -147,7 +147,7 @@ impl Resolver<'_> {
     /// Fails if the source cannot be opened or decrypted.
     pub async fn unchecked_keys(
         &self,
-        source: Source<FoundMoment>,
+        source: Source<FoundPoint>,
         new_file: &MakeFile<'_>,
     ) -> Result<Keys, Error> {
         match source {

@@ -7,7 +7,7 @@ use etcdr_schemas::{
     ClusterName, HasNotices as _, Hold, NoticeKind, SnapshotId, Subcommand, message,
 };
 
-use crate::archive::{self, FoundMoment, HoldEntry};
+use crate::archive::{self, FoundPoint, HoldEntry};
 use crate::save::SaveOutcome;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
@@ -22,7 +22,7 @@ pub struct Target<'a> {
     /// The snapshot, or the base snapshot of the point in time.
     pub snapshot: SnapshotId,
     /// The point in time, or `None` if the target is a snapshot.
-    pub point_in_time: Option<&'a FoundMoment>,
+    pub point_in_time: Option<&'a FoundPoint>,
 }
 
 /// The result of [`Target::release`].
@@ -80,7 +80,7 @@ impl Target<'_> {
         expires_at: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Hold {
-        let held_range = self.point_in_time.and_then(FoundMoment::to_hold);
+        let held_range = self.point_in_time.and_then(FoundPoint::to_hold);
         Hold {
             snapshot: self.snapshot,
             reason,
@@ -107,7 +107,7 @@ impl Target<'_> {
     ) -> Result<Release, Error> {
         let Self { repository, cluster, snapshot, point_in_time } = *self;
         let holds = match point_in_time {
-            Some(point) => archive::holds_of_moment(repository, cluster, point, now).await?,
+            Some(point) => archive::holds_of_point(repository, cluster, point, now).await?,
             None => archive::holds_of(repository, cluster, snapshot, now).await?,
         };
         let matching: Vec<_> =

@@ -13,7 +13,7 @@ use etcdr_schemas::{ClusterName, ExitCode, Progress, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{BuiltMoment, MakeFile};
+use crate::archive::{BuiltPoint, MakeFile};
 use crate::lookup::local::PlainDatabaseFile;
 use crate::lookup::{DATABASE, Resolver, Source};
 use crate::support::file_stamp::FileStamp;
@@ -25,7 +25,7 @@ impl Resolver<'_> {
     /// Fails if the source cannot be opened. Corruption is a finding in the report.
     pub async fn inspect(
         &self,
-        source: Source<BuiltMoment>,
+        source: Source<BuiltPoint>,
         options: Options,
         wal_dir: Option<PathBuf>,
         new_file: &MakeFile<'_>,

@@ -18,7 +18,7 @@
 
 pub mod etcd_settings;
 pub mod examine;
-pub mod moment;
+pub mod point_import;
 pub mod recover;
 mod startup_blocker;
 pub mod survivor;

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_repository::retention::{self, Policy, Verdict};
+use etcdr_repository::retention::{self, Policy, RetentionVerdict};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
     Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, ListingScope,
@@ -253,7 +253,7 @@ pub(crate) fn decide_snapshot_retention(
     mut candidates: Vec<Candidate>,
     timelines: &[ArchivedTimeline],
     holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Vec<Verdict> {
+) -> Vec<RetentionVerdict> {
     let replaced = inventory.take_replaced(&mut candidates);
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, timelines);
     let policy = policy.with_lineages(&lineages);
@@ -409,7 +409,7 @@ fn hold_base_snapshots(needed: BTreeSet<SnapshotId>, holds: &mut BTreeMap<Snapsh
     }
 }
 
-fn to_pruned_snapshot(verdict: &Verdict) -> PrunedSnapshot {
+fn to_pruned_snapshot(verdict: &RetentionVerdict) -> PrunedSnapshot {
     PrunedSnapshot {
         id: verdict.candidate.id,
         stored_size: verdict.candidate.stored_size,

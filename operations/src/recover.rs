@@ -25,7 +25,6 @@ use crate::error::recover::{RecoverError, wrap_error_after_changes};
 use crate::platform::agent_config;
 use crate::support::wait::Event;
 
-
 // Inputs and shared types.
 mod briefing;
 mod context;

@@ -29,14 +29,14 @@ use etcdr_restore_engine::stream::{
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Clock;
 use crate::Error;
 use crate::archive::writing::accounts::stale_accounts_warning;
-use crate::archive::{Finder, FoundMoment, LastChange, WrittenMoment};
+use crate::archive::{Finder, FoundPoint, LastChange, WrittenPoint};
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
 use crate::lookup::StoredSnapshot;
 use crate::save::v2_store::v2_keys_warning;
@@ -170,7 +170,7 @@ async fn later_changes_notice(
     archive: &Finder<'_>,
     manifest: &Manifest,
     last_change: Option<LastChange>,
-    timelines: &[HistoryId],
+    timelines: &[TimelineId],
 ) -> Option<Notice> {
     let cluster_id = manifest.cluster_id?;
     let (newest, earlier) = timelines.split_last()?;
@@ -279,8 +279,8 @@ pub async fn open_image(
 /// Fails if the file or the repository cannot be read.
 async fn open_written_point_in_time(
     finder: &Finder<'_>,
-    written: &WrittenMoment,
-    moment: &FoundMoment,
+    written: &WrittenPoint,
+    moment: &FoundPoint,
 ) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;

@@ -18,7 +18,7 @@ use etcdr_restore_engine::schema::UntestedData;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::Trigger;
-use etcdr_schemas::config::CaptureConfig;
+use etcdr_schemas::config::SaveConfig;
 use etcdr_schemas::ids::ordered_nonce;
 use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as ManifestSource};
 use etcdr_schemas::{
@@ -662,7 +662,7 @@ pub struct RetryBudget {
 impl RetryBudget {
     /// Creates a retry budget from the `capture` settings.
     #[must_use]
-    pub const fn new(config: &CaptureConfig) -> Self {
+    pub const fn new(config: &SaveConfig) -> Self {
         let backoff = Backoff { first: config.retry_pause.0, most: MAX_RETRY_DELAY };
         Self { backoff, retries_left: config.retries, failures: 0 }
     }
@@ -684,13 +684,12 @@ mod tests {
 
     #[test]
     fn retries_are_limited_and_delays_grow() {
-        let config =
-            CaptureConfig { retries: 3, retry_pause: Span::seconds(5), ..Default::default() };
+        let config = SaveConfig { retries: 3, retry_pause: Span::seconds(5), ..Default::default() };
         let mut tries = RetryBudget::new(&config);
         let delays = [(); 5].map(|()| tries.next_delay(u32::MAX).map(|delay| delay.as_secs()));
         assert_eq!(delays, [Some(5), Some(10), Some(20), None, None]);
 
-        let no_retries = CaptureConfig { retries: 0, ..config };
+        let no_retries = SaveConfig { retries: 0, ..config };
         assert_eq!(RetryBudget::new(&no_retries).next_delay(0), None);
     }
 }

@@ -17,7 +17,7 @@ use etcdr_restore_engine::semantic::{self, DatabaseVerdict};
 use etcdr_restore_engine::stream::{ExpectedChecksum, FileFormat, HashVerifier};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{
-    Finding, FindingKind, Level, Severity, Unusable, Verdict, VerifyReport,
+    Finding, FindingKind, Level, Severity, Unusable, VerifyReport, VerifyVerdict,
 };
 use etcdr_schemas::{
     ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, Sha256Digest,
@@ -26,7 +26,7 @@ use etcdr_schemas::{
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::BuiltMoment;
+use crate::archive::BuiltPoint;
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 
 pub use local_results::{remember, verified_snapshots};
@@ -569,7 +569,7 @@ pub(crate) async fn arriving_file(
 
 /// Verifies the database that was built for a point in time. The replay has verified its content.
 pub(crate) async fn built_database(
-    built: &BuiltMoment,
+    built: &BuiltPoint,
     mut options: VerifyOptions,
     progress: impl Progress + 'static,
 ) -> Result<VerifyReport, Error> {
@@ -591,15 +591,18 @@ pub(crate) async fn built_database(
 /// Returns the verdict for a verification's findings and final result. Corruption that was found
 /// before an error takes precedence over the error.
 #[must_use]
-pub fn verdict<E: Diagnose + ?Sized>(findings: &[Finding], result: Result<(), &E>) -> Verdict {
+pub fn verdict<E: Diagnose + ?Sized>(
+    findings: &[Finding],
+    result: Result<(), &E>,
+) -> VerifyVerdict {
     let damage = findings.iter().find(|finding| finding.severity >= Severity::Damage);
     match (damage, result) {
-        (Some(damage), _) => Verdict::Damaged(damage.message.clone()),
-        (None, Ok(())) => Verdict::Good,
+        (Some(damage), _) => VerifyVerdict::Damaged(damage.message.clone()),
+        (None, Ok(())) => VerifyVerdict::Good,
         (None, Err(error)) if error.exit_code() == ExitCode::Damaged => {
-            Verdict::Damaged(error.to_string())
+            VerifyVerdict::Damaged(error.to_string())
         }
-        (None, Err(error)) => Verdict::Unchecked(error.to_string()),
+        (None, Err(error)) => VerifyVerdict::Unchecked(error.to_string()),
     }
 }
 

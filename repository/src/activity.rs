@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use futures_util::future::try_join;
 
@@ -86,7 +86,7 @@ impl Repository {
             return Ok(clusters);
         }
 
-        let timelines = Box::pin(self.recorded_histories(cluster)).await?;
+        let timelines = Box::pin(self.recorded_timelines(cluster)).await?;
         for handover in handovers {
             let since = Activity::of_snapshot(handover.since, listing);
             let saved = (handover.from, handover.saved_until);
@@ -108,7 +108,7 @@ impl Repository {
     pub async fn last_activity(
         &self,
         cluster: &ClusterName,
-        timelines: &[HistoryId],
+        timelines: &[TimelineId],
         (cluster_id, beyond): (ClusterId, Revision),
         stored_after: Option<DateTime<Utc>>,
     ) -> Result<Option<Activity>> {
@@ -124,7 +124,7 @@ impl Repository {
         segments.sort_by_key(|segment| segment.first);
 
         for segment in segments.iter().rev().take(MAX_SEARCHED_SEGMENTS) {
-            match self.segment_head(segment).await {
+            match self.segment_header(segment).await {
                 Ok(head) if !head.late => {
                     let is_short = segment.kind == SegmentKind::Live;
                     let span = if is_short { head.to - head.from } else { TimeDelta::zero() };

@@ -277,7 +277,7 @@ fn parse_manifest(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Resul
             "it refers to snapshot data outside the cluster's data prefix",
         ));
     }
-    if !layout::references_own_pieces(&manifest) {
+    if !layout::references_own_chunks(&manifest) {
         return Err(Error::damaged(&key, "it refers to the chunk checksums of another snapshot"));
     }
     Ok(manifest)

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcdr_schemas::manifest::{Codec, Compression, Encryption, Image, PieceList};
+use etcdr_schemas::manifest::{ChunkList, Codec, Compression, Encryption, Image};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 use tokio::runtime::Handle;
@@ -31,10 +31,10 @@ use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
 mod chunk_cache;
+pub(crate) mod chunks;
 mod groups;
 mod index;
 pub(crate) mod opened;
-pub(crate) mod pieces;
 pub(crate) mod pool;
 pub(crate) mod random;
 mod scans;
@@ -292,7 +292,7 @@ pub struct StoredImage {
 #[derive(Debug)]
 pub struct ProvenImage {
     pub(crate) data_info: SnapshotDataInfo,
-    pub(crate) chunk_list: PieceList,
+    pub(crate) chunk_list: ChunkList,
 }
 
 impl StagedImage {

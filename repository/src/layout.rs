@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
 use etcdr_schemas::manifest::{Codec, Manifest};
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{
     AuditId, ClusterId, ClusterName, DrillId, MemberId, Revision, Sha256Digest, SnapshotId,
 };
@@ -362,7 +362,7 @@ pub fn pieces(cluster: &ClusterName, id: &SnapshotId) -> Path {
 
 /// Parses the snapshot ID from the key of a chunk checksum list.
 #[must_use]
-pub fn parse_pieces(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
+pub fn parse_chunks(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/pieces/")?.strip_suffix(".sha256")?.parse().ok()
 }
@@ -384,7 +384,7 @@ pub fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<SnapshotId>
 ///
 /// Another snapshot's checksums would be deleted together with that snapshot.
 #[must_use]
-pub fn references_own_pieces(manifest: &Manifest) -> bool {
+pub fn references_own_chunks(manifest: &Manifest) -> bool {
     let own_key = pieces(&manifest.cluster, &manifest.id);
     manifest.image.pieces.as_ref().is_none_or(|list| list.key == own_key.as_ref())
 }
@@ -469,7 +469,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
             KeyKind::Unknown
         };
     }
-    if let Some(id) = parse_pieces(cluster, key) {
+    if let Some(id) = parse_chunks(cluster, key) {
         return KeyKind::Pieces(id);
     }
     if let Some(id) = parse_host_files(cluster, key) {
@@ -684,14 +684,14 @@ pub(crate) fn forks(cluster: &ClusterName) -> Path {
 
 /// Returns the key of a timeline's record.
 #[must_use]
-pub fn history(cluster: &ClusterName, id: HistoryId) -> Path {
+pub fn history(cluster: &ClusterName, id: TimelineId) -> Path {
     let prefix = if id.is_fork() { forks(cluster) } else { histories(cluster) };
     prefix.join(format!("{id}.json"))
 }
 
 /// Parses the timeline ID from the key of a timeline record.
 #[must_use]
-pub fn parse_history(key: &Path) -> Option<HistoryId> {
+pub fn parse_timeline(key: &Path) -> Option<TimelineId> {
     key.filename()?.strip_suffix(".json")?.parse().ok()
 }
 
@@ -699,7 +699,7 @@ pub fn parse_history(key: &Path) -> Option<HistoryId> {
 ///
 /// The kind precedes the timeline ID, so that a bucket policy can select the live segments.
 #[must_use]
-pub fn stream_segments(cluster: &ClusterName, id: HistoryId, kind: SegmentKind) -> Path {
+pub fn stream_segments(cluster: &ClusterName, id: TimelineId, kind: SegmentKind) -> Path {
     let prefix = match kind {
         SegmentKind::Live if id.is_fork() => Path::from(format!("{cluster}/deltas/forked")),
         _ => segments_prefix(cluster, kind),
@@ -724,7 +724,7 @@ pub fn segments_prefix(cluster: &ClusterName, kind: SegmentKind) -> Path {
 #[must_use]
 pub fn stream_segment(
     cluster: &ClusterName,
-    id: HistoryId,
+    id: TimelineId,
     kind: SegmentKind,
     first: Revision,
     encrypted: bool,
@@ -762,7 +762,7 @@ pub(crate) fn parse_vote(key: &Path) -> Option<Vote> {
 const FORK_MARKER: &str = "fork-";
 
 /// Like [`parse_stream_segment`], but also for the segments of a fork.
-pub(crate) fn parse_segment_of(id: HistoryId, key: &Path) -> Option<Revision> {
+pub(crate) fn parse_segment_of(id: TimelineId, key: &Path) -> Option<Revision> {
     if id.is_fork() {
         return parse_stream_segment(&Path::from(key.filename()?.strip_prefix(FORK_MARKER)?));
     }
@@ -773,7 +773,7 @@ pub(crate) fn parse_segment_of(id: HistoryId, key: &Path) -> Option<Revision> {
 pub(crate) fn parse_segment_directory(
     cluster: &ClusterName,
     key: &Path,
-) -> Option<(HistoryId, SegmentKind)> {
+) -> Option<(TimelineId, SegmentKind)> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/deltas/")?;
     let (kind, rest) = match rest.split_once('/')? {
         ("live", rest) => (SegmentKind::Live, rest),

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::ledger::{LedgerChanges, LedgerEntry, LedgerPage, MAX_PAGE_BYTES};
 use etcdr_schemas::report::Unusable;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _, Revision, Sha256Digest, SnapshotId};
 use futures_util::{StreamExt, stream};
 use object_store::path::Path;
@@ -93,7 +93,7 @@ pub(crate) struct DeletionLogPageSummary {
     /// The manifest checksums of the snapshots on this page.
     pub(crate) manifest_checksums: Vec<Sha256Digest>,
     /// The timelines on this page, each with the revision up to which its changes were deleted.
-    pub(crate) pruned_changes: Vec<(HistoryId, Revision)>,
+    pub(crate) pruned_changes: Vec<(TimelineId, Revision)>,
 }
 
 /// The metadata of a deletion log page and its signature, from a listing.
@@ -508,7 +508,7 @@ impl DeletedChains {
 
 /// The revision up to which each timeline's changes have been pruned.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PrunedChangesByTimeline(BTreeMap<HistoryId, LedgerChanges>);
+pub(crate) struct PrunedChangesByTimeline(BTreeMap<TimelineId, LedgerChanges>);
 
 impl PrunedChangesByTimeline {
     /// Adds an entry, keeping only the one with the highest revision for each timeline.
@@ -521,7 +521,7 @@ impl PrunedChangesByTimeline {
 
     /// Returns `true` if the timeline has an entry, and its pruned changes do not extend past
     /// `until`.
-    pub(crate) fn is_pruned_at_most_to(&self, (history, until): &(HistoryId, Revision)) -> bool {
+    pub(crate) fn is_pruned_at_most_to(&self, (history, until): &(TimelineId, Revision)) -> bool {
         self.0.get(history).is_some_and(|latest| latest.until <= *until)
     }
 
@@ -530,7 +530,7 @@ impl PrunedChangesByTimeline {
     }
 
     /// Removes the entries of all timelines except `histories`.
-    pub(crate) fn retain_timelines(&mut self, histories: &[HistoryId]) {
+    pub(crate) fn retain_timelines(&mut self, histories: &[TimelineId]) {
         self.0.retain(|history, _| histories.contains(history));
     }
 
@@ -550,13 +550,13 @@ impl FromIterator<LedgerChanges> for Ledger {
 impl Ledger {
     /// Returns the latest log entry for the changes pruned from a timeline, if any.
     #[must_use]
-    pub fn changes_of(&self, history: HistoryId) -> Option<&LedgerChanges> {
+    pub fn changes_of(&self, history: TimelineId) -> Option<&LedgerChanges> {
         self.pruned_changes.0.get(&history)
     }
 
     /// Returns the revision up to which a timeline's changes were deliberately pruned, if any.
     #[must_use]
-    pub fn changes_until(&self, history: HistoryId) -> Option<Revision> {
+    pub fn changes_until(&self, history: TimelineId) -> Option<Revision> {
         self.changes_of(history).map(|changes| changes.until)
     }
 }

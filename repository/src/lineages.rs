@@ -18,7 +18,7 @@ use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, LineageId, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::BreakReport;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 
 use crate::newest::{self, Candidate, SKEW, VerificationStatus, WINDOW};
 
@@ -114,7 +114,7 @@ pub struct End {
     /// The last archived change, if it is later than `last_snapshot`.
     pub last_change: Option<ArchivedChange>,
     /// The timelines of the lineage that still have a snapshot, oldest first.
-    pub timelines: Vec<HistoryId>,
+    pub timelines: Vec<TimelineId>,
     /// Whether a rollback, reset or fork ended the lineage.
     pub is_lost: bool,
 }

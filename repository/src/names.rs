@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
 };
@@ -38,7 +38,7 @@ enum SnapshotSelector {
     /// `@r<revision>`: the newest snapshot at or below this revision.
     AtRevision(Revision),
     /// `@r<revision>@<timeline>`: this revision of one timeline of the change archive.
-    InTimeline(Revision, HistoryId),
+    InTimeline(Revision, TimelineId),
     /// `now`: the most recent recovery point in the change archive, rather than a snapshot.
     Now,
     /// A full or partial snapshot ID, or the name of a file in a `files+` repository.
@@ -79,7 +79,7 @@ impl SnapshotName {
     /// Returns `@rREVISION@TIMELINE`. A rollback reuses revisions, but never within a timeline, so
     /// this name means the same data on every host and at any later time.
     #[must_use]
-    pub const fn in_timeline(revision: Revision, timeline: HistoryId) -> Self {
+    pub const fn in_timeline(revision: Revision, timeline: TimelineId) -> Self {
         let selector = SnapshotSelector::InTimeline(revision, timeline);
         Self { selector, cluster_id: Some(timeline.cluster_id) }
     }
@@ -98,7 +98,7 @@ impl SnapshotName {
 
     /// Returns the timeline of an `@rREVISION@TIMELINE` name, or `None` for other names.
     #[must_use]
-    pub const fn timeline(&self) -> Option<HistoryId> {
+    pub const fn timeline(&self) -> Option<TimelineId> {
         if let SnapshotSelector::InTimeline(_, id) = &self.selector { Some(*id) } else { None }
     }
 
@@ -236,7 +236,7 @@ impl SnapshotName {
         if let Some((revision, id)) = text.strip_prefix("@r").and_then(|rest| rest.split_once('@'))
             && id.contains('-')
         {
-            let timeline = id.parse::<HistoryId>().map_err(|error| invalid(&error.to_string()))?;
+            let timeline = id.parse::<TimelineId>().map_err(|error| invalid(&error.to_string()))?;
             return Ok(Self::in_timeline(parse_revision(revision)?, timeline));
         }
 

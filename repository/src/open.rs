@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use crate::bridge;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::SealedImage;
+use crate::image::chunks::{ChunkChecksumList, ChunkHasher, ChunkLayout};
 use crate::image::opened::StoredSnapshotObject;
-use crate::image::pieces::{ChunkChecksumList, ChunkHasher, ChunkLayout};
 use crate::keys::Identities;
 use crate::layout;
 use crate::repository::Repository;
@@ -160,7 +160,7 @@ impl Repository {
 
         let key = Path::from(list.key.as_str());
         let cluster = parse_cluster_name(image);
-        if cluster.and_then(|cluster| layout::parse_pieces(&cluster, &key)).is_none() {
+        if cluster.and_then(|cluster| layout::parse_chunks(&cluster, &key)).is_none() {
             return Err(Error::damaged(
                 &list.key,
                 "the object key is not valid for chunk checksums",

@@ -10,7 +10,7 @@ use etcdr_schemas::hold::{Hold, MAX_HOLD_BYTES};
 use etcdr_schemas::pause::{MAX_PAUSE_BYTES, PauseRecord};
 use etcdr_schemas::recovery::{LossDeclaration, MAX_RECOVERY_BYTES, RecoveryPlan};
 use etcdr_schemas::repository::{AgentRecipients, CopyRecord};
-use etcdr_schemas::stream::HistoryRecord;
+use etcdr_schemas::stream::TimelineRecord;
 use futures_util::StreamExt as _;
 use object_store::ObjectMeta;
 use object_store::path::Path;
@@ -75,7 +75,7 @@ impl JsonRecord for Hold {
     const MAX_BYTES: u64 = MAX_HOLD_BYTES;
 }
 
-impl JsonRecord for HistoryRecord {
+impl JsonRecord for TimelineRecord {
     const NAME: &str = "timeline record";
 }
 

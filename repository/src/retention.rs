@@ -36,7 +36,7 @@ pub struct Policy {
 
 /// The decision to keep or delete a snapshot, with its reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct RetentionVerdict {
     /// The snapshot that the decision applies to.
     pub candidate: Candidate,
     /// Whether to keep or delete the snapshot.
@@ -45,7 +45,7 @@ pub struct Verdict {
     pub reasons: Vec<PruneReason>,
 }
 
-impl Verdict {
+impl RetentionVerdict {
     /// Returns `true` if the snapshot is kept.
     #[must_use]
     pub fn keeps(&self) -> bool {
@@ -137,7 +137,7 @@ pub fn decide(
     policy: &Policy,
     candidates: &[Candidate],
     holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Vec<Verdict> {
+) -> Vec<RetentionVerdict> {
     let mut snapshots = candidates.to_vec();
     snapshots.sort_unstable_by_key(|candidate| std::cmp::Reverse(candidate.id));
     snapshots.dedup_by_key(|candidate| candidate.id);
@@ -182,7 +182,7 @@ pub fn replaced(
     old: &Candidate,
     new: &SnapshotId,
     holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Verdict {
+) -> RetentionVerdict {
     let (action, rule, detail) = match holds.get(&old.id).and_then(HoldState::hold_description) {
         Some(detail) => (PruneAction::Keep, PruneRule::Held, detail),
         None => {
@@ -191,7 +191,7 @@ pub fn replaced(
             (PruneAction::Delete, PruneRule::Replaced, detail)
         }
     };
-    Verdict { candidate: *old, action, reasons: vec![PruneReason::new(rule, detail)] }
+    RetentionVerdict { candidate: *old, action, reasons: vec![PruneReason::new(rule, detail)] }
 }
 
 /// Adds the etcd cluster to each per-cluster reason. Used when the snapshots come from several
@@ -403,7 +403,7 @@ fn build_prune_verdict(
     reasons: &mut KeepReasons,
     over_limit: &BTreeSet<SnapshotId>,
     holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Verdict {
+) -> RetentionVerdict {
     let mut snapshot_reasons = reasons.remove(&candidate.id).unwrap_or_default();
     let mut action = PruneAction::Keep;
     if over_limit.contains(&candidate.id) {
@@ -420,7 +420,7 @@ fn build_prune_verdict(
     if let Some(detail) = holds.get(&candidate.id).and_then(HoldState::expired) {
         snapshot_reasons.push(PruneReason::new(PruneRule::HoldExpired, detail));
     }
-    Verdict { candidate, action, reasons: snapshot_reasons }
+    RetentionVerdict { candidate, action, reasons: snapshot_reasons }
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::stream::{
-    HistoryId, HistoryRecord, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES, STREAM_FORMAT, SegmentBody,
-    SegmentHead, SegmentKind,
+    MAX_HEADER_BYTES, MAX_SEGMENT_BYTES, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind,
+    TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join3;
@@ -64,7 +64,7 @@ impl ListedSegment {
     #[must_use]
     pub fn new(
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         first: Revision,
         modified: DateTime<Utc>,
@@ -84,7 +84,7 @@ impl ListedSegment {
         Self {
             kind,
             first,
-            size: MAX_HEAD_BYTES as u64,
+            size: MAX_HEADER_BYTES as u64,
             modified: DateTime::<Utc>::MIN_UTC,
             key,
             contents: None,
@@ -100,7 +100,7 @@ impl Repository {
     pub async fn live_segment(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         first: Revision,
         encrypted: bool,
     ) -> Result<Option<ListedSegment>> {
@@ -114,7 +114,7 @@ impl Repository {
     pub async fn find_segment(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         first: Revision,
         encrypted: bool,
@@ -135,17 +135,17 @@ impl Repository {
     /// returns `None` if there is no such segment.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
-    pub async fn live_segment_head(
+    /// Returns the same errors as [`Repository::segment_header`].
+    pub async fn live_segment_header(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         first: Revision,
         encrypted: bool,
-    ) -> Result<Option<SegmentHead>> {
+    ) -> Result<Option<SegmentHeader>> {
         let kind = SegmentKind::Live;
         let key = layout::stream_segment(cluster, history, kind, first, encrypted);
-        let read = self.store.get_range(&key, 0..MAX_HEAD_BYTES as u64);
+        let read = self.store.get_range(&key, 0..MAX_HEADER_BYTES as u64);
         let read = with_timeout(&self.retry_policy, "read", &key, read).await;
         let segment = ListedSegment::unlisted(kind, first, key);
         match none_if_missing(read) {
@@ -153,7 +153,7 @@ impl Repository {
             Ok(None) => Ok(None),
             // An empty object has no range to read, and that error looks like an outage.
             Err(_) => match self.live_segment(cluster, history, first, encrypted).await? {
-                Some(segment) => self.segment_head(&segment).await.map(Some),
+                Some(segment) => self.segment_header(&segment).await.map(Some),
                 None => Ok(None),
             },
         }
@@ -167,7 +167,7 @@ impl Repository {
     pub async fn segments(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Vec<ListedSegment>> {
         let mut segments = self.segments_of(cluster, history, SegmentKind::Pack).await?;
         segments.extend(self.segments_of(cluster, history, SegmentKind::Live).await?);
@@ -182,7 +182,7 @@ impl Repository {
     pub async fn segments_of(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
         self.list_segments(cluster, history, kind, Revision(0)..=Revision(i64::MAX), None).await
@@ -196,7 +196,7 @@ impl Repository {
     pub async fn list_segments(
         &self,
         cluster: &ClusterName,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         starts: RangeInclusive<Revision>,
         limit: Option<usize>,
@@ -253,7 +253,7 @@ impl Repository {
     /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
     /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
-        let SegmentHead { cluster, writer, .. } = segment.head();
+        let SegmentHeader { cluster, writer, .. } = segment.head();
         self.create_archive_object(cluster, segment.key(), segment.bytes(), writer.member).await
     }
 
@@ -261,10 +261,10 @@ impl Repository {
     /// `segment` if another writer created the object first.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
-    pub async fn stored_segment_head(&self, segment: &SealedSegment) -> Result<SegmentHead> {
-        let SegmentHead { kind, first, .. } = *segment.head();
-        self.segment_head(&ListedSegment::unlisted(kind, first, segment.key().clone())).await
+    /// Returns the same errors as [`Repository::segment_header`].
+    pub async fn stored_segment_header(&self, segment: &SealedSegment) -> Result<SegmentHeader> {
+        let SegmentHeader { kind, first, .. } = *segment.head();
+        self.segment_header(&ListedSegment::unlisted(kind, first, segment.key().clone())).await
     }
 
     /// Reads a segment's header, and verifies its signature if a public key is configured.
@@ -273,7 +273,7 @@ impl Repository {
     /// Returns [`Error::Damaged`] if the header or its signature is invalid,
     /// [`Error::OtherRepository`] if the segment belongs to another repository, or
     /// [`Error::Store`].
-    pub async fn segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+    pub async fn segment_header(&self, segment: &ListedSegment) -> Result<SegmentHeader> {
         Ok(self.prefetch_segment(segment).await?.0)
     }
 
@@ -281,28 +281,31 @@ impl Repository {
     /// another key from a corrupt one. Anyone with write access can forge the result.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
-    pub async fn unverified_segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+    /// Returns the same errors as [`Repository::segment_header`].
+    pub async fn unverified_segment_header(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<SegmentHeader> {
         let mut unverified = self.clone();
         unverified.public_key = None;
-        unverified.segment_head(segment).await
+        unverified.segment_header(segment).await
     }
 
-    /// Like [`Repository::segment_head`]. If the request returned the whole segment, also returns
+    /// Like [`Repository::segment_header`]. If the request returned the whole segment, also returns
     /// an entry with which the segment is opened without another request.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
+    /// Returns the same errors as [`Repository::segment_header`].
     pub async fn prefetch_segment(
         &self,
         segment: &ListedSegment,
-    ) -> Result<(SegmentHead, Option<ListedSegment>)> {
+    ) -> Result<(SegmentHeader, Option<ListedSegment>)> {
         if segment.size == 0 {
             // Backends reject an empty range with an error that looks like an outage.
             return Err(Error::damaged(&segment.key, "it is empty"));
         }
 
-        let range = 0..segment.size.min(MAX_HEAD_BYTES as u64);
+        let range = 0..segment.size.min(MAX_HEADER_BYTES as u64);
         let bytes = with_retries(&self.retry_policy, || {
             let read = self.store.get_range(&segment.key, range.clone());
             with_timeout(&self.retry_policy, "read", &segment.key, read)
@@ -332,7 +335,7 @@ impl Repository {
         &self,
         segment: &ListedSegment,
         identities: &Identities,
-    ) -> Result<(SegmentHead, Vec<Vec<u8>>)> {
+    ) -> Result<(SegmentHeader, Vec<Vec<u8>>)> {
         let (head, mut opened) = self.open_segment(segment, identities).await?;
         let decompressing = bridge::spawn_blocking(&Handle::current(), move || {
             let mut blocks = Vec::new();
@@ -349,13 +352,13 @@ impl Repository {
     /// demand.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`], and [`Error::NoIdentity`] or
+    /// Returns the same errors as [`Repository::segment_header`], and [`Error::NoIdentity`] or
     /// [`Error::WrongIdentity`] if the segment cannot be decrypted.
     pub async fn open_segment(
         &self,
         segment: &ListedSegment,
         identities: &Identities,
-    ) -> Result<(SegmentHead, OpenSegment)> {
+    ) -> Result<(SegmentHeader, OpenSegment)> {
         let (head, bytes, body_offset) = Box::pin(self.read_segment_through_cache(segment)).await?;
 
         let identities = identities.clone();
@@ -374,16 +377,16 @@ impl Repository {
     /// key.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
+    /// Returns the same errors as [`Repository::segment_header`].
     pub async fn check_segment(&self, segment: &ListedSegment) -> Result<()> {
-        self.checked_segment_head(segment).await.map(drop)
+        self.checked_segment_header(segment).await.map(drop)
     }
 
     /// Like [`Repository::check_segment`], but also returns the header.
     ///
     /// # Errors
-    /// Returns the same errors as [`Repository::segment_head`].
-    pub async fn checked_segment_head(&self, segment: &ListedSegment) -> Result<SegmentHead> {
+    /// Returns the same errors as [`Repository::segment_header`].
+    pub async fn checked_segment_header(&self, segment: &ListedSegment) -> Result<SegmentHeader> {
         Ok(self.read_whole_segment(segment).await?.0)
     }
 
@@ -400,7 +403,7 @@ impl Repository {
         &self,
         source: &Self,
         segment: &ListedSegment,
-    ) -> std::result::Result<(SegmentHead, bool), TransferError> {
+    ) -> std::result::Result<(SegmentHeader, bool), TransferError> {
         let (head, bytes, _) =
             source.read_whole_segment(segment).await.map_err(TransferError::Source)?;
 
@@ -410,7 +413,7 @@ impl Repository {
                 return Ok(true);
             }
 
-            let must_replace = match self.segment_head(segment).await {
+            let must_replace = match self.segment_header(segment).await {
                 Err(Error::Damaged { .. } | Error::OtherRepository { .. }) => true,
                 existing => existing.is_ok_and(|existing| {
                     let has_same_changes = (existing.last, existing.sum) == (head.last, head.sum);
@@ -429,9 +432,9 @@ impl Repository {
     /// Returns `true` if the segment `own` is encrypted to this repository's current recipients,
     /// but its `copy` is not.
     #[must_use]
-    pub fn is_rotated(&self, own: &SegmentHead, copy: &SegmentHead) -> bool {
+    pub fn is_rotated(&self, own: &SegmentHeader, copy: &SegmentHeader) -> bool {
         let current_recipients: BTreeSet<_> = self.info().recipients.iter().collect();
-        let is_current = |head: &SegmentHead| {
+        let is_current = |head: &SegmentHeader| {
             head.body.recipients.iter().collect::<BTreeSet<_>>() == current_recipients
         };
         is_current(own) && !is_current(copy)
@@ -441,7 +444,7 @@ impl Repository {
     async fn read_segment_through_cache(
         &self,
         segment: &ListedSegment,
-    ) -> Result<(SegmentHead, Bytes, usize)> {
+    ) -> Result<(SegmentHeader, Bytes, usize)> {
         let cache = self.object_cache(segment.key(), segment.size);
         let Some(cache) = cache.filter(|_| segment.contents.is_none()) else {
             return self.read_whole_segment(segment).await;
@@ -464,7 +467,7 @@ impl Repository {
     async fn read_whole_segment(
         &self,
         segment: &ListedSegment,
-    ) -> Result<(SegmentHead, Bytes, usize)> {
+    ) -> Result<(SegmentHeader, Bytes, usize)> {
         let bytes = match &segment.contents {
             Some(contents) => contents.clone(),
             None => {
@@ -481,7 +484,7 @@ impl Repository {
         &self,
         segment: &ListedSegment,
         bytes: Bytes,
-    ) -> Result<(SegmentHead, Bytes, usize)> {
+    ) -> Result<(SegmentHeader, Bytes, usize)> {
         let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
         // Hashing a large segment would hold up the downloads on this thread.
         let (header, whole) = (head.clone(), bytes.clone());
@@ -523,7 +526,7 @@ impl Repository {
         &self,
         segment: &ListedSegment,
         bytes: &[u8],
-    ) -> Result<(SegmentHead, usize)> {
+    ) -> Result<(SegmentHeader, usize)> {
         let corrupt = |reason: &str| Error::damaged(&segment.key, reason.to_owned());
         let SegmentPreamble { header, signed_bytes, signature, body_offset } =
             SegmentPreamble::read(&segment.key, bytes)?;
@@ -556,7 +559,7 @@ impl Repository {
     async fn check_segment_origin(
         &self,
         segment: &ListedSegment,
-        head: &SegmentHead,
+        head: &SegmentHeader,
     ) -> Result<()> {
         let origin_id = head.repository_id.as_deref();
         self.check_origin_repository(&head.cluster, origin_id, &|| segment.key.to_string()).await
@@ -564,7 +567,7 @@ impl Repository {
 }
 
 /// Returns `true` if the body in the segment `bytes` has the size and the checksum in `head`.
-fn has_intact_body(head: &SegmentHead, bytes: &[u8], body_offset: usize) -> bool {
+fn has_intact_body(head: &SegmentHeader, bytes: &[u8], body_offset: usize) -> bool {
     let body = bytes.get(body_offset..).unwrap_or_default();
     let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
     body.len() as u64 == *stored_size && digest_expecting(body, *stored_sha256) == *stored_sha256
@@ -581,17 +584,17 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a listing fails.
-    pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
+    pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
         let list = |kind| async move {
             self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await
         };
-        let recorded = self.recorded_histories(cluster);
+        let recorded = self.recorded_timelines(cluster);
         let (ids, merged, short) =
             Box::pin(join3(recorded, list(SegmentKind::Pack), list(SegmentKind::Live))).await;
 
         let mut ids = ids?;
         for listed in [merged?, short?] {
-            let parse_id = |directory: &Path| directory.filename()?.parse::<HistoryId>().ok();
+            let parse_id = |directory: &Path| directory.filename()?.parse::<TimelineId>().ok();
             ids.extend(
                 listed.common_prefixes.iter().take(MAX_LISTED_TIMELINES).filter_map(parse_id),
             );
@@ -607,7 +610,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
-    pub async fn recorded_histories(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
+    pub async fn recorded_timelines(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
         self.list_timeline_records(&layout::histories(cluster), false).await
     }
 
@@ -616,13 +619,13 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
-    pub async fn forks(&self, cluster: &ClusterName) -> Result<Vec<HistoryId>> {
+    pub async fn forks(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
         self.list_timeline_records(&layout::forks(cluster), true).await
     }
 
-    async fn list_timeline_records(&self, prefix: &Path, is_fork: bool) -> Result<Vec<HistoryId>> {
+    async fn list_timeline_records(&self, prefix: &Path, is_fork: bool) -> Result<Vec<TimelineId>> {
         let listing = self.list_records(prefix, MAX_LISTED_TIMELINES, |entry| {
-            layout::parse_history(&entry.location).filter(|id| id.is_fork() == is_fork)
+            layout::parse_timeline(&entry.location).filter(|id| id.is_fork() == is_fork)
         });
         let mut ids = listing.await?;
         ids.sort_unstable();
@@ -633,7 +636,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
-    pub async fn has_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
+    pub async fn has_history(&self, cluster: &ClusterName, id: TimelineId) -> Result<bool> {
         Ok(self.head_object(&layout::history(cluster, id)).await?.is_some())
     }
 
@@ -642,7 +645,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
-    pub async fn begin_history(&self, record: &HistoryRecord) -> Result<bool> {
+    pub async fn begin_timeline(&self, record: &TimelineRecord) -> Result<bool> {
         let key = layout::history(&record.cluster, record.history);
         let json = record.encode(&key)?;
         let is_first =
@@ -657,12 +660,12 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
-    pub async fn repair_history(&self, record: &HistoryRecord) -> Result<()> {
+    pub async fn repair_timeline(&self, record: &TimelineRecord) -> Result<()> {
         self.put_record(&layout::history(&record.cluster, record.history), record).await?;
         self.sign_timeline_record(record).await
     }
 
-    async fn sign_timeline_record(&self, record: &HistoryRecord) -> Result<()> {
+    async fn sign_timeline_record(&self, record: &TimelineRecord) -> Result<()> {
         let key = layout::history(&record.cluster, record.history);
         self.sign_record(
             &key,
@@ -678,7 +681,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
-    pub async fn delete_history(&self, cluster: &ClusterName, id: HistoryId) -> Result<bool> {
+    pub async fn delete_timeline(&self, cluster: &ClusterName, id: TimelineId) -> Result<bool> {
         let key = layout::history(cluster, id);
         let deleted = self.delete_object(&key).await?;
         self.delete_object(&layout::signature_of(&key)).await?;
@@ -693,11 +696,11 @@ impl Repository {
     pub async fn history(
         &self,
         cluster: &ClusterName,
-        id: HistoryId,
-    ) -> Result<(HistoryRecord, bool)> {
+        id: TimelineId,
+    ) -> Result<(TimelineRecord, bool)> {
         let key = layout::history(cluster, id);
-        let json = self.read_small_object(&key, HistoryRecord::MAX_BYTES).await?;
-        let record = HistoryRecord::decode(&key, &json)?;
+        let json = self.read_small_object(&key, TimelineRecord::MAX_BYTES).await?;
+        let record = TimelineRecord::decode(&key, &json)?;
         let matches_key = (&record.cluster, record.history) == (cluster, id);
         if !matches_key {
             return Err(Error::damaged(&key, "it belongs to another timeline"));

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
-use etcdr_schemas::stream::HistoryRecord;
+use etcdr_schemas::stream::TimelineRecord;
 use etcdr_schemas::{ClusterName, SnapshotId, key_text};
 use minisign::{KeyPair, SecretKeyBox, SignatureBox};
 use object_store::path::Path as Key;
@@ -82,7 +82,7 @@ impl SignatureSubject {
     }
 
     /// Returns the subject of a timeline record in the repository with the given ID.
-    pub(crate) fn timeline_record(repository_id: &str, record: &HistoryRecord) -> Self {
+    pub(crate) fn timeline_record(repository_id: &str, record: &TimelineRecord) -> Self {
         let trusted_comment =
             format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
         Self { trusted_comment, timestamp: Some(record.begun_at) }
@@ -515,7 +515,7 @@ mod tests {
         let cluster = "prod".parse().unwrap();
         let page = Key::from("prod/pruned/1.json");
         let audit = "20261122T070000Z-1a2b3c4d-0001".parse::<AuditReportName>().unwrap();
-        let record = HistoryRecord {
+        let record = TimelineRecord {
             format: 1,
             cluster: "prod".parse().unwrap(),
             history: "000000000000cdf8-0007".parse().unwrap(),

@@ -236,7 +236,7 @@ impl Repository {
 
         let snapshot_id = match item.kind {
             SweptKind::Image => layout::parse_image_id(item.key.as_ref()),
-            SweptKind::Pieces => layout::parse_pieces(cluster, &item.key),
+            SweptKind::Pieces => layout::parse_chunks(cluster, &item.key),
             SweptKind::Files => layout::parse_host_files(cluster, &item.key),
             SweptKind::Signature => layout::parse_signature(cluster, &item.key),
             _ => None,

@@ -67,7 +67,7 @@ impl SourceSnapshot {
 
         let Some(list) = &image.pieces else { return Ok(vec![data]) };
         let key = Path::from(list.key.as_str());
-        if layout::parse_pieces(cluster, &key).is_none() {
+        if layout::parse_chunks(cluster, &key).is_none() {
             return Err(Error::damaged(
                 &list.key,
                 "the object key is not valid for chunk checksums",

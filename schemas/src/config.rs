@@ -23,7 +23,7 @@ pub use agent::{
     MaintenanceConfig, NodeConfig, OnDataLoss, OnSupervisorDeath, Validation, WatchConfig,
 };
 pub use backup::{
-    AgreementConfig, BackOff, CaptureConfig, DrillsConfig, OnStart, PruneConfig, Retention,
+    AgreementConfig, BackOff, DrillsConfig, OnStart, PruneConfig, Retention, SaveConfig,
     ScheduleConfig, SpoolConfig, StreamConfig,
 };
 pub use check::{Problem, normalize_values, parse};
@@ -47,7 +47,7 @@ pub struct Config {
     /// The decryption keys needed for restores.
     pub restore: RestoreConfig,
     /// Limits and retries for taking snapshots.
-    pub capture: CaptureConfig,
+    pub capture: SaveConfig,
     /// Host files and directories to encrypt and save with each snapshot. List what a replacement
     /// host needs in addition to etcd's data, such as `/etc/kubernetes/pki`.
     ///
@@ -110,7 +110,7 @@ impl Default for Config {
             repository: RepositoryConfig::default(),
             repositories: Vec::new(),
             restore: RestoreConfig::default(),
-            capture: CaptureConfig::default(),
+            capture: SaveConfig::default(),
             files: Vec::new(),
             agreement: AgreementConfig::default(),
             schedules: vec![ScheduleConfig::default()],

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::ids::SnapshotId;
 use crate::revision::Revision;
-use crate::stream::HistoryId;
+use crate::stream::TimelineId;
 
 /// The maximum size of a hold, in bytes. A larger object is not read, but still protects its
 /// snapshot.
@@ -61,7 +61,7 @@ pub struct Holder {
     pub expires_at: Option<DateTime<Utc>>,
     /// The recovery points that the hold also protects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moments: Option<HeldMoments>,
+    pub moments: Option<HeldPoints>,
 }
 
 /// The part of the change archive that a hold protects.
@@ -69,7 +69,7 @@ pub struct Holder {
 pub struct StreamHold {
     /// The recovery points that remain restorable while the hold applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moments: Option<HeldMoments>,
+    pub moments: Option<HeldPoints>,
     /// The time until which the change archive needs the snapshot, even if the hold is released.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub needed_until: Option<DateTime<Utc>>,
@@ -77,16 +77,16 @@ pub struct StreamHold {
 
 /// All recovery points from the held snapshot up to revision `last`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct HeldMoments {
+pub struct HeldPoints {
     /// The ID of the timeline that contains the recovery points.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The revision of the last recovery point.
     pub last: Revision,
 }
 
 impl Hold {
     /// Returns the range of protected recovery points for each individual hold that has one.
-    pub fn moments(&self) -> impl Iterator<Item = HeldMoments> {
+    pub fn moments(&self) -> impl Iterator<Item = HeldPoints> {
         let combined = self.stream.and_then(|stream| stream.moments);
         let combined = combined.filter(|_| self.holders.is_empty());
         self.holders.iter().filter_map(|holder| holder.moments).chain(combined)

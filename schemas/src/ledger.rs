@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, SnapshotId};
 use crate::revision::Revision;
-use crate::stream::HistoryId;
+use crate::stream::TimelineId;
 
 /// The page format version that this build writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -89,7 +89,7 @@ pub struct LedgerEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LedgerChanges {
     /// The timeline ID.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The last revision that may be deleted.
     pub until: Revision,
     /// When the deletion was recorded, by the deleting host's clock.
@@ -181,7 +181,7 @@ mod tests {
             snapshots: (0..count).map(entry).collect(),
             changes: (0..count)
                 .map(|index| LedgerChanges {
-                    history: HistoryId {
+                    history: TimelineId {
                         cluster_id: ClusterId(u64::MAX),
                         number: u16::try_from(index).unwrap(),
                     },

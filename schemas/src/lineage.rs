@@ -19,7 +19,7 @@ use crate::revision::Revision;
 
 mod relation;
 
-pub use relation::{Evidence, Relation, State, Verdict, relate};
+pub use relation::{Evidence, Relation, RelationVerdict, State, relate};
 
 /// The name of the manifest field that contains a [`LineageRecord`].
 const MANIFEST_FIELD: &str = "lineage";
@@ -117,13 +117,17 @@ pub struct Check {
     pub lineage: Option<LineageId>,
     /// The relation of the new snapshot to the earlier one.
     #[serde(flatten)]
-    pub verdict: Verdict,
+    pub verdict: RelationVerdict,
 }
 
 impl Check {
     /// Creates the result of a comparison with `snapshot`.
     #[must_use]
-    pub const fn new(snapshot: SnapshotId, lineage: Option<LineageId>, verdict: Verdict) -> Self {
+    pub const fn new(
+        snapshot: SnapshotId,
+        lineage: Option<LineageId>,
+        verdict: RelationVerdict,
+    ) -> Self {
         Self { snapshot, lineage, verdict }
     }
 }

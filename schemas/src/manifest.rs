@@ -173,7 +173,7 @@ pub struct Image {
     pub codec: Codec,
     /// The list of chunk checksums. Optional.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pieces: Option<PieceList>,
+    pub pieces: Option<ChunkList>,
 }
 
 /// A tarball of host files, encrypted to the same recipients as the snapshot data.
@@ -482,7 +482,7 @@ pub struct ComputedHashes {
 /// An object that lists the SHA-256 of each chunk of the stored snapshot data: the age header, then
 /// every `piece_size` bytes after it. Readers verify each chunk before using it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct PieceList {
+pub struct ChunkList {
     /// The object key of the list, relative to the repository root.
     pub key: String,
     /// The size of the list, in bytes.

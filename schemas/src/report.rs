@@ -77,7 +77,7 @@ pub use prune::{
     PruneTotals, PrunedSnapshot, SweptKind, SweptObject,
 };
 pub use recover::{
-    Instead, RecoverCause, RecoverInstruction, RecoverMember, RecoverMoment, RecoverReport,
+    Instead, RecoverCause, RecoverInstruction, RecoverMember, RecoverPoint, RecoverReport,
     RecoverSource, RecoverStep,
 };
 pub use restore::{
@@ -95,9 +95,9 @@ pub use snapshot::{
     Unusable,
 };
 pub use status::{
-    CaptureStatus, CertificateStatus, CopyStatus, DrillStatus, FailureStatus, MemberStatus,
-    NewestStatus, PruneStatus, QuotaStatus, ScheduleStatus, StatusReport, StatusWarning,
-    StoreStatus, StoredStatus, TimelineEntry, TimelineOutcome, VerifyStatus,
+    CertificateStatus, CopyStatus, DrillStatus, FailureStatus, MemberStatus, NewestStatus,
+    PruneStatus, QuotaStatus, SaveStatus, ScheduleStatus, StatusReport, StatusWarning, StoreStatus,
+    StoredStatus, TimelineEntry, TimelineOutcome, VerifyStatus,
 };
 pub use stream::{
     HashedRevision, KeyChange, KeyHistoryReport, PrunedStream, StreamLag, StreamPart, StreamReport,
@@ -106,7 +106,7 @@ pub use stream::{
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
 pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
 pub use upkeep::{Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask};
-pub use verify::{Verdict, VerifyReport};
+pub use verify::{VerifyReport, VerifyVerdict};
 pub use version::{FormatVersions, VersionReport};
 
 pub use crate::level::Level;

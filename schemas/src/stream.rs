@@ -26,7 +26,7 @@ pub use position::{MAX_TIMELINE_CHECKS, Position, TimelineAnswer, TimelineCheck}
 pub const STREAM_FORMAT: u32 = 1;
 
 /// The maximum size of the header lines that precede a segment's body, in bytes.
-pub const MAX_HEAD_BYTES: usize = 8192;
+pub const MAX_HEADER_BYTES: usize = 8192;
 
 /// The maximum size of a watch response that etcdr reads, in bytes. No change in a segment is
 /// larger.
@@ -44,14 +44,14 @@ pub const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 ///
 /// A restore starts a new timeline, even if the cluster ID stays the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HistoryId {
+pub struct TimelineId {
     /// The etcd cluster ID.
     pub cluster_id: ClusterId,
     /// The sequence number of the timeline within the cluster, starting at 0.
     pub number: u16,
 }
 
-impl HistoryId {
+impl TimelineId {
     /// The numbers of forks. A fork holds changes that could not be added to their timeline. It is
     /// stored like a timeline, but apart from the timelines, and only its ID selects it.
     pub const FORK_NUMBERS: Range<u16> = 50_000..60_000;
@@ -66,43 +66,43 @@ impl HistoryId {
 /// An error from parsing a timeline ID.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid timeline ID: expected a cluster ID (16 hex digits), a hyphen and four digits")]
-pub struct ParseHistoryError;
+pub struct ParseTimelineError;
 
-impl fmt::Display for HistoryId {
+impl fmt::Display for TimelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{:04}", self.cluster_id.0, self.number)
     }
 }
 
-impl FromStr for HistoryId {
-    type Err = ParseHistoryError;
+impl FromStr for TimelineId {
+    type Err = ParseTimelineError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (cluster_id, number) = text.split_once('-').ok_or(ParseHistoryError)?;
-        let cluster_id = u64::from_str_radix(cluster_id, 16).map_err(|_| ParseHistoryError)?;
-        let number = number.parse().map_err(|_| ParseHistoryError)?;
+        let (cluster_id, number) = text.split_once('-').ok_or(ParseTimelineError)?;
+        let cluster_id = u64::from_str_radix(cluster_id, 16).map_err(|_| ParseTimelineError)?;
+        let number = number.parse().map_err(|_| ParseTimelineError)?;
 
         // Accept only the canonical form.
         let id = Self { cluster_id: ClusterId(cluster_id), number };
-        if id.to_string() == text { Ok(id) } else { Err(ParseHistoryError) }
+        if id.to_string() == text { Ok(id) } else { Err(ParseTimelineError) }
     }
 }
 
-impl Serialize for HistoryId {
+impl Serialize for TimelineId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for HistoryId {
+impl<'de> Deserialize<'de> for TimelineId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
 }
 
-impl JsonSchema for HistoryId {
+impl JsonSchema for TimelineId {
     fn schema_name() -> std::borrow::Cow<'static, str> {
-        "HistoryId".into()
+        "TimelineId".into()
     }
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
@@ -112,29 +112,29 @@ impl JsonSchema for HistoryId {
 
 /// The record of a timeline, stored as `<cluster>/deltas/histories/<history>.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct HistoryRecord {
+pub struct TimelineRecord {
     /// The format version. Always 1.
     pub format: u32,
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The timeline ID.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// When the timeline started, by the writer's clock.
     pub begun_at: DateTime<Utc>,
     /// The base snapshot. The timeline continues from its revision.
     pub base: SnapshotId,
     /// The previous timeline, and why it ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub after: Option<HistoryAfter>,
+    pub after: Option<TimelineAfter>,
     /// The agent that started the timeline.
     pub by: String,
 }
 
 /// The timeline that precedes another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct HistoryAfter {
+pub struct TimelineAfter {
     /// The ID of the previous timeline.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// A human-readable reason why the previous timeline ended.
     pub why: String,
     /// Whether the cluster's data is known to differ from the previous timeline because it was
@@ -162,7 +162,7 @@ pub enum SegmentKind {
 /// The segment header, stored as the second line of a segment. It is not encrypted and contains no
 /// etcd keys or values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SegmentHead {
+pub struct SegmentHeader {
     /// The format version. Always 1.
     pub format: u32,
     /// The kind of segment.
@@ -170,7 +170,7 @@ pub struct SegmentHead {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The timeline ID.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The ID of the repository that the segment was written to. In another repository, the segment
     /// is rejected as a replay unless a copy record authorizes it. Optional.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -209,7 +209,7 @@ pub struct SegmentHead {
     pub changed_accounts: Option<AccountsState>,
     /// A copy of the timeline record's fields, in case that record is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub begun: Option<HistoryBeginning>,
+    pub begun: Option<TimelineBeginning>,
     /// Fields added by newer versions, preserved unchanged.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
@@ -217,12 +217,12 @@ pub struct SegmentHead {
 
 /// The origin of a timeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct HistoryBeginning {
+pub struct TimelineBeginning {
     /// The base snapshot.
     pub base: SnapshotId,
     /// The previous timeline, and why it ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub after: Option<HistoryAfter>,
+    pub after: Option<TimelineAfter>,
 }
 
 /// The state of etcd's users and roles. Changes to them do not create keyspace revisions.
@@ -294,13 +294,13 @@ mod tests {
 
     #[test]
     fn timeline_id_accepts_only_the_canonical_form() {
-        let history = HistoryId { cluster_id: ClusterId(0xcdf8), number: 7 };
+        let history = TimelineId { cluster_id: ClusterId(0xcdf8), number: 7 };
         let text = history.to_string();
         assert_eq!(text, "000000000000cdf8-0007");
-        assert_eq!(text.parse::<HistoryId>().unwrap(), history);
+        assert_eq!(text.parse::<TimelineId>().unwrap(), history);
 
         for text in ["", "cdf8-0007", "000000000000CDF8-0007", "000000000000cdf8-7"] {
-            assert!(text.parse::<HistoryId>().is_err(), "{text}");
+            assert!(text.parse::<TimelineId>().is_err(), "{text}");
         }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) enum Lane {
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) name: String,
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: JobVerdict,
     pub(crate) elapsed: Duration,
     /// The checks that could not run, each as `TEST: REASON`.
     pub(crate) skips: Vec<String>,
@@ -51,7 +51,7 @@ pub(crate) struct Outcome {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum JobVerdict {
     Passed,
     /// Nothing failed, but the job's row was not checked completely.
     Skipped,
@@ -60,11 +60,11 @@ pub(crate) enum Verdict {
 
 impl Job {
     /// Judges a finished job. A job of many tests passes even if some of them skip a check.
-    pub(crate) fn verdict(&self, exit_code: Option<i32>, skips: &[String]) -> Verdict {
+    pub(crate) fn verdict(&self, exit_code: Option<i32>, skips: &[String]) -> JobVerdict {
         match exit_code {
-            Some(0 | CANNOT_RUN) if self.row.is_some() && !skips.is_empty() => Verdict::Skipped,
-            Some(0) => Verdict::Passed,
-            _ => Verdict::Failed,
+            Some(0 | CANNOT_RUN) if self.row.is_some() && !skips.is_empty() => JobVerdict::Skipped,
+            Some(0) => JobVerdict::Passed,
+            _ => JobVerdict::Failed,
         }
     }
 }

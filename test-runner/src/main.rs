@@ -21,7 +21,7 @@ use std::{env, fs, io};
 
 use anyhow::{Context as _, Result};
 
-use crate::job::{Job, Outcome, Verdict};
+use crate::job::{Job, JobVerdict, Outcome};
 use crate::launch::Launcher;
 use crate::plan::{Inventory, Tier};
 use crate::suites::Workspace;
@@ -131,7 +131,7 @@ fn recordable_commit() -> Option<git::Commit> {
 
 /// Updates the table at once, so that an interrupted run keeps its results.
 fn record_pass(job: &Job, outcome: &Outcome, commit: Option<&git::Commit>) -> Result<()> {
-    let (Some(id), Verdict::Passed, Some(commit)) = (&job.row, outcome.verdict, commit) else {
+    let (Some(id), JobVerdict::Passed, Some(commit)) = (&job.row, outcome.verdict, commit) else {
         return Ok(());
     };
     let mut table = Table::read()?;

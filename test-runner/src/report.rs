@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::contain::LEFT_BEHIND;
-use crate::job::{Outcome, Verdict};
+use crate::job::{JobVerdict, Outcome};
 
 const LINES_PER_PANIC: usize = 7;
 const MAX_EXCERPT_LINES: usize = 40;
@@ -16,7 +16,7 @@ const MAX_EXCERPT_COLUMNS: usize = 300;
 
 /// Returns `true` if no job has failed, and not all of them were skipped.
 pub(crate) fn is_success(outcomes: &[Outcome]) -> bool {
-    count(outcomes, Verdict::Failed) == 0 && count(outcomes, Verdict::Passed) > 0
+    count(outcomes, JobVerdict::Failed) == 0 && count(outcomes, JobVerdict::Passed) > 0
 }
 
 pub(crate) fn skips(outcomes: &[Outcome]) -> Vec<String> {
@@ -41,7 +41,7 @@ pub(crate) fn print(
 
     let mut stages = vec![format!("{:5} s  build", build_time.as_secs())];
     stages.extend(outcomes.iter().map(describe_time));
-    for outcome in outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Failed) {
+    for outcome in outcomes.iter().filter(|outcome| outcome.verdict == JobVerdict::Failed) {
         stages.push(format!("\n{} FAILED; see {}", outcome.name, outcome.log_path.display()));
         stages.extend(excerpt(&fs::read_to_string(&outcome.log_path)?));
     }
@@ -51,9 +51,9 @@ pub(crate) fn print(
         "{} after {} s. Jobs: {} passed, {} failed, {} skipped, {} not started.",
         if is_success(outcomes) { "Passed" } else { "FAILED" },
         total_time.as_secs(),
-        count(outcomes, Verdict::Passed),
-        count(outcomes, Verdict::Failed),
-        count(outcomes, Verdict::Skipped),
+        count(outcomes, JobVerdict::Passed),
+        count(outcomes, JobVerdict::Failed),
+        count(outcomes, JobVerdict::Skipped),
         planned_jobs - outcomes.len(),
     );
 
@@ -61,15 +61,15 @@ pub(crate) fn print(
     append_for_caller("ETCDR_STAGE_LOG", &stages)
 }
 
-fn count(outcomes: &[Outcome], verdict: Verdict) -> usize {
+fn count(outcomes: &[Outcome], verdict: JobVerdict) -> usize {
     outcomes.iter().filter(|outcome| outcome.verdict == verdict).count()
 }
 
 fn describe_time(outcome: &Outcome) -> String {
     let remark = match outcome.verdict {
-        Verdict::Passed => "",
-        Verdict::Skipped => ", SKIPPED",
-        Verdict::Failed => ", FAILED",
+        JobVerdict::Passed => "",
+        JobVerdict::Skipped => ", SKIPPED",
+        JobVerdict::Failed => ", FAILED",
     };
     format!("{:5} s  {}{remark}", outcome.elapsed.as_secs(), outcome.name)
 }

@@ -69,7 +69,7 @@ async fn wait_as_snapshot(
 }
 
 fn blocked_by_snapshot(agent: &str, schedule: Option<&str>) -> Option<Refusal> {
-    Some(Refusal::CapturingBy(agent.to_owned(), schedule.map(str::to_owned)))
+    Some(Refusal::SavingBy(agent.to_owned(), schedule.map(str::to_owned)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,7 +159,7 @@ async fn snapshot_wins_over_simultaneous_defragmentation() {
 
     let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
     let capture = acquire_lock(&store, &second, "hourly").await;
-    let run_capture = async {
+    let run_save = async {
         let holder = wait_as_snapshot(&store, &Mutex::default()).await;
         assert_eq!(holder.as_deref(), Some("a1"));
         hold_and_finish(&capture, TAKEOVER).await;
@@ -173,7 +173,7 @@ async fn snapshot_wins_over_simultaneous_defragmentation() {
     };
 
     let start = Instant::now();
-    tokio::join!(run_capture, refuse_round);
+    tokio::join!(run_save, refuse_round);
     assert!(start.elapsed() <= TAKEOVER + MAX_LOCK_POLL_INTERVAL, "{:?}", start.elapsed());
 
     assert_eq!(check_blocker(&store, &mut liveness).await, None);
@@ -295,12 +295,12 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
     for seed in 1..=60u64 {
         let store = repository().await;
         let agents: Vec<_> = (0..5).map(agent).collect();
-        let (capturing, defragmenting) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let (saving, defragmenting) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let agent_delays = random_agent_delays(seed);
 
         let agent_tasks =
             agents.iter().zip(&agent_delays).enumerate().map(|(index, (identity, delays))| {
-                let (store, capturing, defragmenting) = (&store, &capturing, &defragmenting);
+                let (store, saving, defragmenting) = (&store, &saving, &defragmenting);
                 async move {
                     let mut done = 0;
                     for _ in 0..4 {
@@ -315,7 +315,7 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
                             sleep(delays[1]).await;
                             let (own_count, other_count) = if index < 3 {
                                 wait_as_snapshot(store, &Mutex::default()).await;
-                                (capturing, defragmenting)
+                                (saving, defragmenting)
                             } else {
                                 let admission = release_lock_on_conflict(
                                     store,
@@ -326,7 +326,7 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
                                 if admission.unwrap().is_some() {
                                     return 0;
                                 }
-                                (defragmenting, capturing)
+                                (defragmenting, saving)
                             };
 
                             sleep(delays[2]).await;

@@ -195,7 +195,7 @@ impl EventMetrics {
                     .get_or_create(&ScheduleOutcomeLabels { schedule, outcome })
                     .inc();
             }
-            Event::Captured(captured) => {
+            Event::Saved(captured) => {
                 let is_ok = captured.manifest.suspect.is_empty();
                 self.count_snapshot(
                     captured.schedule.as_deref(),
@@ -203,7 +203,7 @@ impl EventMetrics {
                 );
                 self.observe_snapshot_stages(&captured.stages, &captured.manifest);
             }
-            Event::CaptureFailed { schedule, again, .. } => {
+            Event::SaveFailed { schedule, again, .. } => {
                 let outcome = if *again { "retried" } else { "failed" };
                 self.count_snapshot(schedule.as_deref(), outcome);
             }

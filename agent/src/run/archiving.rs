@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use etcdr_operations::Error;
 use etcdr_operations::archive::writing::accounts::Accounts;
 use etcdr_operations::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle};
-use etcdr_operations::Error;
 use etcdr_operations::prune;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::StreamHash;
@@ -13,7 +13,7 @@ use etcdr_schemas::{NoProgress, Progress, SnapshotId};
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
-use super::{SharedState, capturing};
+use super::{SharedState, saving};
 use crate::event::{ArchiveUpdate, Event, ObservedMember};
 
 mod election;
@@ -158,7 +158,7 @@ async fn take_paced_base_snapshot(
 async fn take_base_snapshot(shared: &Arc<SharedState>) -> Result<SnapshotId, String> {
     tracing::info!("taking a base snapshot for the change archive");
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    match capturing::take_on_demand_snapshot(shared, &progress).await {
+    match saving::take_on_demand_snapshot(shared, &progress).await {
         Ok(saved) => {
             let first = saved.first().map(|saved| saved.manifest.id);
             first.ok_or_else(|| "no snapshot was taken".to_owned())

@@ -11,8 +11,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::copy::{
-    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey,
-    Wanted,
+    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey, Wanted,
 };
 use etcdr_operations::lookup::replicas;
 use etcdr_operations::setup::alias;
@@ -20,18 +19,18 @@ use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;
-use etcdr_schemas::report::{CopyOutcome, CopyReport, Level, Verdict};
+use etcdr_schemas::report::{CopyOutcome, CopyReport, Level, VerifyVerdict};
 use etcdr_schemas::{Diagnose as _, NoProgress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::{SharedState, ShutdownPhase, monitor};
-use etcdr_operations::Error as OperationError;
 use crate::Error;
 use crate::claims::{self, HeldRunLock};
 use crate::event::{ArchiveReplication, CopyFailure, Event, SnapshotReplication};
 use crate::interlock::{self, LockLivenessTracker};
+use etcdr_operations::Error as OperationError;
 
 /// The maximum interval between checks of a replica.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(300);
@@ -366,7 +365,7 @@ fn report_copied_snapshots(
         let reason = || row.reason.clone().unwrap_or_default();
         match row.outcome {
             CopyOutcome::Damaged => {
-                let verdict = Verdict::Damaged(reason());
+                let verdict = VerifyVerdict::Damaged(reason());
                 shared.emit_event(&Event::Verified { id: row.id, level: Level::Object, verdict });
             }
             CopyOutcome::Refused => {
@@ -536,7 +535,7 @@ async fn copy_archive_to_replica(
         if copied.apart.contains(&newest.history) {
             let location = to.location().to_string();
             let history = newest.history;
-            return Err(OperationError::OtherHistory { location, history }.into());
+            return Err(OperationError::OtherTimeline { location, history }.into());
         }
         let pause = started_at.elapsed() * FULL_SYNC_PAUSE_FACTOR;
         let next_full_sync_at = started_at + pause.max(ARCHIVE_FULL_SYNC_INTERVAL);

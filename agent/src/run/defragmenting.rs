@@ -16,8 +16,8 @@ use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
 use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
-use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::schedule::Schedule;
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
 /// temporary condition blocks the round.
@@ -83,7 +83,7 @@ pub(super) async fn defragment_on_demand(
     force: bool,
 ) -> Result<Round, Error> {
     if shared.snapshot_defragment_mutex.try_lock().is_err() {
-        return Ok(report_defragmentation_skipped(shared, Refusal::Capturing));
+        return Ok(report_defragmentation_skipped(shared, Refusal::Saving));
     }
 
     let settings = shared.settings();
@@ -179,11 +179,11 @@ async fn defragment_members(
     let members = Members::new(settings.own_member()?).with_metrics(metrics_url);
 
     // This agent's new snapshots wait for the lock. The mutex detects those that started earlier.
-    let capture_guard = shared.snapshot_defragment_mutex.try_lock();
-    let capturing = capture_guard.is_err();
+    let save_guard = shared.snapshot_defragment_mutex.try_lock();
+    let saving = save_guard.is_err();
     let is_lock_lost = AtomicBool::new(false);
     let situation =
-        || RoundConditions { is_mine: !is_lock_lost.load(Ordering::Relaxed), capturing, force };
+        || RoundConditions { is_mine: !is_lock_lost.load(Ordering::Relaxed), saving, force };
     let mut emit = |event: Event| shared.emit_event(&event);
 
     let round = maintenance::defragment(&members, &config, &situation, &mut emit);

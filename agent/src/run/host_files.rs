@@ -10,7 +10,7 @@ use etcdr_schemas::{NoProgress, Progress};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{SharedState, capturing, trust};
+use super::{SharedState, saving, trust};
 use crate::maintenance::quorum_of;
 use crate::{Error, claims};
 
@@ -105,7 +105,7 @@ async fn take_snapshot(shared: &SharedState) {
         "taking a snapshot because no retained snapshot contains this host's current files"
     );
     let progress: Arc<dyn Progress> = Arc::new(NoProgress);
-    match capturing::take_on_demand_snapshot(shared, &progress).await {
+    match saving::take_on_demand_snapshot(shared, &progress).await {
         Ok(_) | Err(Error::Stopping) => {}
         Err(error) => shared.report_snapshot_failure(None, &error, false),
     }

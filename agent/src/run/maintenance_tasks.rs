@@ -18,11 +18,11 @@ use tokio::time::sleep;
 
 use super::tasks::{NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
+use crate::Error;
 use crate::claims::{self, LockAcquisition};
 use crate::event::{Event, PruneSummary};
+use crate::maintenance;
 use etcdr_operations::support::schedule::Schedule;
-use crate::{maintenance};
-use crate::Error;
 
 /// The maximum time to sleep at once, because the system clock or the configuration may change.
 const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::snapshot_turn::SnapshotTurn;
-use super::{SharedState, capturing};
+use super::{SharedState, saving};
 use crate::Error;
 
 /// The interval at which the member list is read. A list counts once two polls have returned it.
@@ -41,7 +41,7 @@ pub(super) async fn watch_membership(shared: Arc<SharedState>, mut stop: watch::
         };
 
         tracing::info!("the membership changed; taking a snapshot to save the member list");
-        match capturing::take_snapshot_in_turn(&shared, &watcher.turn).await {
+        match saving::take_snapshot_in_turn(&shared, &watcher.turn).await {
             Ok(saved) if saved.is_empty() => continue,
             Ok(saved) if saved.iter().any(has_membership) => watcher.record_saved(due),
             Ok(_) | Err(Error::Stopping) => {}

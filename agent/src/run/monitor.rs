@@ -21,8 +21,8 @@ use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
-use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::maintenance::ProbeError;
+use etcdr_operations::support::schedule::Schedule;
 
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

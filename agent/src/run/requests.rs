@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use etcdr_operations::save::SaveOutcome;
 use etcdr_schemas::Notice;
-use etcdr_schemas::report::Verdict;
+use etcdr_schemas::report::VerifyVerdict;
 use tokio::task::JoinSet;
 
-use super::{SharedState, ShutdownPhase, capturing, defragmenting, monitor, pauses};
+use super::{SharedState, ShutdownPhase, defragmenting, monitor, pauses, saving};
 use crate::command::Command;
 use crate::event::Event;
 
@@ -30,7 +30,7 @@ async fn execute_command(shared: &Arc<SharedState>, command: Command) {
     // If the caller is no longer waiting, the reply is discarded.
     match command {
         Command::Save { progress, reply } => {
-            let result = capturing::take_requested_snapshot(shared, &progress).await;
+            let result = saving::take_requested_snapshot(shared, &progress).await;
             if let Err(error) = &result {
                 shared.report_snapshot_failure(None, error, false);
             }
@@ -50,14 +50,15 @@ async fn execute_command(shared: &Arc<SharedState>, command: Command) {
             let verification = async {
                 let repository = shared.settings().open().await?;
                 let (verdict, error) =
-                    capturing::verify_snapshot(shared, &repository, id, level).await;
+                    saving::verify_snapshot(shared, &repository, id, level).await;
                 shared.emit_event(&Event::Verified { id, level, verdict: verdict.clone() });
                 match (verdict, error) {
-                    (Verdict::Good, _) => Ok(Vec::new()),
+                    (VerifyVerdict::Good, _) => Ok(Vec::new()),
                     (_, Some(error)) => Err(error),
-                    (Verdict::Damaged(description) | Verdict::Unchecked(description), None) => {
-                        Ok(vec![description])
-                    }
+                    (
+                        VerifyVerdict::Damaged(description) | VerifyVerdict::Unchecked(description),
+                        None,
+                    ) => Ok(vec![description]),
                 }
             };
             drop(reply.send(verification.await));

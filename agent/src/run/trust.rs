@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::Error as OperationError;
 use etcdr_operations::setup::key_pairs;
 use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::Error as OperationError;
 use etcdr_operations::setup::trust::memory::changes::MissingChanges;
 use etcdr_operations::setup::trust::memory::{Fault, Memory, Missing};
 use etcdr_operations::setup::trust::{self, RecipientChoice};

@@ -7,7 +7,7 @@ use etcdr_repository::{Candidate, Clusters, Lineages, SnapshotStates, Verificati
 use etcdr_schemas::report::{TimelineEntry, TimelineOutcome};
 use etcdr_schemas::{ClusterId, SnapshotId};
 
-use crate::event::{CapturedSnapshot, CatalogSummary, ListedSnapshot};
+use crate::event::{CatalogSummary, ListedSnapshot, SavedSnapshot};
 
 /// The maximum number of entries in the snapshot history.
 const MAX_HISTORY_ENTRIES: usize = 200;
@@ -116,7 +116,7 @@ impl SnapshotHistory {
     }
 
     /// Records a snapshot that this agent has saved.
-    pub(super) fn record_snapshot(&mut self, captured: &CapturedSnapshot, now: DateTime<Utc>) {
+    pub(super) fn record_snapshot(&mut self, captured: &SavedSnapshot, now: DateTime<Utc>) {
         let manifest = &captured.manifest;
         let seconds = (manifest.finished_at - manifest.started_at).num_milliseconds() as f64 / 1e3;
         let candidate = Candidate::from_manifest(manifest, Some(now), now);

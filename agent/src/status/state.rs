@@ -9,8 +9,8 @@ use etcdr_repository::{Candidate, Loss};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
-    CaptureStatus, CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, StoredStatus,
-    StreamStatus, Verdict, VerifyStatus,
+    CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, SaveStatus, StoredStatus,
+    StreamStatus, VerifyStatus, VerifyVerdict,
 };
 use etcdr_schemas::{
     ClusterId, HasNotices as _, MemberId, NoticeKind, NoticeLevel, Quorum, Revision, SnapshotId,
@@ -23,8 +23,8 @@ use super::Limits;
 use super::conditions::{self as kinds, ActiveWarnings, WarningCause};
 use super::history::SnapshotHistory;
 use crate::event::{
-    ArchiveReplication, CapturedSnapshot, CatalogSummary, Event, FailureCause, ObservedMember,
-    PruneSummary, ScheduleState, SnapshotReplication,
+    ArchiveReplication, CatalogSummary, Event, FailureCause, ObservedMember, PruneSummary,
+    SavedSnapshot, ScheduleState, SnapshotReplication,
 };
 use store::EncryptionRecipients;
 
@@ -63,7 +63,7 @@ pub(super) struct ObservedState {
     /// The ID of the etcd cluster, once a member has reported it.
     pub(super) local_cluster_id: Option<ClusterId>,
     /// The snapshot in progress, if any.
-    pub(super) snapshot_in_progress: Option<CaptureStatus>,
+    pub(super) snapshot_in_progress: Option<SaveStatus>,
     pub(super) last_snapshot_failure: Option<FailureStatus>,
     pub(super) last_verification: Option<VerifyStatus>,
     pub(super) last_prune: Option<PruneStatus>,
@@ -159,12 +159,12 @@ impl ObservedState {
             Event::Claim { schedule, outcome, .. } => {
                 self.record_lock_outcome(schedule, *outcome, now);
             }
-            Event::CaptureBegan { schedule } => {
+            Event::SaveBegan { schedule } => {
                 self.snapshot_in_progress =
-                    Some(CaptureStatus { schedule: schedule.clone(), since: now });
+                    Some(SaveStatus { schedule: schedule.clone(), since: now });
             }
-            Event::Captured(captured) => self.record_snapshot(captured, now),
-            Event::CaptureFailed { schedule, error, cause, again } => {
+            Event::Saved(captured) => self.record_snapshot(captured, now),
+            Event::SaveFailed { schedule, error, cause, again } => {
                 self.record_snapshot_failure(schedule.as_deref(), error, *cause, *again, now);
             }
             Event::Dissent { members, revision } => {
@@ -176,12 +176,12 @@ impl ObservedState {
                 let status_with =
                     |failure| VerifyStatus { at: now, id: *id, level: *level, failure };
                 match verdict {
-                    Verdict::Good => self.record_verification(status_with(None), now),
-                    Verdict::Damaged(failure) => {
+                    VerifyVerdict::Good => self.record_verification(status_with(None), now),
+                    VerifyVerdict::Damaged(failure) => {
                         self.record_verification(status_with(Some(failure.clone())), now);
                     }
                     // The verification was inconclusive, so the previous result still applies.
-                    Verdict::Unchecked(reason) => {
+                    VerifyVerdict::Unchecked(reason) => {
                         let text = format!("Snapshot {id} could not be verified: {reason}");
                         self.active_warnings.raise(&kinds::VERIFY_INCOMPLETE, "", text, now);
                     }
@@ -312,7 +312,7 @@ impl ObservedState {
     }
 
     /// Records a snapshot that this agent has saved, and raises or clears the related conditions.
-    fn record_snapshot(&mut self, captured: &CapturedSnapshot, now: DateTime<Utc>) {
+    fn record_snapshot(&mut self, captured: &SavedSnapshot, now: DateTime<Utc>) {
         self.snapshot_in_progress = None;
         self.snapshot_history.record_snapshot(captured, now);
         self.local_cluster_id = captured.manifest.cluster_id.or(self.local_cluster_id);

@@ -13,7 +13,7 @@ use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
     CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
-    Verdict,
+    VerifyVerdict,
 };
 use etcdr_schemas::{ClusterId, NoticeKind, Quorum, Revision, Subcommand, message};
 
@@ -79,7 +79,7 @@ pub fn scenarios() -> Vec<Scenario> {
     let loss = "12 min (snapshot taken at 2026-11-24 11:48:00 UTC)";
     let outage = || vec![members_down(&[0, 1, 2]), Event::Quorum(None)];
     let empty = || catalog(Vec::new(), 0);
-    let damaged = Verdict::Damaged("bytes differ".to_owned());
+    let damaged = VerifyVerdict::Damaged("bytes differ".to_owned());
     let damaged = Event::Verified {
         id: snapshot_id(minutes_ago(72)),
         level: Depth::Object,
@@ -263,7 +263,7 @@ fn snapshot_failure_is_no_longer_urgent_once_its_cause_has_ended() {
     for (index, (fault, repair, cause, is_urgent)) in cases.into_iter().enumerate() {
         let status = healthy_agent();
         let error = "the TLS handshake failed".to_owned();
-        let failure = Event::CaptureFailed { schedule: None, error, cause, again: false };
+        let failure = Event::SaveFailed { schedule: None, error, cause, again: false };
         for event in [fault, failure, repair] {
             status.apply(&event, noon());
         }
@@ -357,7 +357,7 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
 
 /// Returns an event for a change archive that is complete up to `seconds` before noon.
 fn archived(seconds: i64) -> Event {
-    let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(7), number: 0 };
+    let history = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(7), number: 0 };
     let until = Some(noon() - TimeDelta::seconds(seconds));
     let archived = ArchiveProgress {
         history,

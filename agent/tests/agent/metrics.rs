@@ -8,7 +8,7 @@ use etcdr_agent::metrics::{Metrics, TABLE};
 use etcdr_operations::archive::ArchiveProgress;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{CertificateStatus, DrillVerdict, StatusReport};
-use etcdr_schemas::stream::{HistoryId, StreamHash};
+use etcdr_schemas::stream::{StreamHash, TimelineId};
 
 use crate::samples::{
     catalog, healthy_agent, listed_snapshot, members, minutes_ago, new_agent, noon,
@@ -33,7 +33,7 @@ fn table_lists_exactly_the_exported_metrics() {
 
     let status = healthy_agent();
     status.apply(&replica_progress(12, None, None), noon());
-    let history = HistoryId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
+    let history = TimelineId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
     let durable = Revision(7);
     let compared = Some(Revision(6));
     let archived =

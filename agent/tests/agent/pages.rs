@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{ArchiveUpdate, Event};
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages::{self, Pages};
 use etcdr_agent::status::AgentStatus;
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::DeletedSnapshot;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision};
@@ -119,7 +119,7 @@ fn archiving_agent() -> AgentStatus {
         let now = minutes_ago(minute);
         let lag_seconds = if minute == 300 { 90 } else { 3 + minute / 5 % 7 };
         let until = Some(now - TimeDelta::seconds(lag_seconds));
-        let history = etcdr_schemas::stream::HistoryId { cluster_id: ClusterId(1), number: 0 };
+        let history = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(1), number: 0 };
         let archived = ArchiveProgress {
             history,
             durable: Revision(8_412_399),

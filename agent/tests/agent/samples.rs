@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::maintenance::ProbeError;
 use etcdr_agent::event::{
-    CapturedSnapshot, CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot,
-    MemberState, ObservedMember, PruneSummary, ScheduleState, SnapshotReplication,
+    CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot, MemberState, ObservedMember,
+    PruneSummary, SavedSnapshot, ScheduleState, SnapshotReplication,
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_operations::save::Stages;
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
-use etcdr_schemas::report::{Level, Verdict};
+use etcdr_schemas::report::{Level, VerifyVerdict};
 use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
 use serde_json::json;
 
@@ -81,7 +81,7 @@ pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str
         commit: Duration::from_millis(60),
     };
     let warnings = suspect.iter().map(|text| NoticeKind::SnapshotSuspect.with((*text).to_owned()));
-    let captured = CapturedSnapshot {
+    let captured = SavedSnapshot {
         schedule: schedule.map(str::to_owned),
         manifest: manifest(at, suspect),
         stages,
@@ -90,13 +90,13 @@ pub fn snapshot_saved(schedule: Option<&str>, at: DateTime<Utc>, suspect: &[&str
         without_quorum: suspect.iter().any(|text| text.starts_with("no quorum")),
         failed_over: false,
     };
-    Event::Captured(Box::new(captured))
+    Event::Saved(Box::new(captured))
 }
 
 pub fn snapshot_failed(schedule: &str, error: &str, again: bool) -> Event {
     let schedule = Some(schedule.to_owned());
     let error = error.to_owned();
-    Event::CaptureFailed { schedule, error, cause: FailureCause::Other, again }
+    Event::SaveFailed { schedule, error, cause: FailureCause::Other, again }
 }
 
 pub fn store_failed(error: &str, write: bool) -> Event {
@@ -207,7 +207,7 @@ pub fn healthy_agent() -> AgentStatus {
     let verified = Event::Verified {
         id: snapshot_id(minutes_ago(12)),
         level: Level::Object,
-        verdict: Verdict::Good,
+        verdict: VerifyVerdict::Good,
     };
     status.apply(&verified, minutes_ago(11));
 
@@ -236,7 +236,7 @@ pub fn unhealthy_agent() -> AgentStatus {
         status.apply(&snapshot_failed("hourly", error, false), minutes_ago(minutes));
     }
 
-    let verdict = Verdict::Damaged("stored SHA-256 differs from the manifest's".to_owned());
+    let verdict = VerifyVerdict::Damaged("stored SHA-256 differs from the manifest's".to_owned());
     status.apply(
         &Event::Verified { id: snapshot_id(minutes_ago(277)), level: Level::Object, verdict },
         minutes_ago(20),

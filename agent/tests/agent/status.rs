@@ -8,7 +8,7 @@ use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::pause::SharedPause;
-use etcdr_schemas::report::{Level, StatusReport, TimelineOutcome, Verdict};
+use etcdr_schemas::report::{Level, StatusReport, TimelineOutcome, VerifyVerdict};
 use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision, SnapshotId};
 
 use crate::samples::{
@@ -64,14 +64,14 @@ fn a_suspect_or_damaged_snapshot_is_not_the_newest_restorable() {
         verdict,
     };
     // An inconclusive verification does not change which snapshot is restorable.
-    status.apply(&verified(Verdict::Unchecked("no identity".to_owned())), noon());
+    status.apply(&verified(VerifyVerdict::Unchecked("no identity".to_owned())), noon());
     let report = status.report(noon());
     assert_eq!(report.newest.id, Some(snapshot_id(minutes_ago(60))));
     assert!(report.last_verify.is_none());
     assert!(warning_codes(&report).contains(&"verify.unchecked"));
     assert!(!warning_codes(&report).contains(&"verify.failed"));
 
-    status.apply(&verified(Verdict::Damaged("bytes differ".to_owned())), noon());
+    status.apply(&verified(VerifyVerdict::Damaged("bytes differ".to_owned())), noon());
     assert!(!warning_codes(&status.report(noon())).contains(&"verify.unchecked"));
     let report = status.report(noon());
     assert_eq!(report.newest.id, Some(snapshot_id(minutes_ago(90))));
@@ -329,9 +329,9 @@ fn interleaved_clusters_raise_an_urgent_warning_until_one_remains() {
     assert_eq!(warning_codes(&status.report(noon())), [""; 0]);
 
     // A saved snapshot that detects the other cluster raises the warning immediately.
-    let Event::Captured(mut saved) = snapshot_saved(None, minutes_ago(1), &[]) else { panic!() };
+    let Event::Saved(mut saved) = snapshot_saved(None, minutes_ago(1), &[]) else { panic!() };
     saved.lineage = Some(etcdr_schemas::NoticeKind::ClusterInterleaved.with("two clusters"));
-    status.apply(&Event::Captured(saved), noon());
+    status.apply(&Event::Saved(saved), noon());
     assert_eq!(warning_codes(&status.report(noon())), ["cluster.interleaved"]);
 }
 
@@ -622,7 +622,7 @@ fn each_root_cause_raises_one_warning() {
     let no_quorum =
         "no quorum: 1 of 3 members answers; members that were not reached may hold newer data";
     let suspect = snapshot_saved(Some("hourly"), minutes_ago(1), &[no_quorum]);
-    let etcd_failure = || Event::CaptureFailed {
+    let etcd_failure = || Event::SaveFailed {
         schedule: Some("hourly".into()),
         error: "cannot connect to etcd".into(),
         cause: FailureCause::Etcd,

@@ -20,7 +20,7 @@ fn capture_failed() -> Event {
     let schedule = Some("hourly".to_owned());
     let error = "no space left".to_owned();
     let cause = FailureCause::Store;
-    Event::CaptureFailed { schedule, error, cause, again: false }
+    Event::SaveFailed { schedule, error, cause, again: false }
 }
 
 #[test]

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use etcdr_operations::Error;
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
 };
-use etcdr_operations::Error;
 use etcdr_operations::exit_code;
 use etcdr_operations::setup::trust::TrustedRecipients;
 use etcdr_operations::setup::trust::memory::Memory;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::FoundMoment;
+use etcdr_operations::archive::FoundPoint;
 use etcdr_operations::lookup::{Locate, Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
@@ -15,7 +15,7 @@ use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
 
 use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::Global;
-use crate::resolve::{self, MomentFlags, RecoveryPointLookup};
+use crate::resolve::{self, PointFlags, RecoveryPointLookup};
 use crate::{output, scratch};
 
 /// The timeout for opening the repository. It is short because a user who restores from a file may
@@ -61,7 +61,7 @@ async fn try_compare_with_latest_backup(
         .context("the storage backend is not responding")??;
 
     // Notices are discarded here, because the restore itself reports the warnings about its source.
-    let resolver = RecoveryPointLookup::new(global, MomentFlags::default()).resolver;
+    let resolver = RecoveryPointLookup::new(global, PointFlags::default()).resolver;
     let newest = resolver
         .look_up(&Reference::Name(SnapshotName::now()), Locate)
         .await
@@ -93,7 +93,7 @@ async fn try_compare_with_latest_backup(
 /// Returns the base snapshot, the revision and the archive time of `source`, or `None` if it is not
 /// a snapshot or point in time in a repository.
 fn source_recovery_point(
-    source: &Source<FoundMoment>,
+    source: &Source<FoundPoint>,
 ) -> Option<(SnapshotId, Revision, Option<DateTime<Utc>>)> {
     match source {
         Source::Snapshot(_, snapshot) => Some((snapshot.id, snapshot.id.revision(), None)),

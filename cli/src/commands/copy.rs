@@ -331,7 +331,11 @@ async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repositor
             Relation::Unknown(_) => from.location() == to.location(),
         };
     let location = to.location().to_string();
-    if is_same_repository { Err(etcdr_operations::Error::CopyIntoItself { location }.into()) } else { Ok(()) }
+    if is_same_repository {
+        Err(etcdr_operations::Error::CopyIntoItself { location }.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Prints the warnings and notes of a copy, and returns its exit code.

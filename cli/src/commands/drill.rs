@@ -20,7 +20,7 @@ use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};
 use crate::options::{EtcdFlags, Global, parse_duration};
 use crate::overrides::ConfigOverrides;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
 
@@ -66,7 +66,7 @@ pub(super) struct Args {
     random: bool,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 
     /// Scenario to test; repeatable [config: drills.scenarios] [default: latest]
     ///
@@ -418,7 +418,7 @@ struct Plain {
 pub(super) async fn verify_by_drill(
     global: &Global,
     name: &SnapshotName,
-    moment: MomentFlags,
+    moment: PointFlags,
     stop: StopFlag,
 ) -> Result<ExitCode> {
     let words = ["drill".to_owned(), name.to_string()];

@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, NoticeKind};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{output, resolve};
 
@@ -81,13 +81,13 @@ pub(super) struct Args {
     top: u16,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 }
 
 impl Args {
     /// Returns the arguments to inspect `target` with the default value of every flag.
     pub(super) fn with_defaults(target: PathBuf) -> Self {
-        let moment = MomentFlags::default();
+        let moment = PointFlags::default();
         Self {
             target,
             meta: None,

@@ -13,7 +13,7 @@ use super::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{self, MomentFlags, RecoveryPointLookup};
+use crate::resolve::{self, PointFlags, RecoveryPointLookup};
 use crate::{name_cache, output, scratch};
 
 /// The arguments that select etcd keys or Kubernetes objects.
@@ -123,7 +123,7 @@ impl ObjectFlags {
 pub(super) async fn open_backup_keyspace(
     global: &Global,
     from: &str,
-    flags: MomentFlags,
+    flags: PointFlags,
 ) -> Result<(Keys, ExitCode, Vec<Notice>)> {
     let reference = resolve::parse_backup_reference(global, Path::new(from))?;
     let lookup = RecoveryPointLookup::new(global, flags);
@@ -143,7 +143,7 @@ pub(super) async fn open_backup_keyspace(
 pub(super) async fn search_backup_keyspace(
     global: &Global,
     from: &str,
-    flags: MomentFlags,
+    flags: PointFlags,
     selector: &Selector,
     values: Values,
 ) -> Result<(KeyMatches, ExitCode)> {

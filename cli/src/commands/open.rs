@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::archive::BuiltMoment;
+use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
 use etcdr_operations::restore::{self, OpenedSource};
@@ -17,7 +17,7 @@ use super::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{child, context, output, progress, resolve};
 
@@ -80,7 +80,7 @@ pub(super) struct Args {
     etcd_bin_dir: Vec<PathBuf>,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 
     /// Additional flags for the API server
     #[arg(last = true, value_name = "FLAG", requires = "kube_apiserver")]
@@ -179,7 +179,7 @@ impl Args {
         &self,
         global: &Global,
         sandbox: &Path,
-    ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
+    ) -> Result<(OpenedSource, Option<BuiltPoint>)> {
         let create_file = || {
             std::fs::create_dir_all(sandbox)?;
             scratch::create_file_in(sandbox)

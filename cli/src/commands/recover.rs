@@ -28,7 +28,7 @@ use super::comparison;
 use crate::failure::Result;
 use crate::options::{Global, parse_unit_name};
 use crate::overrides::ConfigOverrides;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, environment, output, scratch};
 
 /// The help heading of the flags for control planes with several hosts.
@@ -406,7 +406,7 @@ impl Args {
         let started = Instant::now();
         recover::skip_unresponsive_primary(&self.action(), &global.settings).await;
         let name = self.to.clone().unwrap_or(SnapshotName::now());
-        let lookup = RecoveryPointLookup::new(global, MomentFlags::default());
+        let lookup = RecoveryPointLookup::new(global, PointFlags::default());
         let (selection, left_behind) = lookup.resolver.select(&name).await;
         let selected = lookup.report_selection(selection)?;
         let global = &selected.global;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgGroup;
-use etcdr_operations::archive::BuiltMoment;
+use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{BuildOptions, Reference, Resolution, Source};
 use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
@@ -29,7 +29,7 @@ use super::comparison;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{context, details, output, progress, replicas};
 use content::ContentFlags;
@@ -242,7 +242,7 @@ pub(super) struct Args {
     fallback: bool,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 
     #[command(flatten)]
     targets: TargetFlags,
@@ -371,7 +371,7 @@ impl Args {
         global: &Global,
         request: &mut SourceRequest,
         earlier_notices: Vec<Notice>,
-    ) -> Result<(PlannedRestore, Option<BuiltMoment>)> {
+    ) -> Result<(PlannedRestore, Option<BuiltPoint>)> {
         let (mut opened, built) = self.open_restore_source(global, request).await?;
         opened.add_notices(earlier_notices);
 
@@ -505,7 +505,7 @@ impl Args {
         &self,
         global: &Global,
         request: &mut SourceRequest,
-    ) -> Result<(OpenedSource, Option<BuiltMoment>)> {
+    ) -> Result<(OpenedSource, Option<BuiltPoint>)> {
         let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
         let SourceRequest { reference, choice } = request;
         lookup.require_repository(reference)?;
@@ -613,7 +613,7 @@ impl Args {
 
 /// Returns a name that always means the restored data. `label` identifies a point in time only by
 /// its revision, which a rollback reuses.
-fn pinned_source_name(label: &str, built: Option<&BuiltMoment>) -> String {
+fn pinned_source_name(label: &str, built: Option<&BuiltPoint>) -> String {
     built.map_or_else(|| label.to_owned(), |built| built.found.pinned_name())
 }
 

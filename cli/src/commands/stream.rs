@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Gaps, MomentName, SurveyedHistory};
 use etcdr_operations::Error;
+use etcdr_operations::archive::{self, Gaps, PointName, SurveyedTimeline};
 use etcdr_operations::exit_code;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
@@ -103,8 +103,8 @@ async fn print_change_archive_status(global: &Global) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
     let histories = archive::survey(&repository, cluster).await?;
-    let parts = histories.iter().flat_map(SurveyedHistory::parts).collect();
-    let hashed = histories.last().and_then(SurveyedHistory::last_hashed_revision);
+    let parts = histories.iter().flat_map(SurveyedTimeline::parts).collect();
+    let hashed = histories.last().and_then(SurveyedTimeline::last_hashed_revision);
     let Gaps { missing: gaps, restored } = Gaps::of_revisions(&histories);
     let now = context::now();
     let report = StreamReport { cluster: cluster.clone(), at: now, parts, gaps, restored, hashed };
@@ -128,7 +128,7 @@ async fn print_change_archive_status(global: &Global) -> Result<ExitCode> {
     // Archived changes can be restored only on top of an earlier snapshot.
     let identities = Identities::default();
     match new_recovery_point_finder(global, &repository, &identities)
-        .find(MomentName::Now, None)
+        .find(PointName::Now, None)
         .await
     {
         // The missing changes were already reported above.

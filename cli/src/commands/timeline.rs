@@ -10,7 +10,7 @@ use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::short_ids::ShortSnapshotIds;
 use crate::{context, output};
 
@@ -65,9 +65,9 @@ impl Args {
 /// Prints a note if a replica has newer recovery points. The timeline shows only one repository,
 /// but `now` may refer to another one.
 async fn print_note_if_replica_is_newer(global: &Global) {
-    let resolver = RecoveryPointLookup::new(global, MomentFlags::default()).resolver;
+    let resolver = RecoveryPointLookup::new(global, PointFlags::default()).resolver;
     let (selection, _) = resolver.select(&SnapshotName::now()).await;
- let Some(name) = selection.secondary else { return };
+    let Some(name) = selection.secondary else { return };
 
     let command = Subcommand::Timeline.args(["--repository"]).value(&name);
     let text = message![format!("repository {name} has newer recovery points; run "), command];

@@ -19,7 +19,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{EtcdFlags, Global};
 use crate::overrides::ConfigOverrides;
-use crate::resolve::MomentFlags;
+use crate::resolve::PointFlags;
 use crate::{context, output, signals};
 use connection::TargetEtcdConnection;
 use layout::Layout;
@@ -206,7 +206,7 @@ pub(super) struct Args {
     encryption_config: Option<PathBuf>,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 
     #[command(flatten)]
     transfer: TransferFlags,

@@ -16,7 +16,7 @@ use super::drill;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{details, files, output, replicas, scratch, text_wrap};
 
 mod contents;
@@ -128,7 +128,7 @@ pub(super) struct Args {
     level: VerifyDepth,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 }
 
 /// The value of `--level`: a verification level, or a drill as the most thorough check.
@@ -279,7 +279,7 @@ struct VerificationOutcome {
 async fn run_verification(
     global: &Global,
     reference: &Reference,
-    flags: MomentFlags,
+    flags: PointFlags,
     level: Level,
     stop: &StopFlag,
 ) -> Result<VerificationOutcome> {
@@ -294,7 +294,7 @@ async fn run_verification(
         Reference::Path(_) => (global.clone(), reference.clone(), false),
     };
 
-    let flags = if level < Level::Content { MomentFlags::SNAPSHOT_ONLY } else { flags };
+    let flags = if level < Level::Content { PointFlags::SNAPSHOT_ONLY } else { flags };
     let lookup = RecoveryPointLookup::in_one_repository(&global, flags);
     lookup.require_repository(&reference)?;
 
@@ -350,7 +350,7 @@ fn print_point_in_time_check_notes(notices: &[Notice], quiet: bool) {
 async fn reject_keyless_point_in_time(
     global: &Global,
     name: &SnapshotName,
-    flags: MomentFlags,
+    flags: PointFlags,
     level: Level,
 ) -> Result<()> {
     if level >= Level::Content

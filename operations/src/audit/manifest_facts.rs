@@ -227,7 +227,7 @@ fn key_mismatch_findings(
         problems
             .push(format!("the manifest refers to {image:?}, which is not this snapshot's data"));
     }
-    if !layout::references_own_pieces(manifest) {
+    if !layout::references_own_chunks(manifest) {
         problems.push("the manifest refers to the chunk list of another snapshot".to_owned());
     }
 

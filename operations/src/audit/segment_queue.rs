@@ -13,7 +13,7 @@ use etcdr_schemas::report::{
     ArchiveAudit, AuditSample, AuditSettings, DamagedChanges, Finding, Level, SegmentRange,
     Severity,
 };
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 
 use super::choose::sample_size;
 use super::sharing::Reverification;
@@ -27,7 +27,7 @@ const MAX_VERIFIED_RANGES: usize = 10_000;
 /// The changes of a timeline after a snapshot, which a recovery point needs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NeededChanges {
-    pub(super) history: HistoryId,
+    pub(super) history: TimelineId,
     /// The revision of the snapshot.
     pub(super) after: Revision,
 }
@@ -61,7 +61,7 @@ enum Status {
 
 #[derive(Debug)]
 struct Entry {
-    history: HistoryId,
+    history: TimelineId,
     listed: ListedSegment,
     last: Revision,
     /// The time at which the last change was received.
@@ -75,7 +75,7 @@ struct Entry {
 }
 
 impl Entry {
-    const fn sort_key(&self) -> (HistoryId, SegmentKind, Revision) {
+    const fn sort_key(&self) -> (TimelineId, SegmentKind, Revision) {
         (self.history, self.listed.kind, self.listed.first)
     }
 }
@@ -95,8 +95,8 @@ pub(super) struct SegmentQueue {
     may_start_pass: bool,
     now: Option<(NeededChanges, DateTime<Utc>)>,
     /// The timeline and first revision of each segment whose header is damaged.
-    damaged_headers: Vec<(HistoryId, Revision)>,
-    unavailable: BTreeMap<HistoryId, Vec<ListedSegment>>,
+    damaged_headers: Vec<(TimelineId, Revision)>,
+    unavailable: BTreeMap<TimelineId, Vec<ListedSegment>>,
 }
 
 impl SegmentQueue {

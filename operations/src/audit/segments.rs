@@ -13,7 +13,7 @@ use super::segment_queue::{NeededChanges, Needs, SegmentQueue};
 use super::verifier::AuditQueue;
 use super::{AuditRequest, Stop, kinds, sequence};
 use crate::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
-use crate::archive::{Finder, MomentName};
+use crate::archive::{Finder, PointName};
 use crate::{Clock, Error};
 
 /// Reads the segment headers. Returns them with the problems that they show, and with the changes
@@ -93,9 +93,9 @@ pub(super) async fn find_needs(
 
     let no_identities = Identities::none();
     let finder = Finder::new(repository, cluster, &no_identities, now);
-    let newest = match Box::pin(finder.find(MomentName::Now, None)).await {
+    let newest = match Box::pin(finder.find(PointName::Now, None)).await {
         Err(Error::NotCovered { before: Some(reached), .. }) => {
-            Box::pin(finder.find(MomentName::Revision(reached), None)).await
+            Box::pin(finder.find(PointName::Revision(reached), None)).await
         }
         newest => newest,
     };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use etcdr_repository::{Identities, Repository};
 use etcdr_schemas::report::{
-    AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, Verdict,
+    AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, VerifyVerdict,
 };
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, SnapshotId};
 
@@ -194,7 +194,7 @@ impl AuditVerifier<'_> {
         let place = id.to_string();
         let verdict = verify::verdict(&[], Err(error));
         let finding: Finding = match (&verdict, error.exit_code()) {
-            (Verdict::Damaged(_), _) => kinds::MANIFEST_UNREADABLE.at(place, text),
+            (VerifyVerdict::Damaged(_), _) => kinds::MANIFEST_UNREADABLE.at(place, text),
             (_, ExitCode::Key) => kinds::KEY.at(place, text),
             _ => kinds::UNCHECKED.at(place, text),
         };

@@ -7,7 +7,7 @@ use etcdr_repository::{
     Error as RepositoryError, Identities, ListedSegment, Listing, OpenSegment, Repository,
     StoreFault,
 };
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::Mutex;
@@ -231,7 +231,7 @@ impl ObjectSource<'_> {
 
     async fn find_merged_segment(
         &self,
-        start @ (history, first): (HistoryId, Revision),
+        start @ (history, first): (TimelineId, Revision),
     ) -> Result<ObjectContent, RepositoryError> {
         let Self { repository, cluster, .. } = *self;
         let (kind, encrypted) = (SegmentKind::Pack, !repository.info().unencrypted);

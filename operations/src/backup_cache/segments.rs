@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{ArchiveTails, ListedSegment, precedence};
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::{ClusterBackupCache, ObjectRequest, UncachedObjects, is_unavailable};
@@ -42,7 +42,7 @@ const STORAGE_CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(30);
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SegmentQuery {
-    pub(crate) history: HistoryId,
+    pub(crate) history: TimelineId,
     pub(crate) kind: SegmentKind,
     pub(crate) starts: RangeInclusive<Revision>,
     /// The number of earliest segments that are wanted, or `None` for all.
@@ -75,14 +75,14 @@ impl ClusterBackupCache {
     /// ones. They are sorted by first revision, with a merged segment before a short one.
     pub(crate) fn segments_around(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         revisions: RangeInclusive<Revision>,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         self.cover(history, revisions, UnavailableSegments::Replace)
     }
 
     /// Returns all segments of a timeline that have been listed so far.
-    pub(crate) fn listed_segments(&self, history: HistoryId) -> Vec<ListedSegment> {
+    pub(crate) fn listed_segments(&self, history: TimelineId) -> Vec<ListedSegment> {
         let listings = self.segments.iter().filter(|(query, _)| query.history == history);
         merge(listings.map(|(_, listed)| listed.as_slice()))
     }
@@ -90,7 +90,7 @@ impl ClusterBackupCache {
     /// Returns the segments at the end of a timeline.
     pub(crate) fn last_segments(
         &self,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         self.segments_around(history, Revision(i64::MAX)..=Revision(i64::MAX))
     }
@@ -102,8 +102,8 @@ impl ClusterBackupCache {
     /// after the other one's changes were made.
     pub(crate) fn final_headers(
         &self,
-        history: HistoryId,
-    ) -> Result<Vec<&SegmentHead>, UncachedObjects> {
+        history: TimelineId,
+    ) -> Result<Vec<&SegmentHeader>, UncachedObjects> {
         let listed = self.last_segments(history)?;
         let of_kind = |kind| listed.iter().rev().filter(move |segment| segment.kind == kind);
         let last_intact = |(kind, least, _)| {
@@ -138,8 +138,8 @@ impl ClusterBackupCache {
     /// Returns the header of the shortest intact segment that ends with a timeline's last change.
     pub(crate) fn last_segment_header(
         &self,
-        history: HistoryId,
-    ) -> Result<Option<&SegmentHead>, UncachedObjects> {
+        history: TimelineId,
+    ) -> Result<Option<&SegmentHeader>, UncachedObjects> {
         Ok(self.final_headers(history)?.into_iter().max_by_key(|head| (head.last, head.first)))
     }
 
@@ -147,7 +147,7 @@ impl ClusterBackupCache {
     /// header.
     pub(crate) fn all_segments(
         &self,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         self.segments_within(history, ALL_REVISIONS)
     }
@@ -156,7 +156,7 @@ impl ClusterBackupCache {
     /// segment that contains the first one. This reads the header of each merged segment.
     pub(crate) fn segments_within(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         revisions: RangeInclusive<Revision>,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         let from = *revisions.start();
@@ -192,7 +192,7 @@ impl ClusterBackupCache {
     /// Returns the segments at the start of a timeline.
     pub(crate) fn first_segments(
         &self,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         // In a young timeline, this lists the start too.
         self.last_segments(history)?;
@@ -214,7 +214,7 @@ impl ClusterBackupCache {
     /// Returns the first few segments of each kind that start at or after `revision`.
     pub(crate) fn next_segments(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         revision: Revision,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         let (starts, limit) = (revision..=Revision(i64::MAX), Some(NEIGHBORING_SEGMENTS));
@@ -225,7 +225,7 @@ impl ClusterBackupCache {
     /// Returns all segments of one kind whose first revision is in `starts`, in order.
     pub(crate) fn segments_starting(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         starts: RangeInclusive<Revision>,
     ) -> Result<&[ListedSegment], UncachedObjects> {
@@ -236,7 +236,7 @@ impl ClusterBackupCache {
     /// were right.
     pub(crate) fn revisions_around_time(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         time: DateTime<Utc>,
     ) -> Result<RangeInclusive<Revision>, UncachedObjects> {
         if self.is_young(history)? {
@@ -277,7 +277,7 @@ impl ClusterBackupCache {
 
     fn merged_segment(
         &self,
-        start: (HistoryId, Revision),
+        start: (TimelineId, Revision),
     ) -> Result<Option<&ListedSegment>, UncachedObjects> {
         let cached = self.merged_segments.get(&start).map(Option::as_ref);
         cached.ok_or_else(|| UncachedObjects(vec![ObjectRequest::MergedSegment(start)]))
@@ -285,7 +285,7 @@ impl ClusterBackupCache {
 
     fn cover(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         revisions: RangeInclusive<Revision>,
         unavailable: UnavailableSegments,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
@@ -337,7 +337,7 @@ impl ClusterBackupCache {
     /// none that start before `floor`.
     fn list_back(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         floor: Revision,
         revisions: &RangeInclusive<Revision>,
@@ -365,7 +365,7 @@ impl ClusterBackupCache {
         self.segments_starting(history, kind, floor..=to)
     }
 
-    fn is_young(&self, history: HistoryId) -> Result<bool, UncachedObjects> {
+    fn is_young(&self, history: TimelineId) -> Result<bool, UncachedObjects> {
         let record = self.timeline_record(history)?.as_ref();
         let age = record.map(|(record, _)| self.now - record.base.time());
         Ok(age.is_ok_and(|age| age.abs() < YOUNG_TIMELINE_AGE))
@@ -409,7 +409,7 @@ impl ClusterBackupCache {
 
     /// Returns the snapshots that were taken between the start of a timeline and that of the next,
     /// oldest first. They only show where to start a listing, so a wrong one costs only requests.
-    fn timeline_snapshots(&self, history: HistoryId) -> Result<Vec<SnapshotId>, UncachedObjects> {
+    fn timeline_snapshots(&self, history: TimelineId) -> Result<Vec<SnapshotId>, UncachedObjects> {
         let start_of = |id| {
             let record = self.timeline_record(id)?.as_ref().ok();
             Ok(record.map(|(record, _)| record.base.time()))

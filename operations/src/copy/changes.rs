@@ -7,7 +7,7 @@ use etcdr_repository::{
 };
 use etcdr_schemas::report::CopiedChanges;
 use etcdr_schemas::repository::CopyRecord;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
@@ -32,7 +32,7 @@ pub struct CopyChanges<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopiedUntil {
     /// The ID of the timeline.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The last revision that has been copied.
     pub last: Revision,
     /// Whether the newest segment is encrypted, which determines the object key of the next
@@ -116,7 +116,7 @@ impl CopyChanges<'_> {
                 continue;
             }
             // An existing timeline record in the destination is never overwritten.
-            if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
+            if dry_run || !to.begin_timeline(&record).await.map_err(TransferError::Target)? {
                 let target_record = read_timeline_record(to, cluster, history)
                     .await
                     .map_err(TransferError::Target)?;
@@ -160,7 +160,7 @@ impl CopyChanges<'_> {
             }
 
             // The destination may have given the same ID to a fork of its own.
-            if dry_run || !to.begin_history(&record).await.map_err(TransferError::Target)? {
+            if dry_run || !to.begin_timeline(&record).await.map_err(TransferError::Target)? {
                 let target = read_timeline_record(to, cluster, fork).await;
                 let target = target.map_err(TransferError::Target)?;
                 let start = record.after.as_ref().map(|after| (after.history, after.agreed_until));
@@ -183,7 +183,7 @@ impl CopyChanges<'_> {
     /// `should_continue` stopped the copy.
     async fn copy_timeline(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         should_continue: &(dyn Fn() -> bool + Send + Sync),
         dry_run: bool,
         copied: &mut CopiedChanges,
@@ -262,7 +262,7 @@ impl CopyChanges<'_> {
         &self,
         segment: &ListedSegment,
         copied: &mut CopiedChanges,
-    ) -> Result<SegmentHead, TransferError> {
+    ) -> Result<SegmentHeader, TransferError> {
         let received = match self.to.receive_segment(self.from, segment).await {
             // The destination has no copy record for the segment's origin yet.
             Err(TransferError::Target(RepositoryError::OtherRepository {
@@ -293,7 +293,7 @@ impl CopyChanges<'_> {
     /// reported as missing in the destination.
     async fn log_expired_changes(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         source_log: &Ledger,
         target_log: &Ledger,
     ) -> Result<(), TransferError> {
@@ -315,7 +315,7 @@ impl CopyChanges<'_> {
     /// Returns the segments that the destination lacks, or has with outdated recipients.
     async fn segments_to_copy<'s>(
         &self,
-        history: HistoryId,
+        history: TimelineId,
         listed: &'s [ListedSegment],
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
         let mut in_target = BTreeSet::new();
@@ -349,11 +349,11 @@ impl CopyChanges<'_> {
         &self,
         segment: &ListedSegment,
     ) -> Result<bool, TransferError> {
-        let source_head = match self.from.segment_head(segment).await {
+        let source_head = match self.from.segment_header(segment).await {
             Err(error) if error.is_permanent() => return Ok(false),
             source_head => source_head.map_err(TransferError::Source)?,
         };
-        let target_head = self.to.segment_head(segment).await;
+        let target_head = self.to.segment_header(segment).await;
         Ok(target_head.is_ok_and(|target_head| self.from.is_rotated(&source_head, &target_head)))
     }
 
@@ -377,7 +377,7 @@ async fn last_revision(
 ) -> Result<Revision, TransferError> {
     let mut last = Revision(0);
     for segment in segments {
-        match from.segment_head(segment).await {
+        match from.segment_header(segment).await {
             Err(error) if is_corruption(&error) => {}
             head => last = last.max(head.map_err(TransferError::Source)?.last),
         }

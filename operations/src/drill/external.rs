@@ -18,11 +18,11 @@ use super::estimate::{HostResources, ResourceEstimate};
 use super::names;
 use super::request::{Choice, DrillRequest};
 use super::runner::ScenarioRunner;
-use crate::lookup::files::{
-    ClusterFiles, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile,
-    FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
-};
 use crate::Error;
+use crate::lookup::files::{
+    ClusterFiles, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile, FreshnessCheck,
+    MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
+};
 use crate::restore::{self, OpenedSource};
 use crate::save::import;
 

@@ -15,12 +15,12 @@ use etcdr_schemas::stream::StreamHash;
 use super::abort::ScenarioAbort;
 use super::runner::{ResolvedPoint, ScenarioRunner};
 use super::{expected, names};
-use crate::archive::Finder;
-use crate::archive::{FoundMoment, WrittenMoment};
 use crate::Error;
+use crate::archive::Finder;
+use crate::archive::{FoundPoint, WrittenPoint};
+use crate::lookup::BuildOptions;
 use crate::lookup::Query;
 use crate::restore::{self, OpenedSource, Restorable};
-use crate::lookup::BuildOptions;
 use crate::setup::trust::memory::Memory;
 use crate::support::skipped::is_about_skipped_data;
 
@@ -91,9 +91,9 @@ impl ScenarioRunner<'_> {
     /// database file.
     pub(super) async fn build_point_in_time_database(
         &mut self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         manifest: Manifest,
-    ) -> Result<(Manifest, OpenedSource, Option<WrittenMoment>), ScenarioAbort> {
+    ) -> Result<(Manifest, OpenedSource, Option<WrittenPoint>), ScenarioAbort> {
         self.timer.enter_stage(DrillStage::Fetch);
         let now = (self.caller.clock)();
         let path = self.sandbox_dir.join("moment.db");
@@ -165,7 +165,7 @@ impl ScenarioRunner<'_> {
     pub(super) fn point_in_time_restore_options(
         &self,
         manifest: &Manifest,
-        point: &FoundMoment,
+        point: &FoundPoint,
     ) -> Result<RestoreOptions, ScenarioAbort> {
         let mut options = self.restore_options(manifest)?;
         options.command = format!("etcdr restore {}", point.pinned_name());
@@ -186,14 +186,14 @@ pub(super) fn missing_recovery_point_abort(error: &Error) -> ScenarioAbort {
 }
 
 /// Returns the time up to which the segments of the newest recovery point have every change.
-pub(super) fn complete_until(point: &FoundMoment) -> Option<DateTime<Utc>> {
+pub(super) fn complete_until(point: &FoundPoint) -> Option<DateTime<Utc>> {
     let (_, last) = point.segments.last().filter(|(_, last)| last.last == point.revision)?;
     last.until.max(Some(last.to))
 }
 
 /// Derives a provisional manifest for a point in time from its base snapshot, before its database
 /// is built.
-pub(super) fn provisional_manifest(base: Manifest, point: &FoundMoment) -> Manifest {
+pub(super) fn provisional_manifest(base: Manifest, point: &FoundPoint) -> Manifest {
     Manifest {
         revision: point.revision,
         started_at: point.at.unwrap_or(base.started_at),

@@ -30,7 +30,7 @@ use super::runner::{
 };
 use super::{expected, names};
 use crate::Error;
-use crate::archive::{MomentName, WrittenMoment};
+use crate::archive::{PointName, WrittenPoint};
 use crate::lookup::Stored;
 use crate::lookup::data_loss::{Backups, potential_data_loss};
 use crate::lookup::files::FetchedFile;
@@ -344,11 +344,11 @@ impl ScenarioRunner<'_> {
     async fn read_saved_leases_and_auth(
         &self,
         manifest: &Manifest,
-        written: Option<&WrittenMoment>,
+        written: Option<&WrittenPoint>,
     ) -> Result<Records, ScenarioAbort> {
         self.timer.enter_stage(DrillStage::Checks);
         let fetched = self.fetched_file.as_ref().map(FetchedFile::path);
-        if let Some(path) = written.map(WrittenMoment::path).or(fetched) {
+        if let Some(path) = written.map(WrittenPoint::path).or(fetched) {
             return self
                 .run_blocking(move || expected::read_leases_and_auth(LocalFile::open(&path)?))
                 .await;
@@ -407,7 +407,7 @@ impl ScenarioRunner<'_> {
 
         let now = (self.caller.clock)();
         let revision = manifest.revision;
-        let newest = self.point_in_time.as_ref().filter(|point| point.name == MomentName::Now);
+        let newest = self.point_in_time.as_ref().filter(|point| point.name == PointName::Now);
 
         let saved = State::from_manifest(manifest);
         let mut revisions_ahead: Option<i64> = None;

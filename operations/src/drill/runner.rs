@@ -21,7 +21,7 @@ use super::expected::KeyCounts;
 use super::names;
 use super::request::{Caller, Choice, DrillRequest};
 use super::steps::StageTimer;
-use crate::archive::FoundMoment;
+use crate::archive::FoundPoint;
 use crate::lookup::Stored;
 use crate::lookup::files::{FetchedFile, FileRepository};
 use crate::save::host_files::needs::Need;
@@ -30,7 +30,7 @@ use crate::setup::settings::Settings;
 /// A recovery point in the repository, with the notices about its choice.
 pub(super) struct ResolvedPoint {
     pub(super) name: SnapshotName,
-    pub(super) stored: Stored<FoundMoment>,
+    pub(super) stored: Stored<FoundPoint>,
     pub(super) notices: Vec<Notice>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct ScenarioRunner<'a> {
     /// What that choice has resolved to. A new snapshot must not change it during a scenario.
     pub(super) requested_point: Option<Arc<ResolvedPoint>>,
     /// The most recently opened point in time, or `None` if a snapshot was opened.
-    pub(super) point_in_time: Option<FoundMoment>,
+    pub(super) point_in_time: Option<FoundPoint>,
     /// The number of members in the restored cluster.
     pub(super) member_count: u32,
     /// The etcd minor version to restore for, or `None` to choose one based on the backup.

@@ -14,7 +14,7 @@ use etcdr_schemas::{
 };
 
 use super::Error;
-use crate::archive::MomentName;
+use crate::archive::PointName;
 use crate::error::recover::NOTHING_DELETED_NOTE;
 use crate::save::ancestor::LivingAncestor;
 use crate::setup::trust::memory::changes::MissingChanges;
@@ -288,7 +288,7 @@ impl Diagnose for Error {
                 "Choose a different destination with --to, or a different source with \
                  --repository.",
             ),
-            Self::OtherHistory { .. } => permanent_diagnosis(
+            Self::OtherTimeline { .. } => permanent_diagnosis(
                 Failed,
                 COPIES_INTACT,
                 "Choose a different directory or prefix as the destination of the copy.",
@@ -425,7 +425,7 @@ impl Diagnose for Error {
                 DATA_UNMODIFIED,
                 format!(
                     "To select the state from before the rollback, use `{}`.",
-                    MomentName::At(*at)
+                    PointName::At(*at)
                 ),
             ),
             Self::Differs { .. } => permanent_diagnosis(
@@ -609,7 +609,7 @@ fn lost_recovery_point_advice(
             let name = pinned.map_or_else(|| format!("@r{before}"), |name| name.to_string());
             format!("Use `{name}`, the latest remaining recovery point, or run ")
         }
-        None if wanted == MomentName::Now.to_string() => {
+        None if wanted == PointName::Now.to_string() => {
             "Use `latest` for the latest snapshot, or run ".to_owned()
         }
         None => "Pass --snapshot-only to use the preceding snapshot, or run ".to_owned(),

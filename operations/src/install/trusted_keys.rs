@@ -8,9 +8,9 @@ use etcdr_schemas::{NoticeKind, SnapshotId};
 
 use super::Context;
 use crate::Error;
-use crate::support::wait::Event;
 use crate::setup::settings::Settings;
 use crate::setup::trust::check_before_signing;
+use crate::support::wait::Event;
 
 const MAX_LISTED_SNAPSHOTS: usize = 200;
 

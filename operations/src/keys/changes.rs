@@ -2,7 +2,7 @@
 
 use etcdr_repository::{Error, ListedSegment, Recipients, Repository, StoreFault};
 use etcdr_schemas::ClusterName;
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::survey::recipient_set;
@@ -19,7 +19,7 @@ pub(super) struct SegmentsToRotate<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     wanted: &'a Recipients,
-    later_timelines: std::vec::IntoIter<HistoryId>,
+    later_timelines: std::vec::IntoIter<TimelineId>,
     /// The merged segments of the current timeline, and the rest of its short segments.
     current: Option<(Vec<ListedSegment>, ShortSegmentPasses<'a>)>,
 }
@@ -59,7 +59,7 @@ impl<'a> SegmentsToRotate<'a> {
         if !segment.is_encrypted() {
             return Ok(None);
         }
-        match self.repository.segment_head(&segment).await {
+        match self.repository.segment_header(&segment).await {
             Ok(head)
                 if recipient_set(&head.body.recipients) == recipient_set(self.wanted.texts()) =>
             {

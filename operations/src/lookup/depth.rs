@@ -7,7 +7,7 @@ use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
 use futures_util::future::BoxFuture;
 
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName, Search, SearchScope};
+use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName, Search, SearchScope};
 
 /// Makes a lookup only locate a point in time, without reading its records.
 #[derive(Debug, Clone, Copy)]
@@ -46,11 +46,11 @@ pub(crate) trait Depth<P> {
     fn search<'a>(
         &'a self,
         finder: &'a Finder<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
     ) -> BoxFuture<'a, Search<Prepared<P>>>;
 
-    fn found(point: &P) -> &FoundMoment;
+    fn found(point: &P) -> &FoundPoint;
 }
 
 /// A point in time, with what its preparation has to report.
@@ -61,33 +61,33 @@ pub(crate) struct Prepared<P> {
     pub(super) notices: Vec<Notice>,
 }
 
-impl Depth<FoundMoment> for Locate {
+impl Depth<FoundPoint> for Locate {
     fn search<'a>(
         &'a self,
         finder: &'a Finder<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> BoxFuture<'a, Search<Prepared<FoundMoment>>> {
+    ) -> BoxFuture<'a, Search<Prepared<FoundPoint>>> {
         Box::pin(async move {
             let search = finder.find_in_scope(name, scope).await;
             search.map(|point| Prepared { verification: None, notices: point.notices(), point })
         })
     }
 
-    fn found(point: &FoundMoment) -> &FoundMoment {
+    fn found(point: &FoundPoint) -> &FoundPoint {
         point
     }
 }
 
-impl Depth<FoundMoment> for Verify<'_> {
+impl Depth<FoundPoint> for Verify<'_> {
     const KEEPS_DOWNLOADS: bool = true;
 
     fn search<'a>(
         &'a self,
         finder: &'a Finder<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> BoxFuture<'a, Search<Prepared<FoundMoment>>> {
+    ) -> BoxFuture<'a, Search<Prepared<FoundPoint>>> {
         Box::pin(async move {
             finder.verify_in_scope(name, scope, self.0).await.map(|verified| Prepared {
                 verification: Some(describe_verification(verified.output.as_ref())),
@@ -97,18 +97,18 @@ impl Depth<FoundMoment> for Verify<'_> {
         })
     }
 
-    fn found(point: &FoundMoment) -> &FoundMoment {
+    fn found(point: &FoundPoint) -> &FoundPoint {
         point
     }
 }
 
-impl Depth<BuiltMoment> for BuildOptions<'_> {
+impl Depth<BuiltPoint> for BuildOptions<'_> {
     fn search<'a>(
         &'a self,
         finder: &'a Finder<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> BoxFuture<'a, Search<Prepared<BuiltMoment>>> {
+    ) -> BoxFuture<'a, Search<Prepared<BuiltPoint>>> {
         Box::pin(async move {
             let finder = match self.purpose {
                 Purpose::Restore => finder,
@@ -123,7 +123,7 @@ impl Depth<BuiltMoment> for BuildOptions<'_> {
         })
     }
 
-    fn found(built: &BuiltMoment) -> &FoundMoment {
+    fn found(built: &BuiltPoint) -> &FoundPoint {
         &built.found
     }
 }

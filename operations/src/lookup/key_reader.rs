@@ -23,7 +23,7 @@ use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{Finder, FoundMoment};
+use crate::archive::{Finder, FoundPoint};
 use crate::support::file_stamp::FileStamp;
 
 mod saved_keys;
@@ -439,7 +439,7 @@ impl KeySource {
     ///
     /// # Errors
     /// Fails in the same cases as [`KeySource::snapshot`].
-    pub async fn moment(finder: &Finder<'_>, moment: &FoundMoment) -> Result<Self, Error> {
+    pub async fn moment(finder: &Finder<'_>, moment: &FoundPoint) -> Result<Self, Error> {
         let segments = Mutex::new(finder.segment_record_source(moment));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)

@@ -10,7 +10,7 @@ use super::depth::{BuildOptions, Depth, Locate, Prepared};
 use super::signatures::{Unverified, UsedObjects, find_unverified};
 use crate::Error;
 use crate::archive::{
-    BuiltMoment, Finder, FoundMoment, MomentName, Position, SearchScope, Seen, decryptable_copy,
+    BuiltPoint, Finder, FoundPoint, PointName, Position, SearchScope, Seen, decryptable_copy,
 };
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 use crate::setup::trust::memory::Missing;
@@ -22,7 +22,7 @@ use etcdr_schemas::units::format_bytes;
 pub struct Query<'a> {
     pub(super) name: &'a SnapshotName,
     /// The point in time to look for in the change archive.
-    pub(super) point_in_time: Option<MomentName>,
+    pub(super) point_in_time: Option<PointName>,
     /// The etcd cluster whose change archive is searched, or `None` to search all of them.
     pub(super) cluster_id: Option<ClusterId>,
 }
@@ -71,7 +71,7 @@ impl<'a> Query<'a> {
     /// Creates a query. With `snapshot_only`, the change archive is ignored.
     #[must_use]
     pub fn new(name: &'a SnapshotName, snapshot_only: bool) -> Self {
-        let point_in_time = MomentName::from_snapshot_name(name).filter(|_| !snapshot_only);
+        let point_in_time = PointName::from_snapshot_name(name).filter(|_| !snapshot_only);
         Self { name, point_in_time, cluster_id: name.cluster_id() }
     }
 
@@ -101,7 +101,7 @@ impl<'a> Query<'a> {
         &self,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
-    ) -> Result<Stored<FoundMoment>, Error> {
+    ) -> Result<Stored<FoundPoint>, Error> {
         self.look_up(finder, Locate).await.report_in(notices)
     }
 
@@ -115,7 +115,7 @@ impl<'a> Query<'a> {
         finder: &Finder<'_>,
         options: BuildOptions<'_>,
         notices: &mut Vec<Notice>,
-    ) -> Result<Stored<BuiltMoment>, Error> {
+    ) -> Result<Stored<BuiltPoint>, Error> {
         self.look_up(finder, options).await.report_in(notices)
     }
 
@@ -196,9 +196,9 @@ impl<'a> Query<'a> {
 
     /// Returns the point up to which the newest data is wanted, unless the name counts or
     /// identifies snapshots.
-    pub(super) fn wanted(&self) -> Option<MomentName> {
-        let latest = self.name.is_latest().then_some(MomentName::Now);
-        MomentName::from_snapshot_name(self.name).or(latest)
+    pub(super) fn wanted(&self) -> Option<PointName> {
+        let latest = self.name.is_latest().then_some(PointName::Now);
+        PointName::from_snapshot_name(self.name).or(latest)
     }
 
     /// Returns the notes about a point in time whose records were read, and the warnings about its
@@ -206,7 +206,7 @@ impl<'a> Query<'a> {
     async fn describe_point(
         &self,
         finder: &Finder<'_>,
-        point: &FoundMoment,
+        point: &FoundPoint,
         verification: Option<Notice>,
     ) -> Result<Vec<Notice>, Error> {
         let mut notices = Vec::new();
@@ -226,7 +226,7 @@ impl<'a> Query<'a> {
     /// error can only suggest its time or its cluster ID, which several revisions may share.
     async fn discarded_revision_note(&self, finder: &Finder<'_>, error: &Error) -> Option<Notice> {
         let text = match *error {
-            Error::SetBack { wanted: MomentName::Revision(revision), at } => {
+            Error::SetBack { wanted: PointName::Revision(revision), at } => {
                 let name = Box::pin(finder.pin_change(self.cluster_id, revision, at)).await;
                 format!("revision {revision} from before the rollback is `{}`", name.ok()??)
             }
@@ -333,7 +333,7 @@ pub async fn find_snapshot(
 /// Returns the warnings about the snapshot that a point in time is built from.
 pub(crate) async fn base_snapshot_warnings(
     finder: &Finder<'_>,
-    point: &FoundMoment,
+    point: &FoundPoint,
 ) -> Result<Vec<Notice>, Error> {
     let base = finder.base_manifest(point).await?;
     let describe = |reason| format!("the base snapshot {} is suspect: {reason}", base.id);
@@ -345,7 +345,7 @@ pub(crate) async fn base_snapshot_warnings(
 }
 
 /// Describes which revision a name refers to, and what it is built from.
-pub(crate) fn describe_point_in_time(name: &SnapshotName, found: &FoundMoment) -> Vec<Notice> {
+pub(crate) fn describe_point_in_time(name: &SnapshotName, found: &FoundPoint) -> Vec<Notice> {
     let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S%.3f UTC");
     let time_suffix = found.at.map(|time| format!(", {}", format_time(time))).unwrap_or_default();
     let changes = if found.uses_later_snapshot() {

@@ -11,7 +11,7 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::Revision;
-use etcdr_schemas::lineage::{RecordRange, State, Verdict, relate};
+use etcdr_schemas::lineage::{RecordRange, RelationVerdict, State, relate};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
@@ -71,7 +71,7 @@ impl RecordEvidence {
     }
 
     /// Relates two states by their counters and by this evidence, which replaces their own ranges.
-    pub(crate) fn relate(self, earlier: &State, later: &State) -> Verdict {
+    pub(crate) fn relate(self, earlier: &State, later: &State) -> RelationVerdict {
         let common = earlier.revision.min(later.revision);
         let matched = self.matched.map(|matched| matched.min(common));
         let conflict_start = Revision(matched.map_or(1, |matched| matched.0.saturating_add(1)));

@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterId, ClusterName, Message, Notice, NoticeKind, Revisio
 
 use super::{LeftBehind, Locate, Query};
 use crate::Error;
-use crate::archive::{Finder, FoundMoment, Position, Seen, add_local_state, add_spools};
+use crate::archive::{Finder, FoundPoint, Position, Seen, add_local_state, add_spools};
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::{self, query_secondaries};
 use crate::setup::trust::memory::Memory;
@@ -432,7 +432,7 @@ impl RecoveryPointLookup<'_> {
     async fn read_match(
         self,
         finder: &Finder<'_>,
-        point: Option<FoundMoment>,
+        point: Option<FoundPoint>,
         seen: &mut Seen,
     ) -> Result<RecoveryPointMatch, Error> {
         let Self { cluster, query, now, .. } = self;

@@ -8,11 +8,11 @@ use etcdr_repository::{
     Error as RepositoryError, ListedSegment, SnapshotName, VerifyingRepository,
 };
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::archive::{FoundMoment, Position};
+use crate::archive::{FoundPoint, Position};
 use crate::support::alternative::PinnedPoint;
 
 const MAX_CONCURRENT_READS: usize = 16;
@@ -51,11 +51,11 @@ impl Unverified {
 pub(super) struct UsedObjects<'a> {
     pub(super) position: Position,
     pub(super) manifest: Option<&'a Manifest>,
-    pub(super) segments: &'a [(ListedSegment, SegmentHead)],
+    pub(super) segments: &'a [(ListedSegment, SegmentHeader)],
 }
 
-impl<'a> From<&'a FoundMoment> for UsedObjects<'a> {
-    fn from(point: &'a FoundMoment) -> Self {
+impl<'a> From<&'a FoundPoint> for UsedObjects<'a> {
+    fn from(point: &'a FoundPoint) -> Self {
         let manifest = point.base_manifest.as_deref().filter(|manifest| manifest.id == point.base);
         Self { position: point.into(), manifest, segments: &point.segments }
     }
@@ -81,7 +81,7 @@ pub(super) async fn find_unverified(
     let mut segments = Vec::new();
     for (segment, head) in used.segments {
         segments.push(async move {
-            match repository.segment_head(segment).await {
+            match repository.segment_header(segment).await {
                 Ok(verified) if verified == *head => Ok(()),
                 Ok(_) => Err(format!("{} changed while it was read", segment.key())),
                 Err(RepositoryError::Damaged { key, reason, .. }) => {

@@ -24,7 +24,7 @@ pub struct RoundConditions {
     /// Whether this agent is the one responsible for defragmentation.
     pub is_mine: bool,
     /// Whether this agent is taking a snapshot.
-    pub capturing: bool,
+    pub saving: bool,
     /// Whether to also defragment members below the configured size and fragmentation thresholds.
     pub force: bool,
 }
@@ -38,9 +38,9 @@ pub enum Refusal {
     /// rounds.
     NoClaims,
     /// This agent is taking a snapshot.
-    Capturing,
+    Saving,
     /// The named agent is taking a snapshot, either for the named schedule or on demand (`None`).
-    CapturingBy(String, Option<String>),
+    SavingBy(String, Option<String>),
     /// A member is streaming the given number of snapshots to clients.
     Streaming(MemberId, u64),
     /// The members cannot be queried, because of the given error.
@@ -76,8 +76,8 @@ impl Refusal {
                  out other agents; run `{}` to defragment manually",
                 Subcommand::AgentDefragment.command()
             ),
-            Self::Capturing => "a snapshot is in progress".to_owned(),
-            Self::CapturingBy(agent, schedule) => {
+            Self::Saving => "a snapshot is in progress".to_owned(),
+            Self::SavingBy(agent, schedule) => {
                 let schedule = schedule.as_deref().map(|name| format!("schedule {name}"));
                 let trigger = schedule.unwrap_or_else(|| "on demand".to_owned());
                 format!("agent {agent} is taking a snapshot ({trigger})")
@@ -103,10 +103,7 @@ impl Refusal {
     /// defragmentation has finished.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::NotMine | Self::Capturing | Self::CapturingBy(..) | Self::Streaming(..)
-        )
+        matches!(self, Self::NotMine | Self::Saving | Self::SavingBy(..) | Self::Streaming(..))
     }
 }
 
@@ -141,8 +138,8 @@ pub fn order(
     if !situation.is_mine {
         return Err(Refusal::NotMine);
     }
-    if situation.capturing {
-        return Err(Refusal::Capturing);
+    if situation.saving {
+        return Err(Refusal::Saving);
     }
     if let Some(alarm) = alarms.iter().find(|alarm| !alarm.is_no_space()) {
         return Err(Refusal::Alarm(alarm.member_id, alarm.kind.clone()));
@@ -349,7 +346,7 @@ mod tests {
     use super::*;
 
     const IDLE_AGENT: RoundConditions =
-        RoundConditions { is_mine: true, capturing: false, force: false };
+        RoundConditions { is_mine: true, saving: false, force: false };
 
     fn member(id: u64, leader: bool) -> ObservedMember {
         let state = MemberState {
@@ -469,8 +466,8 @@ mod tests {
             Err(Refusal::NotMine)
         );
         assert_eq!(
-            refused(&[], RoundConditions { capturing: true, ..IDLE_AGENT }),
-            Err(Refusal::Capturing)
+            refused(&[], RoundConditions { saving: true, ..IDLE_AGENT }),
+            Err(Refusal::Saving)
         );
     }
 
@@ -484,7 +481,7 @@ mod tests {
         assert!(refused.is_transient());
         assert!(refused.to_string().contains(&format!("from member {member}")), "{refused}");
 
-        let other_agent = Refusal::CapturingBy("a0".into(), Some("often".into()));
+        let other_agent = Refusal::SavingBy("a0".into(), Some("often".into()));
         assert!(
             other_agent.is_transient()
                 && other_agent

@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The planner input that selects every member for defragmentation, regardless of its size.
 const DEFRAGMENT_EVERY_MEMBER: RoundConditions =
-    RoundConditions { is_mine: true, capturing: false, force: true };
+    RoundConditions { is_mine: true, saving: false, force: true };
 
 /// The parameters for reclaiming space in a cluster.
 #[derive(Debug, Clone)]

@@ -25,7 +25,7 @@ use etcdr_schemas::{
 use futures_util::future::join_all;
 
 use super::etcd_settings::EtcdSettings;
-use super::moment::PointInTimeImport;
+use super::point_import::PointInTimeImport;
 use super::survivor::Survivor;
 use crate::Clock;
 use crate::Error;

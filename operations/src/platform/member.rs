@@ -4,16 +4,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_schemas::address::socket_of;
 use etcdr_node::ConnectOptions;
 use etcdr_restore_engine::membership::parse_urls;
 use etcdr_restore_engine::plan::Target;
+use etcdr_schemas::address::socket_of;
 use etcdr_schemas::manifest::Member;
 
 use super::control::Platform;
-use super::peer_urls::{
-    format_initial_cluster, has_any_peer_url, parse_initial_cluster,
-};
+use super::peer_urls::{format_initial_cluster, has_any_peer_url, parse_initial_cluster};
 use super::profile::Profile;
 use crate::platform::process_settings::{ProcessSettings, is_true};
 use crate::platform::this_host;

@@ -19,10 +19,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
-use etcdr_schemas::address::port_of;
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::durable::create_dirs;
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
 
 pub(crate) use self::executable::find_copyable_etcd;

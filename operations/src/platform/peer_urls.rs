@@ -1,7 +1,7 @@
 //! Parses and compares the URLs in etcd's settings.
 
-use etcdr_schemas::address::{port_of, with_port};
 use etcdr_schemas::MemberId;
+use etcdr_schemas::address::{port_of, with_port};
 use etcdr_schemas::manifest::Member;
 
 /// Returns the value of `--initial-cluster` for one member with comma-separated `peer_urls`.

@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
-use etcdr_schemas::address::port_of;
 use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
 
 use self::control::UnitControl;

@@ -5,10 +5,10 @@ use etcdr_repository::sweep::SweepOptions;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
 
+use crate::Error;
 use crate::archive::{self, KnownSnapshots};
 use crate::reports::audits;
-use crate::setup::settings::{Settings};
-use crate::Error;
+use crate::setup::settings::Settings;
 
 /// The age that a page of the deletion log must have before it is merged with others.
 const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);

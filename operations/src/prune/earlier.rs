@@ -51,8 +51,10 @@ fn wanted_snapshots(
     let pruned: Vec<_> =
         candidates.iter().filter(|it| Some(it.id.time()) <= pruned_at).copied().collect();
     let survivors = decide(planned, &pruned).into_iter().filter(|it| !it.keeps());
-    let kept =
-        earlier.into_iter().flat_map(|it| decide(it, candidates)).filter(retention::Verdict::keeps);
+    let kept = earlier
+        .into_iter()
+        .flat_map(|it| decide(it, candidates))
+        .filter(retention::RetentionVerdict::keeps);
     survivors.chain(kept).map(|it| it.candidate.id).collect()
 }
 

@@ -38,7 +38,7 @@ use super::report::findings::describe_restore_source;
 use super::request::{Action, Request};
 use super::step::{Place, Step};
 use crate::Error;
-use crate::archive::BuiltMoment;
+use crate::archive::BuiltPoint;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
 use crate::lookup::Source;
 use crate::platform::host_file::create_directory;
@@ -64,7 +64,7 @@ pub(crate) struct RecoveryRun<'a> {
     impact: ClientImpact,
     omissions: Omissions,
     /// The point in time that the preflight checks built and verified, until it is restored.
-    built_source: Option<Source<BuiltMoment>>,
+    built_source: Option<Source<BuiltPoint>>,
     receipt: Option<RestoreReceipt>,
     prepared_move: Option<MoveRecord>,
     /// The server token of the cluster to join.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
 use etcdr_schemas::manifest::{Alarm, Member};
-use etcdr_schemas::report::{RecoverInstruction, RecoverMoment, SalvageBase};
+use etcdr_schemas::report::{RecoverInstruction, RecoverPoint, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
 
 use super::assessment::{Problem, assess};
@@ -129,7 +129,7 @@ fn healthy_facts() -> RecoveryFacts {
     facts.peers = vec![peer(2), peer(3)];
     facts.backups.cluster_uid = Some("ours".into());
     facts.backups.cluster_id = Some(OLD_CLUSTER_ID);
-    facts.backups.recovery_points = vec![RecoverMoment {
+    facts.backups.recovery_points = vec![RecoverPoint {
         name: "now".into(),
         at: DateTime::UNIX_EPOCH,
         revision: Some(Revision(90)),

@@ -10,7 +10,7 @@ use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Targ
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::open_source;
-use crate::archive::BuiltMoment;
+use crate::archive::BuiltPoint;
 use crate::export::{Destination, Exported, local_file};
 use crate::lookup::{DATABASE, Resolver, Source};
 use crate::support::stop::StopFlag;
@@ -32,7 +32,7 @@ impl Drop for ScratchDir {
 /// Fails if the source cannot be restored, or the file cannot be written.
 pub async fn export_with_bumped_revision(
     resolver: &Resolver<'_>,
-    source: Source<BuiltMoment>,
+    source: Source<BuiltPoint>,
     destination: Destination,
     clock: Arc<Clock>,
     stop: &StopFlag,

@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use super::file::open_database;
 use super::{OpenedSource, open_source};
 use crate::Error;
-use crate::archive::{BuiltMoment, MakeFile};
+use crate::archive::{BuiltPoint, MakeFile};
 use crate::lookup::{Resolver, Source};
 use crate::salvage::backups::NewestBackups;
 use crate::salvage::base_selection::ReplayBaseSelection;
@@ -49,11 +49,11 @@ const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// ([`EngineError::WalMismatch`]).
 pub async fn open_with_replay(
     resolver: &Resolver<'_>,
-    source: Source<BuiltMoment>,
+    source: Source<BuiltPoint>,
     skip_hash_check: bool,
     options: &ReplayOptions,
     new_file: &MakeFile<'_>,
-) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
     let job = WalReplayJob { resolver, create_temporary_file: new_file };
     let opened = match (source, &options.wal) {
         (Source::DataDirectory(path), wal) => {

@@ -14,7 +14,7 @@ use super::{
     previous_snapshot,
 };
 use crate::Error;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MomentName};
+use crate::archive::{BuiltPoint, Finder, FoundPoint, PointName};
 use crate::lookup::files::{
     ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
     MAX_FILES, MAX_RECENT_FILES,
@@ -31,7 +31,7 @@ pub enum Restorable<'a> {
     /// Corrupt objects are skipped if the point can be reached without them.
     Name(&'a SnapshotName, BuildOptions<'a>),
     /// A point in time that has already been located. It is rebuilt from exactly the objects found.
-    Moment(&'a FoundMoment, BuildOptions<'a>),
+    Moment(&'a FoundPoint, BuildOptions<'a>),
 }
 
 /// Opens a resolved source. For a point in time, also returns the rebuilt database, which must be
@@ -42,9 +42,9 @@ pub enum Restorable<'a> {
 /// Fails if the source is corrupt or cannot be decrypted, or if etcd is running on it.
 pub async fn open_source(
     resolver: &Resolver<'_>,
-    source: Source<BuiltMoment>,
+    source: Source<BuiltPoint>,
     skip_hash_check: bool,
-) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
     let (repository, stored) = match source {
         Source::Snapshot(repository, snapshot) => (repository, Stored::Snapshot(snapshot)),
         Source::PointInTime(repository, built) => (repository, Stored::PointInTime(built)),
@@ -67,7 +67,7 @@ pub async fn open_source(
 pub async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
-) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
     let mut notices = Vec::new();
     let stored = match source {
         Restorable::Snapshot(name) => {
@@ -78,7 +78,7 @@ pub async fn open(
         }
         Restorable::Moment(moment, BuildOptions { history, file, progress, .. }) => {
             let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
-            let built = BuiltMoment::new(moment.clone(), written);
+            let built = BuiltPoint::new(moment.clone(), written);
             notices =
                 [base_snapshot_warnings(finder, moment).await?, built.found.notices()].concat();
             Stored::PointInTime(built)
@@ -91,8 +91,8 @@ pub async fn open(
 
 async fn open_in_repository(
     finder: &Finder<'_>,
-    stored: Stored<BuiltMoment>,
-) -> Result<(OpenedSource, Option<BuiltMoment>), Error> {
+    stored: Stored<BuiltPoint>,
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
     Ok(match stored {
         Stored::Snapshot(snapshot) => (open_stored_snapshot(finder, &snapshot).await?, None),
         Stored::PointInTime(built) => {
@@ -169,7 +169,7 @@ impl Fallback {
         }
 
         let repository = settings.open().await?;
-        let is_point_in_time = MomentName::from_snapshot_name(&self.name).is_some()
+        let is_point_in_time = PointName::from_snapshot_name(&self.name).is_some()
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
                 || !repository.histories(cluster).await?.is_empty());

@@ -19,7 +19,7 @@ use etcdr_schemas::{ClusterId, ClusterName, Revision};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{Finder, FoundMoment, MomentName};
+use crate::archive::{Finder, FoundPoint, PointName};
 use crate::lookup::Resolver;
 use crate::lookup::key_reader::KeySource;
 use crate::lookup::records::{Record, RecordSummary};
@@ -36,7 +36,7 @@ pub(crate) struct NewestBackups {
     /// The manifest of the newest snapshot.
     pub(super) snapshot: Manifest,
     /// The end of the change archive, if there is one.
-    last_archived_point: Result<Option<FoundMoment>, Error>,
+    last_archived_point: Result<Option<FoundPoint>, Error>,
 }
 
 impl NewestBackups {
@@ -66,7 +66,7 @@ impl NewestBackups {
         // Revisions can be compared without a decryption key.
         let identities = settings.identities().unwrap_or_else(|_| Identities::none());
         let finder = Finder::new(&repository, &cluster, &identities, now);
-        let archived = finder.find(MomentName::Now, cluster_id).await;
+        let archived = finder.find(PointName::Now, cluster_id).await;
         Ok(Some(Self {
             repository,
             cluster,
@@ -89,7 +89,7 @@ impl NewestBackups {
     /// Returns the end of the change archive if it is newer than the snapshot. An archive that
     /// ended before the snapshot can have a higher revision only if it belongs to an earlier
     /// lineage.
-    fn point_after_snapshot(&self) -> Option<&FoundMoment> {
+    fn point_after_snapshot(&self) -> Option<&FoundPoint> {
         let point = self.last_archived_point.as_ref().ok()?.as_ref()?;
         let is_later = point.base == self.snapshot.id
             || point.at.is_none_or(|at| at >= self.snapshot.id.time());
@@ -164,7 +164,7 @@ impl NewestBackups {
         let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
         let opened = async {
             let is_archived = last_revision > self.snapshot.revision;
-            let moment = match is_archived.then_some(MomentName::Revision(last_revision)) {
+            let moment = match is_archived.then_some(PointName::Revision(last_revision)) {
                 Some(name) => finder.find(name, self.cluster_id).await?,
                 None => None,
             };

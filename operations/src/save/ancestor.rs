@@ -315,7 +315,7 @@ impl AncestorCheck {
         started_at: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Result<Option<ClusterId>, Error> {
-        let timelines = repository.recorded_histories(&self.cluster).await?;
+        let timelines = repository.recorded_timelines(&self.cluster).await?;
         for (cluster_id, snapshot) in newest {
             let saved = (cluster_id, snapshot.revision());
             let read_change = || repository.last_activity(&self.cluster, &timelines, saved, None);

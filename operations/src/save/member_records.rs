@@ -15,7 +15,7 @@ use etcdr_restore_engine::lineage::RecordSum;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Encoder, deletion};
 use etcdr_schemas::lineage::RecordRange;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join_all;
 
@@ -72,8 +72,8 @@ pub(crate) enum RecordComparison {
 pub(crate) async fn read_last_segments(
     repository: &Repository,
     cluster: &ClusterName,
-    history: HistoryId,
-) -> Result<(Vec<ListedSegment>, Option<SegmentHead>), Error> {
+    history: TimelineId,
+) -> Result<(Vec<ListedSegment>, Option<SegmentHeader>), Error> {
     let (segments, furthest, is_unreadable) =
         BackupCacheLoader::decide(repository, cluster, |cache| {
             let segments = cache.last_segments(history)?;
@@ -87,7 +87,7 @@ pub(crate) async fn read_last_segments(
     let Some(last) = segments.last().filter(|_| is_unreadable) else {
         return Ok((segments, furthest));
     };
-    let last = repository.segment_head(last).await?;
+    let last = repository.segment_header(last).await?;
     Ok((segments, furthest.filter(|head| head.last > last.last).or(Some(last))))
 }
 
@@ -101,12 +101,12 @@ pub(crate) async fn read_earlier_headers(
     segments: &[ListedSegment],
     newest: Revision,
     compacted: Revision,
-) -> Result<Vec<SegmentHead>, RepositoryError> {
+) -> Result<Vec<SegmentHeader>, RepositoryError> {
     let is_recent =
         |it: &&ListedSegment| it.first < newest && newest.0 - it.first.0 <= MAX_COMPARED_REVISIONS;
     let recent = segments.iter().rev().filter(is_recent).take(MAX_COMPARED_SEGMENTS);
     let reads: Vec<_> =
-        recent.filter(|it| it.first > compacted).map(|it| repository.segment_head(it)).collect();
+        recent.filter(|it| it.first > compacted).map(|it| repository.segment_header(it)).collect();
 
     let mut heads = Vec::new();
     for head in join_all(reads).await {
@@ -132,7 +132,7 @@ pub(crate) const fn timeline_watch_gate(client: &Client) -> WatchGate<'_> {
 /// Fails if the watch fails.
 pub(crate) async fn compare_with_member(
     gate: &mut WatchGate<'_>,
-    mut heads: Vec<SegmentHead>,
+    mut heads: Vec<SegmentHeader>,
 ) -> Result<RecordComparison, Error> {
     let Some(last) = heads.iter().map(|head| head.last).max() else {
         return Ok(RecordComparison::Impossible);
@@ -233,7 +233,7 @@ fn pass_record(
 /// The checksums of a member's records, divided as some segments are.
 struct MemberRecords<'a> {
     /// Each header with the encoder of its revisions, latest first revision first.
-    segments: Vec<(&'a SegmentHead, Encoder)>,
+    segments: Vec<(&'a SegmentHeader, Encoder)>,
     /// The revision after which the segments reach their end without a gap.
     contiguous_after: Revision,
     /// The number of records after `contiguous_after`, by the hash of their key and value.
@@ -241,7 +241,7 @@ struct MemberRecords<'a> {
 }
 
 impl<'a> MemberRecords<'a> {
-    fn new(heads: &'a [SegmentHead]) -> Self {
+    fn new(heads: &'a [SegmentHeader]) -> Self {
         let mut segments: Vec<_> = heads.iter().map(|head| (head, Encoder::default())).collect();
         segments.sort_by_key(|(head, _)| Reverse(head.first));
 
@@ -296,10 +296,10 @@ impl<'a> MemberRecords<'a> {
 /// A segment that arrived late from another history shows nothing if the member has all of its
 /// revisions from the segments that readers use instead.
 pub(crate) fn first_difference<'a>(
-    compared: &[(&'a SegmentHead, bool)],
-) -> Option<&'a SegmentHead> {
+    compared: &[(&'a SegmentHeader, bool)],
+) -> Option<&'a SegmentHeader> {
     let matching = compared.iter().filter(|(_, is_same)| *is_same).map(|(head, _)| *head);
-    let is_replaced = |head: &SegmentHead| {
+    let is_replaced = |head: &SegmentHeader| {
         let mut next = head.first;
         for other in matching.clone() {
             if other.first <= next {
@@ -327,7 +327,7 @@ mod tests {
         (2..).zip(writes.bytes()).map(to_change).collect()
     }
 
-    fn header(writes: &str, (first, last): (i64, i64)) -> SegmentHead {
+    fn header(writes: &str, (first, last): (i64, i64)) -> SegmentHeader {
         let mut encoder = Encoder::default();
         for (key, change) in changes(writes) {
             if (first..=last).contains(&key.main.0) {

@@ -10,7 +10,7 @@ mod watch;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use etcdr_schemas::config::{BackOff, CaptureConfig};
+use etcdr_schemas::config::{BackOff, SaveConfig};
 use tokio::time::Instant;
 
 use crate::Error;
@@ -48,7 +48,7 @@ impl Pace {
     /// Creates the throttle for one snapshot. Each snapshot needs its own. `metrics_url` is the
     /// address of the member's metrics, if they are not served at its client endpoint.
     #[must_use]
-    pub fn new(config: &CaptureConfig, metrics_url: Option<String>) -> Arc<Self> {
+    pub fn new(config: &SaveConfig, metrics_url: Option<String>) -> Arc<Self> {
         let max_hold = config.max_hold.0;
         let state = StreamThrottleState {
             rate_limiter: config.rate_limit.map(|limit| RateLimiter::new(limit.0)),

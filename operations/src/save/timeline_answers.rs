@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::stream::{HistoryId, Position, TimelineAnswer, TimelineCheck};
+use etcdr_schemas::stream::{Position, TimelineAnswer, TimelineCheck, TimelineId};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::member_records::RecordComparison;
@@ -16,7 +16,7 @@ const MAX_COMPARED_TIMELINES: usize = 4;
 /// What a save saw of one timeline, and of the member that it takes the snapshot from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimelineObservation {
-    pub(crate) history: HistoryId,
+    pub(crate) history: TimelineId,
     /// The snapshot that the timeline starts from, if its record is trusted.
     pub(crate) base: Option<SnapshotId>,
     /// The last archived revision, or that of the base snapshot.
@@ -37,9 +37,9 @@ pub(crate) struct TimelineObservation {
 /// because the disk with its changes may come back. Still earlier ones are compared once for each
 /// new timeline, because a spool may have extended them since.
 pub(crate) fn select_timelines(
-    timelines: &[HistoryId],
+    timelines: &[TimelineId],
     previous: &[TimelineCheck],
-) -> Vec<HistoryId> {
+) -> Vec<TimelineId> {
     let mut answers = timelines.iter().rev().map(|id| previous.iter().find(|it| it.history == *id));
     let lacks = |check: &&TimelineCheck| check.answer == TimelineAnswer::Lacks;
     let Some(newest) = answers.next().flatten() else {
@@ -158,8 +158,8 @@ mod tests {
 
     use super::*;
 
-    const fn timeline(number: u16) -> HistoryId {
-        HistoryId { cluster_id: ClusterId(7), number }
+    const fn timeline(number: u16) -> TimelineId {
+        TimelineId { cluster_id: ClusterId(7), number }
     }
 
     fn check(number: u16, revision: i64, answer: TimelineAnswer) -> TimelineCheck {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etcdr_repository::Repository;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 
 use super::query::ETCD_QUERY_TIMEOUT;
@@ -30,7 +30,7 @@ const MAX_COMPARED_FORKS: usize = 4;
 #[derive(Debug, Default)]
 pub(super) struct ObservedTimelines {
     /// The timelines that exist, or `None` if they were not listed.
-    listed: Option<Vec<HistoryId>>,
+    listed: Option<Vec<TimelineId>>,
     observations: Vec<TimelineObservation>,
 }
 
@@ -67,7 +67,7 @@ impl ObservedTimelines {
     ) {
         // Without a leader there is no linearizable read, and waiting for one would delay the save.
         let Some(status) = source.status().filter(|status| status.leader.is_some()) else { return };
-        let Ok(mut timelines) = repository.recorded_histories(cluster).await else { return };
+        let Ok(mut timelines) = repository.recorded_timelines(cluster).await else { return };
         timelines.retain(|history| history.cluster_id == status.cluster_id);
 
         let previous = recent.iter().find(|it| it.cluster_id == Some(status.cluster_id));
@@ -96,7 +96,7 @@ impl ObservedTimelines {
         repository: &Repository,
         cluster: &ClusterName,
         gate: &mut WatchGate<'_>,
-        timelines: Vec<HistoryId>,
+        timelines: Vec<TimelineId>,
     ) {
         for history in timelines {
             let observing = observe_timeline(repository, cluster, gate, history);
@@ -133,7 +133,7 @@ async fn observe_timeline(
     repository: &Repository,
     cluster: &ClusterName,
     gate: &mut WatchGate<'_>,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Result<Option<TimelineObservation>, Error> {
     let read_record = BackupCacheLoader::decide(repository, cluster, |cache| {
         let record = cache.timeline_record(history)?.as_ref().ok();
@@ -152,7 +152,7 @@ async fn observe_timeline(
     let compacted = client.compact_revision(None).await?.unwrap_or_default();
     let floor = compacted.max(Revision(cluster_revision.0.saturating_sub(MAX_CATCH_UP_REVISIONS)));
 
-    let position = last.as_ref().and_then(SegmentHead::end_position);
+    let position = last.as_ref().and_then(SegmentHeader::end_position);
     let end = last.as_ref().map(|head| head.last).or(base.map(|base| base.revision()));
     let Some(end) = end else { return Ok(None) };
 

@@ -16,8 +16,8 @@ use etcdr_schemas::ClusterName;
 use etcdr_schemas::units::Span;
 use tokio::time::sleep;
 
-use crate::setup::settings::{Settings};
 use crate::Error;
+use crate::setup::settings::Settings;
 use crate::setup::write_condition::{self, ProbeWriter};
 
 /// The relationship between the storage locations of two repositories.

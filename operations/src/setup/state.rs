@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::file_watch::{self, Access};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ pub struct SeenChanges {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The ID of the timeline.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
     /// The revision of the latest change.
@@ -128,7 +128,7 @@ impl SeenChanges {
     /// Returns the timeline ID and the base snapshot. Both are needed to identify a timeline,
     /// because the ID of a deleted timeline can be reused.
     #[must_use]
-    pub const fn timeline_key(&self) -> (HistoryId, SnapshotId) {
+    pub const fn timeline_key(&self) -> (TimelineId, SnapshotId) {
         (self.history, self.base)
     }
 }

@@ -20,13 +20,13 @@ use futures_util::future::{join, try_join_all};
 use tokio::sync::Semaphore;
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
+use crate::Error;
 use crate::archive::read_loss_and_last_change;
 use crate::lookup::data_loss::Backups;
 use crate::lookup::files::{
     ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
     MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
 };
-use crate::Error;
 use crate::reports::upkeep::read_last_prune;
 use crate::setup::settings::Settings;
 use crate::support::fan_out::fan_out;

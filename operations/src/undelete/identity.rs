@@ -18,8 +18,8 @@ use etcdr_schemas::{ClusterId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::reads::get_key_value;
-use crate::lookup::key_reader::{DatabaseReader, EncryptionConfig, KeyMatches};
 use crate::Error;
+use crate::lookup::key_reader::{DatabaseReader, EncryptionConfig, KeyMatches};
 use crate::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 
 /// The maximum length of a UID.

@@ -7,7 +7,7 @@ use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, PLAIN_KEYS, encoding};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
-use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Verdict};
+use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, UndeleteVerdict};
 
 use super::candidate::UndeleteCandidate;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
@@ -115,11 +115,11 @@ impl Plan {
                 || namespace_and_crd_keys(key)
                     .iter()
                     .any(|container| terminating.contains(container));
-            if decision.verdict == Verdict::Blocked && was_terminating {
+            if decision.verdict == UndeleteVerdict::Blocked && was_terminating {
                 plan.being_deleted.push(key_text(key));
             }
 
-            plan.left += usize::from(decision.verdict == Verdict::Present);
+            plan.left += usize::from(decision.verdict == UndeleteVerdict::Present);
             plan.verdicts.push(object_verdict(key, decision.verdict, decision.reasons.clone()));
         }
 
@@ -158,7 +158,11 @@ impl Plan {
 }
 
 /// Builds the report entry for an etcd key.
-pub(super) fn object_verdict(key: &[u8], verdict: Verdict, reasons: Vec<Reason>) -> ObjectVerdict {
+pub(super) fn object_verdict(
+    key: &[u8],
+    verdict: UndeleteVerdict,
+    reasons: Vec<Reason>,
+) -> ObjectVerdict {
     let (kind, namespace, name) = match ObjectKey::parse(key) {
         Some(object) => {
             (object.full_resource(), object.namespace.map(str::to_owned), object.name.to_owned())

@@ -16,14 +16,14 @@ use tokio::task::spawn_blocking;
 
 use super::keys::namespace_and_crd_keys;
 use super::later_values::{LastChanges, RevisionsByKey, absent_keys, later_values};
+use crate::Error;
 use crate::archive::{
-    Finder, FoundMoment, MomentName, Position, SearchScope, deleted_keys_created_after,
+    Finder, FoundPoint, PointName, Position, SearchScope, deleted_keys_created_after,
     read_object_lifecycle_history, start_of_last_deletion,
 };
 use crate::lookup::key_reader::{
     self, EncryptionConfig, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
-use crate::Error;
 use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
@@ -108,10 +108,10 @@ impl RecoveryPointSearch<'_> {
     /// the end of the archive if that contains all of the objects.
     async fn search_archive(&mut self) -> Result<Option<ChosenPoint>, Error> {
         let finder = self.finder;
-        let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(None)).await;
+        let search = finder.find_in_scope(PointName::Now, SearchScope::Cluster(None)).await;
         let (end, seen) = search.into_parts();
         self.skipped = seen.left_behind(end.iter().flatten().map(Position::from).next());
-        let Some(end) = self.skip_if_corrupt(MomentName::Now, end)? else {
+        let Some(end) = self.skip_if_corrupt(PointName::Now, end)? else {
             return Ok(None);
         };
 
@@ -160,11 +160,11 @@ impl RecoveryPointSearch<'_> {
         deletion: &KeyChange,
         history: &KeyHistoryReport,
         names: &[Selector],
-        end: &FoundMoment,
+        end: &FoundPoint,
     ) -> Result<Option<ChosenPoint>, Error> {
         let revision = Revision(deletion.revision.0.saturating_sub(1));
         let found = self.find_in_timeline_of(deletion, revision).await;
-        let Some(point) = self.skip_if_corrupt(MomentName::Revision(revision), found)? else {
+        let Some(point) = self.skip_if_corrupt(PointName::Revision(revision), found)? else {
             return Ok(None);
         };
         let (coverage, keys) = self.names_found_at(&point).await?;
@@ -193,8 +193,8 @@ impl RecoveryPointSearch<'_> {
     /// the cluster lacks. Records later values that cannot be used instead.
     async fn is_superseded_by(
         &mut self,
-        end: &FoundMoment,
-        (point, mut chosen): (&FoundMoment, RevisionsByKey),
+        end: &FoundPoint,
+        (point, mut chosen): (&FoundPoint, RevisionsByKey),
         history: &KeyHistoryReport,
     ) -> Result<bool, Error> {
         let changes = LastChanges::new(&history.changes);
@@ -262,9 +262,9 @@ impl RecoveryPointSearch<'_> {
         &self,
         change: &KeyChange,
         revision: Revision,
-    ) -> Result<Option<FoundMoment>, Error> {
+    ) -> Result<Option<FoundPoint>, Error> {
         let Self { finder, .. } = self;
-        let name = MomentName::Revision(revision);
+        let name = PointName::Revision(revision);
         let pinned = finder.pin_change(Some(change.cluster_id), change.revision, change.at).await?;
         match pinned.and_then(|pinned| pinned.timeline()) {
             Some(timeline) => finder.find_in_timeline(timeline, name).await.map(Some),
@@ -274,7 +274,7 @@ impl RecoveryPointSearch<'_> {
 
     async fn names_found_at(
         &mut self,
-        point: &FoundMoment,
+        point: &FoundPoint,
     ) -> Result<(RequestedNamesFound, RevisionsByKey), Error> {
         let coverage =
             async { self.names_found_in(KeySource::moment(self.finder, point).await?).await };
@@ -282,7 +282,7 @@ impl RecoveryPointSearch<'_> {
         self.skip_if_corrupt(point.pinned_name(), coverage)
     }
 
-    async fn restorable_keys_at(&mut self, point: &FoundMoment) -> Result<RevisionsByKey, Error> {
+    async fn restorable_keys_at(&mut self, point: &FoundPoint) -> Result<RevisionsByKey, Error> {
         let found = async { self.search_keys(KeySource::moment(self.finder, point).await?).await };
         let found = found.await;
         Ok(self.skip_if_corrupt(point.pinned_name(), found)?.1)

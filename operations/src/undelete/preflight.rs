@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
 use etcdr_schemas::Revision;
-use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
+use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
@@ -36,7 +36,7 @@ const MAX_RULE_ROUNDS: usize = 32;
 /// The result of the preflight for one candidate.
 #[derive(Debug, Clone)]
 pub(super) struct CandidateDecision {
-    pub(super) verdict: Verdict,
+    pub(super) verdict: UndeleteVerdict,
     pub(super) reasons: Vec<Reason>,
     /// The indexes of the candidates that must be written before this one or together with it.
     pub(super) required_candidates: Vec<usize>,
@@ -165,18 +165,21 @@ impl<'a> UndeletePreflight<'a> {
 
     /// Returns the verdict that does not depend on other candidates' verdicts. `--force` cannot
     /// override it.
-    fn initial_verdict(&self, candidate: &UndeleteCandidate<'_>) -> (Verdict, Option<Reason>) {
+    fn initial_verdict(
+        &self,
+        candidate: &UndeleteCandidate<'_>,
+    ) -> (UndeleteVerdict, Option<Reason>) {
         let origin = candidate.object.inclusion_reason;
         if is_internal(candidate.key()) {
             let warning = origin == InclusionReason::RequestedName;
             let text =
                 "it is internal state of the API server, which an undelete never writes".to_owned();
-            let verdict = if warning { Verdict::Blocked } else { Verdict::Skipped };
+            let verdict = if warning { UndeleteVerdict::Blocked } else { UndeleteVerdict::Skipped };
             return (verdict, Some(Reason { code: ReasonCode::InternalKey, warning, text }));
         }
         let leased = leases::skip_reason(candidate, self.options);
         if let Some(reason) = self.skip_reason(candidate).or(leased) {
-            return (Verdict::Skipped, Some(reason));
+            return (UndeleteVerdict::Skipped, Some(reason));
         }
 
         let live = self.live.objects.get(candidate.key());
@@ -187,10 +190,14 @@ impl<'a> UndeletePreflight<'a> {
         }
         if candidate.content.is_terminating() {
             let text = "its deletion had already begun; choose an earlier recovery point";
-            return (Verdict::Blocked, Some(Reason::warning(ReasonCode::Terminating, text)));
+            return (
+                UndeleteVerdict::Blocked,
+                Some(Reason::warning(ReasonCode::Terminating, text)),
+            );
         }
 
-        let verdict = if live.is_some() { Verdict::Replace } else { Verdict::Create };
+        let verdict =
+            if live.is_some() { UndeleteVerdict::Replace } else { UndeleteVerdict::Create };
         (verdict, None)
     }
 
@@ -253,12 +260,12 @@ impl<'a> UndeletePreflight<'a> {
             decision.required_candidates = object_findings.required_writes;
             decision.transaction_number = groups.transaction_of(index);
             decision.reasons = if is_skipped {
-                dropped.push((index, Verdict::Skipped));
+                dropped.push((index, UndeleteVerdict::Skipped));
                 vec![Reason::note(ReasonCode::ControllerManaged, "its owner is skipped")]
             } else if object_findings.blocking_reasons.is_empty() {
                 object_findings.remarks
             } else {
-                dropped.push((index, Verdict::Blocked));
+                dropped.push((index, UndeleteVerdict::Blocked));
                 object_findings.blocking_reasons
             };
         }
@@ -267,7 +274,7 @@ impl<'a> UndeletePreflight<'a> {
         if dropped.is_empty() {
             for (index, reason) in groups.find_oversized(self.candidates) {
                 self.decisions[index].reasons = vec![reason];
-                dropped.push((index, Verdict::Blocked));
+                dropped.push((index, UndeleteVerdict::Blocked));
             }
         }
 
@@ -280,7 +287,7 @@ impl<'a> UndeletePreflight<'a> {
                     self.decisions[index].reasons.push(forced_note(&reason));
                 } else {
                     self.decisions[index].reasons = vec![reason];
-                    dropped.push((index, Verdict::Blocked));
+                    dropped.push((index, UndeleteVerdict::Blocked));
                 }
             }
         }
@@ -346,7 +353,7 @@ impl<'a> UndeletePreflight<'a> {
             needed.extend(required.map(transaction_of).collect::<Vec<_>>());
         }
 
-        let is_blocked = |index: usize| self.decisions[index].verdict == Verdict::Blocked;
+        let is_blocked = |index: usize| self.decisions[index].verdict == UndeleteVerdict::Blocked;
         let is_any_blocked = indexes.clone().filter(is_requested).any(is_blocked);
         let is_needed = |index: &usize| {
             is_requested(index)
@@ -390,7 +397,7 @@ impl<'a> UndeletePreflight<'a> {
         self.index_by_key.get(key).copied().filter(|index| self.will_be_written(*index))
     }
 
-    fn has_verdict(&self, key: &[u8], verdict: Verdict) -> bool {
+    fn has_verdict(&self, key: &[u8], verdict: UndeleteVerdict) -> bool {
         self.index_by_key.get(key).is_some_and(|index| self.decisions[*index].verdict == verdict)
     }
 
@@ -408,7 +415,7 @@ impl<'a> UndeletePreflight<'a> {
     /// and is blocked if that write is blocked and the live cluster lacks the key.
     fn require_dependency(&self, key: &[u8], findings: &mut RuleFindings) {
         findings.required_writes.extend(self.find_write_index(key));
-        if self.has_verdict(key, Verdict::Blocked) && self.live_content(key).is_none() {
+        if self.has_verdict(key, UndeleteVerdict::Blocked) && self.live_content(key).is_none() {
             findings.block_for_dependency(key);
         }
     }

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::Revision;
-use etcdr_schemas::report::undelete::{ObjectVerdict, UndoEntry, Verdict, WriteResult};
+use etcdr_schemas::report::undelete::{ObjectVerdict, UndeleteVerdict, UndoEntry, WriteResult};
 use etcdr_schemas::report::{LostObjects, UndeleteReport};
 
 use super::Objects;
@@ -128,7 +128,7 @@ pub fn group_by_kind<'k>(keys: impl IntoIterator<Item = &'k [u8]>) -> Vec<LostOb
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
     for key in keys {
         let ObjectVerdict { kind, namespace, name, .. } =
-            object_verdict(key, Verdict::Create, Vec::new());
+            object_verdict(key, UndeleteVerdict::Create, Vec::new());
         kinds.entry((kind, namespace)).or_default().push(name);
     }
     let group = |((kind, namespace), names)| LostObjects { kind, namespace, names };

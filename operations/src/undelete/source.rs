@@ -12,11 +12,10 @@ use super::candidate::UndeleteCandidate;
 use super::identity::SourceIdentity;
 use super::keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
 use super::{InclusionReason, Object, Objects, skip};
-use crate::lookup::key_reader::{
-    DatabaseReader, EncryptionConfig, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES,
-    Values,
-};
 use crate::Error;
+use crate::lookup::key_reader::{
+    DatabaseReader, EncryptionConfig, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
+};
 use crate::support::key_prefix::resource_kind_prefix;
 
 /// Reads the selected objects, their namespaces and CRDs, and the PersistentVolumeClaims of

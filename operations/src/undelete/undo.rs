@@ -8,7 +8,7 @@ use etcdr_node::{Client, Error, GuardedChange};
 use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::{
-    ObjectVerdict, Reason, ReasonCode, UndoEntry, Verdict, WriteResult,
+    ObjectVerdict, Reason, ReasonCode, UndeleteVerdict, UndoEntry, WriteResult,
 };
 use etcdr_schemas::{Revision, Sha256Digest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -63,7 +63,7 @@ async fn revert_entry(
     let verdict = |verdict| object_verdict(&key, verdict, Vec::new());
     let blocked = |text: &str| {
         let reason = Reason::warning(ReasonCode::UndoIncomplete, text);
-        Ok(object_verdict(&key, Verdict::Blocked, vec![reason]))
+        Ok(object_verdict(&key, UndeleteVerdict::Blocked, vec![reason]))
     };
     if key.is_empty() || is_internal(&key) {
         return blocked("the receipt contains an invalid key");
@@ -72,7 +72,7 @@ async fn revert_entry(
     let live = get_key_value(client, key.clone()).await?;
     let state = key_state_since_write(entry, live.as_ref(), options.before);
     if state == KeyStateSinceWrite::AsBeforeWrite {
-        return Ok(verdict(Verdict::Present));
+        return Ok(verdict(UndeleteVerdict::Present));
     }
 
     let mut previous = None;
@@ -81,7 +81,7 @@ async fn revert_entry(
         match (&previous, &live) {
             (None, _) => return blocked("etcd's history no longer contains the replaced value"),
             (Some(old), Some(new)) if old.value == new.value => {
-                return Ok(verdict(Verdict::Present));
+                return Ok(verdict(UndeleteVerdict::Present));
             }
             _ => {}
         }
@@ -94,7 +94,11 @@ async fn revert_entry(
         return blocked("it may have been written by another client, not by the undelete");
     }
 
-    let mut reverted = verdict(if previous.is_some() { Verdict::Replace } else { Verdict::Delete });
+    let mut reverted = verdict(if previous.is_some() {
+        UndeleteVerdict::Replace
+    } else {
+        UndeleteVerdict::Delete
+    });
     let mut lease = previous.as_ref().map_or(0, |previous| previous.lease);
     if lease != 0 && client.granted_ttl(lease).await?.is_none() {
         lease = 0;

@@ -8,7 +8,7 @@ use etcdr_schemas::Progress;
 use etcdr_schemas::report::{Level, VerifyReport};
 
 use crate::Error;
-use crate::archive::{BuiltMoment, MakeFile};
+use crate::archive::{BuiltPoint, MakeFile};
 use crate::lookup::files::FetchedFile;
 use crate::lookup::local::{PlainDatabaseFile, database_path};
 use crate::lookup::{Resolver, Source};
@@ -25,7 +25,7 @@ impl Resolver<'_> {
     /// Fails if the check cannot run. Corruption is a finding in the report.
     pub async fn verify(
         &self,
-        source: Source<BuiltMoment>,
+        source: Source<BuiltPoint>,
         level: Level,
         new_file: &MakeFile<'_>,
         stop: &StopFlag,
@@ -36,7 +36,7 @@ impl Resolver<'_> {
     /// Like [`Self::verify`], but leaves the source available for a restore.
     pub(crate) async fn verify_borrowed(
         &self,
-        source: &Source<BuiltMoment>,
+        source: &Source<BuiltPoint>,
         level: Level,
         new_file: &MakeFile<'_>,
         stop: &StopFlag,

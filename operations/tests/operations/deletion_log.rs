@@ -5,7 +5,7 @@ use etcdr_operations::prune::delete_expired_changes;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Repository, StoreOptions};
 use etcdr_schemas::ledger::LedgerChanges;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
 
 use crate::support::{AgeKeys, test_repository_info, time_at_hour};
@@ -20,7 +20,7 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
     let repository = Repository::init(&location, &StoreOptions::default(), info).await.unwrap();
 
     let cluster = ClusterName::default();
-    let history = HistoryId { cluster_id: ClusterId(7), number: 0 };
+    let history = TimelineId { cluster_id: ClusterId(7), number: 0 };
     let start = time_at_hour(0);
     for hour in 1..=72 {
         let (until, noted_at) = (Revision(hour), start + TimeDelta::hours(hour));

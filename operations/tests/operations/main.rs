@@ -6,7 +6,7 @@ mod deletion_log;
 mod drill_reports;
 mod findings;
 mod local_files;
-mod moments;
+mod points;
 mod rotation;
 mod segments;
 #[path = "../../../repository/tests/repository/support/mod.rs"]

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chrono::Utc;
-use etcdr_operations::keys::{RotateRequest, Rotated};
 use etcdr_operations::Error;
+use etcdr_operations::keys::{RotateRequest, Rotated};
 use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;

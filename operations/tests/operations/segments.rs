@@ -16,8 +16,8 @@ use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::recovery::{RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::repository::{CopyRecord, RepositoryInfo};
 use etcdr_schemas::stream::{
-    HistoryId, MAX_CHANGES_BYTES, STREAM_FORMAT, SegmentBody, SegmentHead, SegmentKind,
-    SegmentWriter,
+    MAX_CHANGES_BYTES, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind, SegmentWriter,
+    TimelineId,
 };
 use etcdr_schemas::{
     ClusterId, ClusterName, Diagnose as _, ExitCode, MemberId, Revision, Sha256Digest, SnapshotId,
@@ -31,7 +31,7 @@ use crate::support::{
     time_at_hour,
 };
 
-const HISTORY: HistoryId = HistoryId { cluster_id: ClusterId(7), number: 0 };
+const HISTORY: TimelineId = TimelineId { cluster_id: ClusterId(7), number: 0 };
 
 /// Encodes a length-delimited protobuf field.
 fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -74,8 +74,8 @@ fn encode(rows: &[Vec<u8>], one_revision: bool, side: &str) -> Result<EncodedSeg
     Ok(encoder.finish(&[], side.as_bytes()))
 }
 
-fn head(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> SegmentHead {
-    SegmentHead {
+fn head(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> SegmentHeader {
+    SegmentHeader {
         format: STREAM_FORMAT,
         kind: SegmentKind::Live,
         cluster: ClusterName::default(),
@@ -283,7 +283,7 @@ async fn foreign_segment_is_trusted_only_with_a_signed_copy_record() {
         }
 
         let listed = pair.to.segments(&cluster, HISTORY).await.unwrap();
-        let head = pair.to.segment_head(&listed[0]).await.map(drop);
+        let head = pair.to.segment_header(&listed[0]).await.map(drop);
         for result in [head, pair.to.check_segment(&listed[0]).await] {
             match result {
                 Ok(()) => assert!(is_trusted, "{name}"),

@@ -14,7 +14,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Sender, channel};
 
-use super::pieces::ChunkChecksumList;
+use super::chunks::ChunkChecksumList;
 use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
 use crate::lanes::{LANES, remember_digests};
@@ -105,7 +105,7 @@ mod tests {
     use object_store::path::Path;
 
     use super::*;
-    use crate::image::pieces::ChunkHasher;
+    use crate::image::chunks::ChunkHasher;
     use crate::store::retry::RetryPolicy;
     use crate::store::upload::RangeRequestSize;
 

@@ -16,8 +16,8 @@ use super::age_file::{
     copy_leading_bytes, encrypted_range,
 };
 use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
+use super::chunks::{ChunkChecksumList, ChunkLayout, DATA_CHUNK_BYTES};
 use super::groups::stream_in_groups;
-use super::pieces::{ChunkChecksumList, ChunkLayout, DATA_CHUNK_BYTES};
 use crate::bridge;
 use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};

@@ -23,8 +23,8 @@ use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
 use crate::hashing::BackgroundHasher;
 use crate::image::age_file::AgeHeaderError;
+use crate::image::chunks::{ChunkChecksumList, ChunkHasher};
 use crate::image::index::KeyIndexWriter;
-use crate::image::pieces::{ChunkChecksumList, ChunkHasher};
 use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
 use crate::image::seek_table::{
     FRAME_SIZE, HASH_SECTION_BYTES, SectionHashStates, SeekTable, SeekTableEntry,

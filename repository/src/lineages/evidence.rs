@@ -13,8 +13,8 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::lineage::{Break, LineageId, State, relate};
-use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::stream::TimelineAnswer::{self, Contains, Lacks};
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{RaftIndex, Revision, SnapshotId};
 
 /// Whether a state has the history of a timeline.
@@ -91,7 +91,7 @@ impl Placement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchivedChange {
     /// The timeline that contains the change.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The revision of the change.
     pub revision: Revision,
     /// The time at which the change was received.
@@ -110,7 +110,7 @@ impl ArchivedChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchivedTimeline {
     /// The timeline ID.
-    pub id: HistoryId,
+    pub id: TimelineId,
     /// The snapshot that the timeline started from. It may have been pruned.
     pub base: SnapshotId,
     /// Whether the agent that started the timeline found that etcd does not continue the previous
@@ -126,7 +126,7 @@ impl ArchivedTimeline {
     /// Describes a timeline. `last_change` is the revision and the time of its last change.
     #[must_use]
     pub fn new(
-        id: HistoryId,
+        id: TimelineId,
         base: SnapshotId,
         is_apart: bool,
         last_change: Option<(Revision, DateTime<Utc>)>,
@@ -245,7 +245,7 @@ mod tests {
     use super::Placement::{Proved, Refuted, Unknown};
     use super::*;
 
-    const HISTORY: HistoryId = HistoryId { cluster_id: ClusterId(7), number: 0 };
+    const HISTORY: TimelineId = TimelineId { cluster_id: ClusterId(7), number: 0 };
 
     fn snapshot(revision: i64, nonce: u32) -> State {
         let id = SnapshotId::new(DateTime::UNIX_EPOCH, Revision(revision), nonce);

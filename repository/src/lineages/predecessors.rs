@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{
     Break, BreakKind, Check, Evidence, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange,
-    Relation, State, Verdict, relate,
+    Relation, RelationVerdict, State, relate,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::{ClusterId, Revision};
@@ -144,7 +144,7 @@ impl Predecessors {
 /// Returns `true` if a state with the cluster ID of `own` and this `verdict` against it must be
 /// compared with `later` instead. A restore assigns a new cluster ID, and etcd returns to the old
 /// one if it then starts without data. The data that is lost is that of the restored cluster.
-pub(super) fn is_replaced_by(own: &State, later: &State, verdict: &Verdict) -> bool {
+pub(super) fn is_replaced_by(own: &State, later: &State, verdict: &RelationVerdict) -> bool {
     let saved_at = own.snapshot.as_ref().map(|(id, _)| id.time());
     let is_later_restore =
         |origin: Break| origin.kind == BreakKind::Restore && Some(origin.seen_at) >= saved_at;

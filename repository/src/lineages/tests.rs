@@ -164,7 +164,7 @@ fn rules_apply_to_each_side_that_is_backed_up_beside_another() {
         let retention = Retention { keep_last: Some(2), ..Retention::default() };
         let policy = Policy::new(&retention).unwrap().with_lineages(&snapshots.lineages());
         let mut verdicts = decide(&policy, &snapshots.candidates, &BTreeMap::new());
-        verdicts.retain(crate::retention::Verdict::keeps);
+        verdicts.retain(crate::retention::RetentionVerdict::keeps);
         let kept: Vec<_> = verdicts.iter().map(|kept| kept.candidate.id.revision().0).collect();
         assert_eq!(kept, expected, "{revisions:?}");
     }

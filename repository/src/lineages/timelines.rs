@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
-use etcdr_schemas::stream::HistoryId;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::evidence::{ArchivedChange, ArchivedTimeline, Findings, Placement, Reason, break_since};
@@ -58,7 +58,7 @@ impl Lineages {
 
     /// Returns the number of a timeline's lineage, as [`Self::index_of`] does for a snapshot.
     #[must_use]
-    pub fn index_of_timeline(&self, id: HistoryId) -> Option<usize> {
+    pub fn index_of_timeline(&self, id: TimelineId) -> Option<usize> {
         self.runs.iter().position(|run| run.timelines.iter().any(|timeline| timeline.id == id))
     }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 use object_store::ObjectMeta;
 use object_store::path::Path;
@@ -19,12 +19,12 @@ const MAX_SEGMENTS_PER_KIND: usize = 1024;
 /// A cluster's timelines, and the segments that were stored last.
 #[derive(Debug, Default)]
 pub struct ArchiveTails {
-    timelines: BTreeSet<HistoryId>,
+    timelines: BTreeSet<TimelineId>,
     newest: BTreeMap<SegmentKind, BinaryHeap<Reverse<Entry>>>,
     /// The highest first revision of a segment that was not retained.
-    dropped: BTreeMap<(HistoryId, SegmentKind), Revision>,
+    dropped: BTreeMap<(TimelineId, SegmentKind), Revision>,
     /// The directory of the previous segment, which most segments share, and what its name says.
-    last_directory: Option<(String, (HistoryId, SegmentKind))>,
+    last_directory: Option<(String, (TimelineId, SegmentKind))>,
 }
 
 /// A segment, ordered by the time at which it was stored.
@@ -32,7 +32,7 @@ pub struct ArchiveTails {
 struct Entry {
     modified: DateTime<Utc>,
     first: Revision,
-    history: HistoryId,
+    history: TimelineId,
     key: Path,
     size: u64,
 }
@@ -48,14 +48,14 @@ impl ArchiveTails {
     /// Returns the result of [`crate::Repository::histories`], or `None` if there are too many
     /// timelines.
     #[must_use]
-    pub fn timelines(&self) -> Option<Vec<HistoryId>> {
+    pub fn timelines(&self) -> Option<Vec<TimelineId>> {
         self.has_all_timelines().then(|| self.timelines.iter().copied().collect())
     }
 
     /// Returns a revision, and all segments of one kind that start at or after it, in order.
     /// `history` must be one of the [`Self::timelines`].
     #[must_use]
-    pub fn tail(&self, history: HistoryId, kind: SegmentKind) -> (Revision, Vec<ListedSegment>) {
+    pub fn tail(&self, history: TimelineId, kind: SegmentKind) -> (Revision, Vec<ListedSegment>) {
         let dropped = self.dropped.get(&(history, kind));
         let start = Revision(dropped.map_or(0, |first| first.0.saturating_add(1)));
 
@@ -74,7 +74,7 @@ impl ArchiveTails {
     pub(super) fn add_object(&mut self, cluster: &ClusterName, object: ObjectMeta) {
         let ObjectMeta { location: key, last_modified: modified, size, .. } = object;
         let Some((history, kind)) = self.parse_directory(cluster, &key) else {
-            if let Some(history) = layout::parse_history(&key)
+            if let Some(history) = layout::parse_timeline(&key)
                 && key.prefix_matches(&layout::histories(cluster))
             {
                 self.add_timeline(history);
@@ -99,7 +99,7 @@ impl ArchiveTails {
         &mut self,
         cluster: &ClusterName,
         key: &Path,
-    ) -> Option<(HistoryId, SegmentKind)> {
+    ) -> Option<(TimelineId, SegmentKind)> {
         let (directory, _) = key.as_ref().rsplit_once('/')?;
         if self.last_directory.as_ref().is_none_or(|(last, _)| last != directory) {
             let parsed = layout::parse_segment_directory(cluster, key)?;
@@ -108,7 +108,7 @@ impl ArchiveTails {
         self.last_directory.as_ref().map(|(_, parsed)| *parsed)
     }
 
-    fn add_timeline(&mut self, history: HistoryId) {
+    fn add_timeline(&mut self, history: TimelineId) {
         if !history.is_fork() && self.has_all_timelines() {
             self.timelines.insert(history);
         }
@@ -125,8 +125,8 @@ mod tests {
 
     use super::*;
 
-    fn history(cluster_id: u64) -> HistoryId {
-        HistoryId { cluster_id: ClusterId(cluster_id), number: 0 }
+    fn history(cluster_id: u64) -> TimelineId {
+        TimelineId { cluster_id: ClusterId(cluster_id), number: 0 }
     }
 
     fn add(tails: &mut ArchiveTails, location: Path, second: i64) {

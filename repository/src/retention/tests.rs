@@ -25,7 +25,7 @@ fn decide(
     now: DateTime<Utc>,
     snapshots: &[Candidate],
     holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Vec<Verdict> {
+) -> Vec<RetentionVerdict> {
     let dated = |snapshot: &Candidate| match snapshot.taken {
         SnapshotTime::Unknown => *snapshot,
         _ => Candidate { taken: SnapshotTime::captured(&snapshot.id, None, now), ..*snapshot },
@@ -38,7 +38,7 @@ fn healthy(time: &str) -> Candidate {
     candidate(parse_time(time), 0, VerificationStatus::ReadBack)
 }
 
-fn kept_ids(verdicts: &[Verdict]) -> BTreeSet<SnapshotId> {
+fn kept_ids(verdicts: &[RetentionVerdict]) -> BTreeSet<SnapshotId> {
     verdicts.iter().filter(|verdict| verdict.keeps()).map(|verdict| verdict.candidate.id).collect()
 }
 
@@ -393,7 +393,7 @@ proptest! {
         let kept: Vec<_> = verdicts.iter().filter(|verdict| verdict.keeps()).collect();
         let total: u64 = kept.iter().map(|verdict| verdict.candidate.stored_size).sum();
 
-        let protected = |verdict: &&Verdict| {
+        let protected = |verdict: &&RetentionVerdict| {
             verdict.reasons.iter().any(|reason| reason.rule == PruneRule::NewestVerified)
         };
         prop_assert!(total <= limit || kept.iter().all(protected));

@@ -13,8 +13,8 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::stream::{
-    HistoryBeginning, HistoryRecord, MAX_BLOCK_BYTES, MAX_HEAD_BYTES, MAX_SEGMENT_BYTES,
-    SegmentBody, SegmentHead, SegmentKind,
+    MAX_BLOCK_BYTES, MAX_HEADER_BYTES, MAX_SEGMENT_BYTES, SegmentBody, SegmentHeader, SegmentKind,
+    TimelineBeginning, TimelineRecord,
 };
 use object_store::path::Path;
 use tokio::runtime::Handle;
@@ -44,7 +44,7 @@ const ENCRYPTED_SUFFIX: &str = ".age";
 /// A compressed, encrypted and signed segment that is ready to be stored.
 #[derive(Debug, Clone)]
 pub struct SealedSegment {
-    header: SegmentHead,
+    header: SegmentHeader,
     key: Path,
     bytes: Bytes,
 }
@@ -56,7 +56,7 @@ impl SealedSegment {
     /// Returns [`Error::Encrypt`] or [`Error::BadKey`], or [`Error::Worker`] if the segment exceeds
     /// a limit that readers enforce.
     pub async fn seal(
-        mut header: SegmentHead,
+        mut header: SegmentHeader,
         blocks: PackedBlocks,
         recipients: Option<Recipients>,
         signing_key: Option<&SigningKey>,
@@ -130,17 +130,17 @@ impl SealedSegment {
     /// Returns the same errors as [`SealedSegment::seal`].
     pub fn into_fork(
         self,
-        record: &HistoryRecord,
+        record: &TimelineRecord,
         signing_key: Option<&SigningKey>,
     ) -> Result<Self> {
-        let begun = Some(HistoryBeginning { base: record.base, after: record.after.clone() });
-        let header = SegmentHead { history: record.history, begun, ..self.header.clone() };
+        let begun = Some(TimelineBeginning { base: record.base, after: record.after.clone() });
+        let header = SegmentHeader { history: record.history, begun, ..self.header.clone() };
         self.with_header(header, signing_key)
     }
 
     fn with_header(
         self,
-        mut header: SegmentHead,
+        mut header: SegmentHeader,
         signing_key: Option<&SigningKey>,
     ) -> Result<Self> {
         let body_offset = SegmentPreamble::read(&self.key, &self.bytes)?.body_offset;
@@ -162,7 +162,7 @@ impl SealedSegment {
 
     /// Returns the segment's header.
     #[must_use]
-    pub const fn head(&self) -> &SegmentHead {
+    pub const fn head(&self) -> &SegmentHeader {
         &self.header
     }
 
@@ -178,13 +178,13 @@ impl SealedSegment {
     }
 }
 
-fn segment_key(head: &SegmentHead, encrypted: bool) -> Path {
+fn segment_key(head: &SegmentHeader, encrypted: bool) -> Path {
     layout::stream_segment(&head.cluster, head.history, head.kind, head.first, encrypted)
 }
 
 /// The four text lines before a segment's body: magic, JSON header, signature and checksum.
 pub(super) struct SegmentPreamble<'a> {
-    pub(super) header: SegmentHead,
+    pub(super) header: SegmentHeader,
     /// The bytes that the signature covers: the magic line and the header line.
     pub(super) signed_bytes: &'a [u8],
     /// The base64-encoded signature, or [`UNSIGNED_PLACEHOLDER`].
@@ -198,7 +198,7 @@ impl<'a> SegmentPreamble<'a> {
     pub(super) fn read(key: &Path, bytes: &'a [u8]) -> Result<Self> {
         let corrupt = |reason: &str| Error::damaged(key, reason.to_owned());
 
-        let prefix = bytes.get(..MAX_HEAD_BYTES.min(bytes.len())).unwrap_or_default();
+        let prefix = bytes.get(..MAX_HEADER_BYTES.min(bytes.len())).unwrap_or_default();
         let mut newlines = prefix.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
         let mut next_line_end = || {
             newlines
@@ -215,7 +215,7 @@ impl<'a> SegmentPreamble<'a> {
         if slice(0, magic_end) != SEGMENT_MAGIC.as_bytes() {
             return Err(corrupt("it is not in a recognized segment format"));
         }
-        let header: SegmentHead = serde_json::from_slice(slice(magic_end, head_end))
+        let header: SegmentHeader = serde_json::from_slice(slice(magic_end, head_end))
             .map_err(|error| corrupt(&format!("cannot parse its header: {error}")))?;
 
         // Older versions left the checksum line empty.
@@ -240,13 +240,13 @@ fn header_checksum(lines: &[u8]) -> String {
 /// it.
 fn header_recipients(recipients: &Recipients) -> Vec<String> {
     let texts = recipients.texts();
-    let fits_in_header = texts.iter().map(String::len).sum::<usize>() <= MAX_HEAD_BYTES / 2;
+    let fits_in_header = texts.iter().map(String::len).sum::<usize>() <= MAX_HEADER_BYTES / 2;
     if fits_in_header { texts.to_vec() } else { Vec::new() }
 }
 
 /// Builds the stored form of a segment, after recording the size and checksum of `body` in `head`.
 fn assemble_segment(
-    head: &mut SegmentHead,
+    head: &mut SegmentHeader,
     body: &[u8],
     signing_key: Option<&SigningKey>,
 ) -> Result<Bytes> {
@@ -266,7 +266,7 @@ fn assemble_segment(
     let lines = format!("{signed}{signature}\n");
     let checksum = header_checksum(lines.as_bytes());
     let mut bytes = format!("{lines}{checksum}\n").into_bytes();
-    if bytes.len() > MAX_HEAD_BYTES {
+    if bytes.len() > MAX_HEADER_BYTES {
         return Err(Error::Worker("the segment header is too large".to_owned()));
     }
 
@@ -278,7 +278,7 @@ fn assemble_segment(
 }
 
 /// Returns the subject that a segment's signature is bound to.
-pub(super) fn segment_signature_subject(head: &SegmentHead) -> SignatureSubject {
+pub(super) fn segment_signature_subject(head: &SegmentHeader) -> SignatureSubject {
     let kind = match head.kind {
         SegmentKind::Live => "live",
         SegmentKind::Pack => "pack",

@@ -10,7 +10,7 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::ledger::{LedgerEntry, MAX_ENTRIES};
 use etcdr_schemas::manifest::ImageKind;
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
@@ -257,7 +257,7 @@ impl Repository {
         let mut changes = ledger.pruned_changes.clone();
         if !changes.is_empty() {
             // A host that saw a fully pruned timeline needs its entry to rule out data loss.
-            let is_recent = |history: &HistoryId| {
+            let is_recent = |history: &TimelineId| {
                 let noted_at = ledger.changes_of(*history).map(|changes| changes.noted_at);
                 noted_at >= Some(grace.now - TIMELINE_DELETION_LOG_RETENTION)
             };

@@ -10,7 +10,7 @@ use etcdr_repository::{
     DownloadCache, Location, PackedBlocks, Repository, SealedImage, SealedSegment, temporary_key,
 };
 use etcdr_schemas::manifest::Image;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{NoProgress, ReadAt as _};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
@@ -243,9 +243,9 @@ async fn corrupt_chunk_is_not_cached() {
 #[tokio::test]
 async fn cache_limits_each_segment_to_one_download() {
     let vector = include_bytes!("../../../fuzz/corpus/segment/vector");
-    let head: SegmentHead =
+    let head: SegmentHeader =
         serde_json::from_slice(vector.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
-    let head = SegmentHead { repository_id: None, ..head };
+    let head = SegmentHeader { repository_id: None, ..head };
 
     for (size, header_bytes) in [(100, 0), (MIB, 8192)] {
         let fixture = Fixture::new(1).await;
@@ -262,7 +262,7 @@ async fn cache_limits_each_segment_to_one_download() {
         };
 
         fixture.store.take_traffic();
-        repository.segment_head(&listed).await.unwrap();
+        repository.segment_header(&listed).await.unwrap();
         read().await;
         read().await;
         assert_eq!(fixture.store.take_traffic().bytes(), listed.size + header_bytes);

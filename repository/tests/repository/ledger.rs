@@ -20,7 +20,7 @@ use etcdr_repository::{
 };
 use etcdr_schemas::ledger::{LedgerChanges, LedgerEntry, LedgerPage, MAX_PAGE_BYTES};
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, STREAM_FORMAT};
+use etcdr_schemas::stream::{STREAM_FORMAT, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use object_store::path::Path;
 
@@ -416,9 +416,9 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
     const LONG_GRACE: Duration = Duration::days(2);
     let fixture = Fixture::new(0..1).await;
     let repository = &fixture.repository;
-    let [first, second] = [0, 1].map(|number| HistoryId { cluster_id: ClusterId(7), number });
+    let [first, second] = [0, 1].map(|number| TimelineId { cluster_id: ClusterId(7), number });
     for history in [first, second] {
-        let record = HistoryRecord {
+        let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: cluster(),
             history,
@@ -427,7 +427,7 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
             after: None,
             by: "a".to_owned(),
         };
-        assert!(repository.begin_history(&record).await.unwrap());
+        assert!(repository.begin_timeline(&record).await.unwrap());
     }
 
     let record_changes = async |history, until, seconds| {
@@ -462,8 +462,8 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
     fixture.sweep(LONG_GRACE).await;
     assert_eq!((deleted_until().await, fixture.pages().len()), ([Some(30), Some(5)], 1));
 
-    repository.delete_history(&cluster(), first).await.unwrap();
-    repository.delete_history(&cluster(), second).await.unwrap();
+    repository.delete_timeline(&cluster(), first).await.unwrap();
+    repository.delete_timeline(&cluster(), second).await.unwrap();
     fixture.backdate_pages();
     assert_eq!((fixture.sweep(LONG_GRACE).await, deleted_until().await), (1, [None; 2]));
 }

@@ -3,6 +3,7 @@
 //! All tests are in one binary, because linking each additional binary is slow.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod chunks;
 mod conformance;
 mod copying;
 mod downloads;
@@ -14,7 +15,6 @@ mod limited_backends;
 mod lineages;
 mod listing_cost;
 mod permissions;
-mod pieces;
 mod pruning;
 mod recovery_plans;
 mod silent_faults;

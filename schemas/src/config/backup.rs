@@ -121,7 +121,7 @@ pub enum OnStart {
 /// failure and takes the snapshot anyway.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-pub struct CaptureConfig {
+pub struct SaveConfig {
     /// The maximum number of bytes per second to read from etcd. Unlimited if unset.
     ///
     /// Must be at least `64KiB`. Short bursts can exceed the limit. etcd can fill the connection's
@@ -163,7 +163,7 @@ pub struct CaptureConfig {
     pub nice: u8,
 }
 
-impl Default for CaptureConfig {
+impl Default for SaveConfig {
     fn default() -> Self {
         Self {
             rate_limit: None,

@@ -237,7 +237,7 @@ mod tests {
         assert_eq!((configured.back_off.every, configured.retries), (Span::seconds(2), 2));
 
         let agent = resolve(Value::Null, &[], Runner::Agent).unwrap().capture;
-        assert_eq!(agent, super::super::CaptureConfig::default());
+        assert_eq!(agent, super::super::SaveConfig::default());
     }
 
     #[test]

@@ -138,7 +138,7 @@ impl Relation {
     }
 }
 
-/// The observation that a [`Verdict`] rests on.
+/// The observation that a [`RelationVerdict`] rests on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Evidence {
@@ -160,7 +160,7 @@ pub enum Evidence {
 
 /// The relation between two states, with its evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Verdict {
+pub struct RelationVerdict {
     /// The relation of the later state to the earlier one.
     pub relation: Relation,
     /// The observation that the relation rests on.
@@ -170,7 +170,7 @@ pub struct Verdict {
     pub shared_until: Option<Revision>,
 }
 
-impl Verdict {
+impl RelationVerdict {
     /// Returns `true` if the states are proved to belong to different lineages.
     #[must_use]
     pub const fn is_break(&self) -> bool {
@@ -201,7 +201,7 @@ impl Verdict {
 /// [`Relation::Continues`] depends on the order: if `later` merely lags, the result is
 /// [`Relation::Unknown`], and the call with the states exchanged can prove it.
 #[must_use]
-pub fn relate(earlier: &State, later: &State) -> Verdict {
+pub fn relate(earlier: &State, later: &State) -> RelationVerdict {
     if let Some(verdict) = recorded_verdict(earlier, later) {
         return verdict;
     }
@@ -237,12 +237,12 @@ pub fn relate(earlier: &State, later: &State) -> Verdict {
     };
     let shared_until = if is_complete { Some(earlier.revision) } else { records.shared_until };
     let shared_until = shared_until.filter(|_| relation != Relation::Unrelated);
-    Verdict { relation, evidence, shared_until }
+    RelationVerdict { relation, evidence, shared_until }
 }
 
 /// Returns the verdict that the saves stored for these two snapshots or their lineages. A save saw
 /// the records, which the manifests only summarize.
-fn recorded_verdict(earlier: &State, later: &State) -> Option<Verdict> {
+fn recorded_verdict(earlier: &State, later: &State) -> Option<RelationVerdict> {
     let stored_in = |state: &State, other: &State| {
         let (other_id, other_record) = other.snapshot.as_ref()?;
         let record = state.record()?;
@@ -252,20 +252,21 @@ fn recorded_verdict(earlier: &State, later: &State) -> Option<Verdict> {
 
         if other_record.as_ref().is_some_and(|other| other.id == record.id) {
             let (relation, evidence) = (Relation::Unknown, Evidence::None);
-            return Some(Verdict { relation, evidence, shared_until: None });
+            return Some(RelationVerdict { relation, evidence, shared_until: None });
         }
 
         let origin = record.origin?;
         let is_parent = origin.previous == *other_id
             || other_record.as_ref().is_some_and(|other| Some(other.id) == origin.parent);
         let is_reset = origin.kind == BreakKind::Reset;
-        is_parent.then_some(Verdict {
+        is_parent.then_some(RelationVerdict {
             relation: if is_reset { Relation::Unrelated } else { Relation::Diverged },
             evidence: origin.evidence,
             shared_until: origin.shared_until,
         })
     };
-    stored_in(later, earlier).or_else(|| stored_in(earlier, later).filter(Verdict::is_break))
+    stored_in(later, earlier)
+        .or_else(|| stored_in(earlier, later).filter(RelationVerdict::is_break))
 }
 
 /// Returns `true` if a restore raised the revision of `later` above that of `earlier`.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{Finding, Level};
 use crate::ids::{AuditId, ClusterName, SnapshotId};
 use crate::revision::Revision;
-use crate::stream::{HistoryId, SegmentKind};
+use crate::stream::{SegmentKind, TimelineId};
 
 /// The report of `etcdr audit`, with its results for the change archive.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -88,7 +88,7 @@ pub struct ArchiveAudit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SegmentRange {
     /// The timeline.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The kind of the segments.
     pub kind: SegmentKind,
     /// The revision at which the first segment starts.
@@ -101,7 +101,7 @@ impl SegmentRange {
     /// Creates the range of the segments that start from `first` to `last`.
     #[must_use]
     pub const fn new(
-        history: HistoryId,
+        history: TimelineId,
         kind: SegmentKind,
         first: Revision,
         last: Revision,

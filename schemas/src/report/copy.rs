@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Notice;
 use crate::ids::{ClusterName, SnapshotId};
-use crate::stream::HistoryId;
+use crate::stream::TimelineId;
 
 /// The report of `etcdr copy`, with the outcome for each snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -102,7 +102,7 @@ pub struct CopiedChanges {
     /// The timelines that were not copied because the destination has different timelines with the
     /// same IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub apart: Vec<HistoryId>,
+    pub apart: Vec<TimelineId>,
 }
 
 crate::has_notices!(CopyReport { warnings: Warning });

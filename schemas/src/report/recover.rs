@@ -47,7 +47,7 @@ pub struct RecoverReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<Instead>,
     /// The recovery points in the repository, starting with the default source.
-    pub moments: Vec<RecoverMoment>,
+    pub moments: Vec<RecoverPoint>,
     /// The databases on this host that a recovery can start from, one sentence each.
     pub survivors: Vec<String>,
     /// The data that is restored, or would be restored with `--yes`.
@@ -179,7 +179,7 @@ pub struct Instead {
 
 /// A recovery point in the repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct RecoverMoment {
+pub struct RecoverPoint {
     /// The name to pass to `--to`.
     pub name: String,
     /// The time of the recovery point.

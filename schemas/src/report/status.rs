@@ -97,7 +97,7 @@ pub struct StatusReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreStatus>,
     /// The snapshot in progress.
-    pub capture: Option<CaptureStatus>,
+    pub capture: Option<SaveStatus>,
     /// The last failed snapshot attempt.
     pub last_failure: Option<FailureStatus>,
     /// The last verification.
@@ -312,7 +312,7 @@ pub struct StoreStatus {
 
 /// A snapshot in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct CaptureStatus {
+pub struct SaveStatus {
     /// The schedule name; null for an on-demand snapshot.
     pub schedule: Option<String>,
     /// When the snapshot started.

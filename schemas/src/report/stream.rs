@@ -8,7 +8,7 @@ use super::{Finding, TimelinePeriod};
 use crate::ids::{ClusterId, ClusterName, SnapshotId};
 use crate::level::Level;
 use crate::revision::Revision;
-use crate::stream::HistoryId;
+use crate::stream::TimelineId;
 
 /// The report of `etcdr stream status`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -36,7 +36,7 @@ pub struct StreamReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamPart {
     /// The timeline ID.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The first revision.
     pub first: Revision,
     /// The last revision.
@@ -55,7 +55,7 @@ pub struct StreamPart {
 impl StreamPart {
     /// Creates the range of a timeline that has only its base snapshot and no segments.
     #[must_use]
-    pub fn from_base_snapshot(history: HistoryId, base: SnapshotId) -> Self {
+    pub fn from_base_snapshot(history: TimelineId, base: SnapshotId) -> Self {
         let revision = base.revision();
         let time = base.time();
 

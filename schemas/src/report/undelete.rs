@@ -48,7 +48,7 @@ pub struct ObjectVerdict {
     /// The object name, or the key.
     pub name: String,
     /// The decision.
-    pub verdict: Verdict,
+    pub verdict: UndeleteVerdict,
     /// The reasons for the decision, and its consequences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<Reason>,
@@ -70,7 +70,7 @@ impl ObjectVerdict {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum UndeleteVerdict {
     /// The object is missing, and is written.
     Create,
     /// The live object is overwritten.
@@ -85,7 +85,7 @@ pub enum Verdict {
     Blocked,
 }
 
-impl Verdict {
+impl UndeleteVerdict {
     /// Returns `true` if applying the verdict modifies etcd.
     #[must_use]
     pub const fn is_write(self) -> bool {

@@ -31,7 +31,7 @@ pub struct VerifyReport {
 
 /// The outcome of a verification. Data that could not be checked is never reported as corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum VerifyVerdict {
     /// Every check at the requested level ran and passed.
     Good,
     /// The data is corrupt. The string describes the first problem found.
@@ -41,7 +41,7 @@ pub enum Verdict {
     Unchecked(String),
 }
 
-impl Verdict {
+impl VerifyVerdict {
     /// Returns the outcome without its reason, in the form that audit reports record.
     #[must_use]
     pub const fn outcome(&self) -> AuditOutcome {

@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{HistoryId, RowSum, SegmentHead};
+use super::{RowSum, SegmentHeader, TimelineId};
 use crate::manifest::Manifest;
 use crate::revision::Revision;
 
@@ -54,7 +54,7 @@ impl Position {
     }
 }
 
-impl SegmentHead {
+impl SegmentHeader {
     /// Returns the position that the segment continues. Older versions do not store one, and an
     /// invalid one counts as absent.
     #[must_use]
@@ -82,7 +82,7 @@ impl SegmentHead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TimelineCheck {
     /// The timeline.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The last revision of the timeline that was compared.
     pub revision: Revision,
     /// The position at `revision`, if the segments have positions.
@@ -109,7 +109,7 @@ impl TimelineCheck {
     /// Creates the result of a comparison with `history` up to `revision`.
     #[must_use]
     pub const fn new(
-        history: HistoryId,
+        history: TimelineId,
         revision: Revision,
         position: Option<Position>,
         answer: TimelineAnswer,

@@ -80,7 +80,10 @@ async fn drill_cluster(
         output::print_notice(&notice.prefixed(format!("{cluster}: ")));
     }
     if let Some(next) = &drilled.next {
-        output::print_stderr(format!(" next: {cluster}: {}", exit::text_as_sentence(&next.to_string())));
+        output::print_stderr(format!(
+            " next: {cluster}: {}",
+            exit::text_as_sentence(&next.to_string())
+        ));
     }
     Ok((args.report.store_and_notify(global, drilled.report).await, drilled.code))
 }

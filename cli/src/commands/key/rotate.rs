@@ -92,7 +92,9 @@ impl Args {
         let recipients = match self.to.as_slice() {
             [] => {
                 let chosen = trust::recipients(settings, &repository, context::now()).await?;
-                if let Some(warning) = chosen.warning() { output::print_notice(warning); }
+                if let Some(warning) = chosen.warning() {
+                    output::print_notice(warning);
+                }
                 chosen.recipients.ok_or_else(|| {
                     let what = "this repository is not encrypted";
                     CliError::usage(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::exit_code;
-use etcdr_operations::node::moment::PointInTimeImport;
+use etcdr_operations::node::point_import::PointInTimeImport;
 use etcdr_operations::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };

@@ -18,7 +18,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::output;
-use crate::resolve::MomentFlags;
+use crate::resolve::PointFlags;
 
 /// Restore a snapshot file, like `etcdutl snapshot restore`
 ///
@@ -148,7 +148,7 @@ impl From<Args> for RestoreArgs {
             force: false,
             owner: None,
             fallback: false,
-            moment: MomentFlags::default(),
+            moment: PointFlags::default(),
             like_etcdutl: true,
         }
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_operations::archive::BuiltMoment;
+use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::export::{self, Destination, Exported};
 use etcdr_operations::lookup::{Reference, Source, StoredSnapshot};
 use etcdr_operations::restore::{Choice, export_with_bumped_revision};
@@ -21,7 +21,7 @@ use crate::context::{self, run_blocking};
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::scratch;
 use crate::{output, replicas, resolve};
 
@@ -57,7 +57,7 @@ pub(in crate::commands) struct Args {
     bump_revision: bool,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 }
 
 impl Args {
@@ -65,7 +65,7 @@ impl Args {
         match (&self.file, &self.files) {
             (Some(path), _) => self.export_snapshot(global, path, stop).await,
             (None, Some(directory)) => {
-                let lookup = RecoveryPointLookup::new(global, MomentFlags::SNAPSHOT_ONLY);
+                let lookup = RecoveryPointLookup::new(global, PointFlags::SNAPSHOT_ONLY);
                 let selected = lookup.select_repository(&self.name).await?;
                 match Self::export_host_files(&selected.global, &selected.value, directory).await {
                     Ok(ExitCode::Done) => Ok(selected.exit_code()),
@@ -202,8 +202,8 @@ impl Args {
 }
 
 /// Finalizes the database built for a point in time, and keeps the file or copies it to stdout.
-async fn finish_point_in_time(built: BuiltMoment, to_stdout: bool) -> Result<Exported> {
-    let BuiltMoment { found, mut written, .. } = built;
+async fn finish_point_in_time(built: BuiltPoint, to_stdout: bool) -> Result<Exported> {
+    let BuiltPoint { found, mut written, .. } = built;
     let sha256 = written.append_checksum().await?;
     let exported = Exported { id: found.base, size: written.size, sha256 };
 

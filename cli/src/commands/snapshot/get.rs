@@ -16,7 +16,7 @@ use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{Global, OutputFormat};
-use crate::resolve::MomentFlags;
+use crate::resolve::PointFlags;
 use crate::{name_cache, output};
 
 mod decode;
@@ -68,7 +68,7 @@ pub(in crate::commands) struct Args {
     encryption_config: Option<PathBuf>,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 }
 
 impl Args {

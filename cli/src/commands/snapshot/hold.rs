@@ -13,7 +13,7 @@ use crate::commands::rerun::require_clear_period;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, output};
 
 /// Protect a snapshot from pruning, or release a hold
@@ -31,7 +31,7 @@ pub(in crate::commands) struct Args {
     name: SnapshotName,
 
     #[command(flatten)]
-    moment: MomentFlags,
+    moment: PointFlags,
 
     /// Reason for the hold; shown by prune, list and show
     #[arg(long, value_name = "TEXT", required_unless_present = "release")]

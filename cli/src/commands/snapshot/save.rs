@@ -341,8 +341,12 @@ async fn save_snapshot_via_agent(
 
     let is_signed = saved.snapshots.iter().any(|(_, is_signed)| *is_signed);
     let mut warnings = saved.notices;
-    let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| {
-        SaveOutcome { manifest, notices: std::mem::take(&mut warnings), succession: Succession::Same, without_quorum: false, stages: Stages::default() }
+    let snapshots = saved.snapshots.into_iter().map(|(manifest, _)| SaveOutcome {
+        manifest,
+        notices: std::mem::take(&mut warnings),
+        succession: Succession::Same,
+        without_quorum: false,
+        stages: Stages::default(),
     });
     report_saved_snapshots(global, snapshots.collect(), is_signed)
 }

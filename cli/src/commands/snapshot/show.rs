@@ -12,7 +12,7 @@ use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, output, resolve, text_wrap};
 
 /// Show the details of a snapshot
@@ -26,7 +26,7 @@ pub(in crate::commands) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        let selected = RecoveryPointLookup::new(global, MomentFlags::SNAPSHOT_ONLY)
+        let selected = RecoveryPointLookup::new(global, PointFlags::SNAPSHOT_ONLY)
             .select_repository(&self.name)
             .await?;
         let global = &selected.global;

@@ -14,7 +14,7 @@ use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::failure::{Failure, Result};
 use crate::options::{Global, OutputFormat};
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, output};
 
 /// Prints the state of the repository and of etcd, after the connection to the agent has failed.
@@ -56,7 +56,7 @@ async fn latest_recovery_point_notes(
     agent_problem: &str,
     is_etcd_serving: bool,
 ) -> Result<Vec<Notice>> {
-    let selected = RecoveryPointLookup::new(global, MomentFlags::default())
+    let selected = RecoveryPointLookup::new(global, PointFlags::default())
         .select_repository(&SnapshotName::now())
         .await?;
     let global = &selected.global;

@@ -1,6 +1,6 @@
 //! `etcdr stream fold`: saves a point in time as a standalone snapshot.
 
-use etcdr_operations::archive::MomentName;
+use etcdr_operations::archive::PointName;
 use etcdr_operations::holds::hold_folded;
 use etcdr_operations::lookup::{Reference, Source};
 use etcdr_operations::support::stop::StopFlag;
@@ -12,7 +12,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::resolve::{MomentFlags, RecoveryPointLookup};
+use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, scratch};
 
 /// Save a point in time as a standalone snapshot
@@ -43,7 +43,7 @@ impl Args {
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let name = &self.name;
-        if MomentName::from_snapshot_name(name).is_none() {
+        if PointName::from_snapshot_name(name).is_none() {
             let what = format!("{name} is already a snapshot");
             return Err(CliError::usage(
                 what,
@@ -53,7 +53,7 @@ impl Args {
         }
 
         let repository = global.open_repository().await?;
-        let lookup = RecoveryPointLookup::in_one_repository(global, MomentFlags::default());
+        let lookup = RecoveryPointLookup::in_one_repository(global, PointFlags::default());
         let resolved = lookup
             .find_and_build_source(
                 &Reference::Name(name.clone()),

@@ -11,7 +11,7 @@ use etcdr_operations::lookup::key_reader::{self, KeyMatches, KeySource, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{
     ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
@@ -225,7 +225,7 @@ async fn explain_empty_history(
 async fn timeline_of_last_deletion(
     finder: &Finder<'_>,
     report: &KeyHistoryReport,
-) -> Result<Option<HistoryId>> {
+) -> Result<Option<TimelineId>> {
     let first_change = last_deletion(report).and_then(|Deletion { cluster_id, before, .. }| {
         let revision = Revision(before.0.saturating_add(1));
         let mut changes = report.changes.iter();
@@ -245,7 +245,7 @@ async fn timeline_of_last_deletion(
 fn undelete_hint(
     report: &KeyHistoryReport,
     selector: &Selector,
-    timeline: HistoryId,
+    timeline: TimelineId,
 ) -> Option<Notice> {
     let matches_several = !selector.is_single();
     if !matches_several && !report.changes.last()?.deleted {
@@ -410,7 +410,7 @@ mod tests {
                 newest: Some(ClusterId(1)),
             };
             let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let timeline = HistoryId { cluster_id: ClusterId(1), number: 2 };
+            let timeline = TimelineId { cluster_id: ClusterId(1), number: 2 };
             let note = undelete_hint(&report, &selector, timeline).unwrap().text;
             assert!(note.contains(&format!("get @r{expected}@{timeline} ")), "{rows:?}: {note}");
         }

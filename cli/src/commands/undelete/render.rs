@@ -6,7 +6,7 @@ use etcdr_restore_engine::quote;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{
-    ClusterRelation, ObjectVerdict, UndeleteTarget, Verdict, WriteResult,
+    ClusterRelation, ObjectVerdict, UndeleteTarget, UndeleteVerdict, WriteResult,
 };
 
 use super::OTHER_CLUSTER_FLAG;
@@ -129,9 +129,9 @@ fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<Stri
 
         for reason in &object.reasons {
             let (rank, label) = match object.verdict {
-                Verdict::Blocked => (3, "blocked"),
+                UndeleteVerdict::Blocked => (3, "blocked"),
                 _ if reason.warning => (2, "warning"),
-                Verdict::Skipped => (0, "skipped"),
+                UndeleteVerdict::Skipped => (0, "skipped"),
                 _ => (1, "note"),
             };
             let scope = if namespace.is_empty() { "" } else { " -n " };
@@ -143,7 +143,7 @@ fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<Stri
     }
 
     let rows = groups.into_iter().map(|((verdict, status, namespace, kind), names)| {
-        let is_unimportant = verdict == Verdict::Present || kind == "events";
+        let is_unimportant = verdict == UndeleteVerdict::Present || kind == "events";
         let names = if is_unimportant { abbreviate_names(names) } else { names };
         ([status.to_owned(), namespace.into_owned(), kind.into_owned()], names)
     });
@@ -164,14 +164,14 @@ const fn status_label(object: &ObjectVerdict) -> &'static str {
         (Some(WriteResult::DeletedAgain), _) => "deleted again",
         (Some(WriteResult::Conflict), _) => "conflict",
         (Some(WriteResult::NotWritten), _) => "not written",
-        (Some(_), Verdict::Create) => "created",
-        (Some(_), Verdict::Replace) => "replaced",
+        (Some(_), UndeleteVerdict::Create) => "created",
+        (Some(_), UndeleteVerdict::Replace) => "replaced",
         (Some(_), _) => "deleted",
-        (None, Verdict::Create) => "create",
-        (None, Verdict::Replace) => "replace",
-        (None, Verdict::Delete) => "delete",
-        (None, Verdict::Present) => "present",
-        (None, Verdict::Skipped) => "skipped",
+        (None, UndeleteVerdict::Create) => "create",
+        (None, UndeleteVerdict::Replace) => "replace",
+        (None, UndeleteVerdict::Delete) => "delete",
+        (None, UndeleteVerdict::Present) => "present",
+        (None, UndeleteVerdict::Skipped) => "skipped",
         (None, _) => "blocked",
     }
 }

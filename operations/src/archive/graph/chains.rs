@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 
 use super::coverage::{Edge, candidate_segments, select_chain};
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects, merge_listings};
@@ -17,11 +17,11 @@ const MAX_SPANNED_SEGMENTS: usize = 16;
 /// The intact segments that continue a snapshot.
 pub(super) struct SegmentChain<'a> {
     /// The segments to replay, in order.
-    pub(super) segments: Vec<(ListedSegment, &'a SegmentHead)>,
+    pub(super) segments: Vec<(ListedSegment, &'a SegmentHeader)>,
     /// The last revision of the last segment, or that of the snapshot if there is no segment.
     pub(super) reached: Revision,
     /// All intact headers that were considered.
-    pub(super) candidates: Vec<&'a SegmentHead>,
+    pub(super) candidates: Vec<&'a SegmentHeader>,
     /// The error of an unavailable segment, which may be the one that continues the chain.
     pub(super) unavailable: Option<&'a Arc<RepositoryError>>,
 }
@@ -29,7 +29,7 @@ pub(super) struct SegmentChain<'a> {
 /// Selects the segments that lead from revision `base` to `to`, or as far as possible.
 pub(super) fn segments_between(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     base: Revision,
     to: Revision,
 ) -> Result<SegmentChain<'_>, UncachedObjects> {
@@ -65,7 +65,7 @@ pub(super) fn segments_between(
 /// under a key that a merge has freed.
 fn overlooked_segments(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     listed: &[ListedSegment],
     reached: Revision,
 ) -> Result<Vec<ListedSegment>, UncachedObjects> {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use etcdr_repository::ListedSegment;
 use etcdr_repository::precedence::outranks;
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind};
 
 /// Returns the index range of the segments in `listed` that may contain revisions after `base` and
 /// up to `to`.
@@ -51,7 +51,7 @@ pub(in crate::archive) struct Edge<'a> {
     first: Revision,
     last: Revision,
     /// The header of the segment, which may have its positions.
-    head: Option<&'a SegmentHead>,
+    head: Option<&'a SegmentHeader>,
 }
 
 impl Edge<'_> {
@@ -59,7 +59,7 @@ impl Edge<'_> {
     fn is_outranked<'b>(
         &self,
         others: impl Iterator<Item = &'b Edge<'b>>,
-        is_rival: impl Fn(&SegmentHead) -> bool,
+        is_rival: impl Fn(&SegmentHeader) -> bool,
     ) -> bool {
         let started = others.take_while(|other| other.first <= self.last);
         let mut pairs = started.filter_map(|other| other.head.zip(self.head));
@@ -67,8 +67,8 @@ impl Edge<'_> {
     }
 }
 
-impl<'a> From<&'a SegmentHead> for Edge<'a> {
-    fn from(head: &'a SegmentHead) -> Self {
+impl<'a> From<&'a SegmentHeader> for Edge<'a> {
+    fn from(head: &'a SegmentHeader) -> Self {
         Self { first: head.first, last: head.last, head: Some(head) }
     }
 }
@@ -113,11 +113,11 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
 
         let later = edges.get(edges.partition_point(|edge| edge.first <= next)..);
         let joins = started.iter().filter_map(|&(index, edge)| {
-            let start = edge.head.and_then(SegmentHead::start_position);
+            let start = edge.head.and_then(SegmentHeader::start_position);
             let matches = start.and_then(|start| passed.contains(&start));
             let is_proved = matches == Some(true) && edge.first == next;
             let reachable = LazyCell::new(|| reachable_positions(edges, start, edge.last));
-            let is_rival = |other: &SegmentHead| {
+            let is_rival = |other: &SegmentHeader| {
                 !is_proved || other.kind == SegmentKind::Pack || reachable.is_continued_by(other)
             };
             let leads_later = !edge.is_outranked(later.unwrap_or_default().iter(), is_rival);
@@ -129,7 +129,7 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
             break;
         };
 
-        passed.extend(start.into_iter().chain(edge.head.and_then(SegmentHead::end_position)));
+        passed.extend(start.into_iter().chain(edge.head.and_then(SegmentHeader::end_position)));
         chain.indexes.push(index);
         chain.reached = edge.last;
     }
@@ -167,7 +167,7 @@ impl Positions {
         self.0.get(&position.revision)?.iter().filter_map(|other| other.matches(position)).max()
     }
 
-    fn is_continued_by(&self, head: &SegmentHead) -> bool {
+    fn is_continued_by(&self, head: &SegmentHeader) -> bool {
         head.start_position().is_some_and(|start| self.contains(&start) == Some(true))
     }
 }

@@ -12,7 +12,7 @@ use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{BreakKind, Evidence, State, relate};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::{HistoryId, TimelineAnswer};
+use etcdr_schemas::stream::{TimelineAnswer, TimelineId};
 
 use super::timeline_end::find_timeline_end;
 use super::timeline_records::read_or_rebuild_record;
@@ -36,7 +36,7 @@ pub(crate) fn archived_timelines(
 /// `id`. They can do so after etcd has compacted every record that a watch could compare.
 pub(crate) fn follows_break(
     cache: &ClusterBackupCache,
-    previous: HistoryId,
+    previous: TimelineId,
     id: &SnapshotId,
 ) -> Result<bool, UncachedObjects> {
     let base = read_or_rebuild_record(cache, previous)?.map(|it| it.record.base);

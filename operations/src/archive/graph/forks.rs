@@ -4,10 +4,12 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ListedSegment, SnapshotName};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead, SegmentKind, TimelineAnswer};
+use etcdr_schemas::stream::{
+    SegmentHeader, SegmentKind, TimelineAnswer, TimelineId, TimelineRecord,
+};
 
 use super::CacheQueryResult;
-use super::recovery_point::{FoundMoment, MomentName};
+use super::recovery_point::{FoundPoint, PointName};
 use super::timeline_records::read_or_rebuild_record;
 use crate::Error;
 use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
@@ -19,22 +21,22 @@ const MAX_MANIFEST_READS: usize = 16;
 /// Changes that continue a timeline at some revision, but are not part of it.
 #[derive(Debug, Clone)]
 pub(crate) struct Fork {
-    pub(crate) record: HistoryRecord,
+    pub(crate) record: TimelineRecord,
     /// The timeline that the fork leaves.
-    pub(crate) timeline: HistoryId,
+    pub(crate) timeline: TimelineId,
     /// The last revision that the fork shares with that timeline.
     pub(crate) shared_until: Revision,
     /// Whether the changes are proved to differ from the timeline's, or may be duplicates.
     pub(crate) differs: bool,
     /// The header of the last segment.
-    pub(crate) end: SegmentHead,
+    pub(crate) end: SegmentHeader,
 }
 
 impl Fork {
     /// Returns the fork with this ID, unless it has no usable record or no intact segment.
     pub(crate) fn load(
         cache: &ClusterBackupCache,
-        id: HistoryId,
+        id: TimelineId,
     ) -> Result<Option<Self>, UncachedObjects> {
         let Some(resolved) = read_or_rebuild_record(cache, id)? else { return Ok(None) };
         for segment in list_segments(cache, id)?.iter().rev() {
@@ -45,7 +47,7 @@ impl Fork {
         Ok(None)
     }
 
-    pub(crate) fn new(record: HistoryRecord, end: SegmentHead) -> Option<Self> {
+    pub(crate) fn new(record: TimelineRecord, end: SegmentHeader) -> Option<Self> {
         let after = record.after.as_ref().filter(|after| !after.history.is_fork())?;
         let (timeline, shared_until, differs) = (after.history, after.agreed_until?, after.apart);
         Some(Self { record, timeline, shared_until, differs, end })
@@ -62,7 +64,7 @@ impl Fork {
     }
 
     /// Returns `true` if the spooled segment `head` is the fork's next one, or already its last.
-    pub(crate) fn takes(&self, head: &SegmentHead) -> bool {
+    pub(crate) fn takes(&self, head: &SegmentHeader) -> bool {
         let end = &self.end;
         let is_match = |own: Option<_>| {
             let positions = own.zip(head.start_position());
@@ -95,7 +97,7 @@ impl Fork {
 
 pub(in crate::archive) fn list_segments(
     cache: &ClusterBackupCache,
-    id: HistoryId,
+    id: TimelineId,
 ) -> Result<&[ListedSegment], UncachedObjects> {
     cache.segments_starting(id, SegmentKind::Live, ALL_REVISIONS)
 }
@@ -103,17 +105,17 @@ pub(in crate::archive) fn list_segments(
 /// Finds a revision in a fork. `find_in_timeline` finds the point at which the fork starts.
 pub(in crate::archive) fn find_in_fork(
     cache: &ClusterBackupCache,
-    id: HistoryId,
-    name: MomentName,
-    find_in_timeline: impl Fn(HistoryId, MomentName) -> CacheQueryResult<FoundMoment>,
-) -> CacheQueryResult<FoundMoment> {
+    id: TimelineId,
+    name: PointName,
+    find_in_timeline: impl Fn(TimelineId, PointName) -> CacheQueryResult<FoundPoint>,
+) -> CacheQueryResult<FoundPoint> {
     let not_covered =
         |before| Error::NotCovered { wanted: format!("{name}@{id}"), before, after: None };
-    let (Some(fork), MomentName::Revision(revision)) = (Fork::load(cache, id)?, name) else {
+    let (Some(fork), PointName::Revision(revision)) = (Fork::load(cache, id)?, name) else {
         return Err(not_covered(None).into());
     };
     let shared = fork.shared_until.min(revision);
-    let start = find_in_timeline(fork.timeline, MomentName::Revision(shared))?;
+    let start = find_in_timeline(fork.timeline, PointName::Revision(shared))?;
     if revision == shared {
         return Ok(start);
     }
@@ -139,5 +141,5 @@ pub(in crate::archive) fn find_in_fork(
     if reached < revision {
         return Err(not_covered(Some(reached)).into());
     }
-    Ok(FoundMoment { name, history: id, revision, at, newest: fork.end.last, segments, ..start })
+    Ok(FoundPoint { name, history: id, revision, at, newest: fork.end.last, segments, ..start })
 }

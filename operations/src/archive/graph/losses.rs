@@ -4,7 +4,7 @@ use etcdr_repository::lineages::evidence::break_since;
 use etcdr_repository::{Loss, SnapshotName};
 use etcdr_schemas::{Revision, SnapshotId};
 
-use super::recovery_point::{FoundMoment, LastChange, MomentName, OtherSide};
+use super::recovery_point::{FoundPoint, LastChange, OtherSide, PointName};
 use super::timelines::Timeline;
 use super::{CacheQueryResult, ends};
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -13,8 +13,8 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 pub(super) fn add_preceding_loss(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    point: FoundMoment,
-) -> CacheQueryResult<FoundMoment> {
+    point: FoundPoint,
+) -> CacheQueryResult<FoundPoint> {
     let mut alarms = losses_before(cache, &point.base)?;
     let Some(loss) = alarms.first().copied() else { return Ok(point) };
     alarms.retain(|loss| loss.is_active);
@@ -28,11 +28,11 @@ pub(super) fn add_preceding_loss(
     let same_revision = timelines
         .iter()
         .rfind(has_revision)
-        .filter(|_| matches!(point.name, MomentName::Revision(_)))
+        .filter(|_| matches!(point.name, PointName::Revision(_)))
         .map(|timeline| SnapshotName::in_timeline(point.revision, timeline.id));
 
-    let is_reported = loss.is_active && point.name == MomentName::Now;
-    Ok(FoundMoment {
+    let is_reported = loss.is_active && point.name == PointName::Now;
+    Ok(FoundPoint {
         set_back: LastChange::before(&loss).filter(|_| is_reported),
         other_side: Some(Box::new((OtherSide::Before { loss, same_revision }, loss.is_active))),
         alarms,
@@ -45,8 +45,8 @@ pub(super) fn add_preceding_loss(
 pub(super) fn add_reused_revision(
     cache: &ClusterBackupCache,
     next: &Timeline,
-    point: FoundMoment,
-) -> CacheQueryResult<FoundMoment> {
+    point: FoundPoint,
+) -> CacheQueryResult<FoundPoint> {
     let Some(base) = cache.state(&next.base_snapshot)? else { return Ok(point) };
     let shared_until = break_since(point.base, base).and_then(|origin| origin.shared_until);
     let is_reused = Some(point.revision) > shared_until.max(Some(Revision::FIRST))
@@ -60,7 +60,7 @@ pub(super) fn add_reused_revision(
     let Some(loss) = losses.first() else { return Ok(point) };
     let is_active = loss.is_active && base.record().is_some();
     let other_side = OtherSide::After(SnapshotName::in_timeline(point.revision, next.id));
-    Ok(FoundMoment { other_side: Some(Box::new((other_side, is_active))), ..point })
+    Ok(FoundPoint { other_side: Some(Box::new((other_side, is_active))), ..point })
 }
 
 /// Returns the last change before the loss that precedes the newest snapshot.

@@ -5,7 +5,7 @@
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::base_snapshots::Candidates;
-use super::recovery_point::{FoundMoment, MomentName, SearchScope};
+use super::recovery_point::{FoundPoint, PointName, SearchScope};
 use super::search::find_recovery_point;
 use super::timelines::Timeline;
 use super::{CacheQueryError, CacheQueryResult, separate_cache_misses};
@@ -17,8 +17,8 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 pub(in crate::archive) fn without_expired_points(
     cache: &ClusterBackupCache,
     scope: SearchScope,
-    result: CacheQueryResult<Option<FoundMoment>>,
-) -> CacheQueryResult<Option<FoundMoment>> {
+    result: CacheQueryResult<Option<FoundPoint>>,
+) -> CacheQueryResult<Option<FoundPoint>> {
     let Err(CacheQueryError::Failed(Error::NotCovered { wanted, mut before, mut after })) = result
     else {
         return result;
@@ -54,6 +54,6 @@ fn has_expired(
     if !Candidates::new(own, &cache.snapshots()?.ids, revision).in_window.is_empty() {
         return Ok(false);
     }
-    let found = find_recovery_point(cache, None, MomentName::Revision(revision), scope);
+    let found = find_recovery_point(cache, None, PointName::Revision(revision), scope);
     Ok(matches!(separate_cache_misses(found)?, Err(Error::NotCovered { .. })))
 }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::evidence::Placement;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::base_snapshots::{Candidates, first_base};
@@ -131,7 +131,7 @@ pub(in crate::archive) fn retained_ranges(
 pub(in crate::archive) fn find_ranges<'a, E>(
     timeline: &Timeline,
     snapshots: &[SnapshotId],
-    heads: impl Iterator<Item = &'a SegmentHead>,
+    heads: impl Iterator<Item = &'a SegmentHeader>,
     is_base: impl Fn(&SnapshotId) -> Result<bool, E>,
 ) -> Result<Vec<RestorableRange>, E> {
     // A header does not show when the last valid change within its segment was received.
@@ -216,9 +216,9 @@ pub(in crate::archive) fn outer_range(
 /// Returns the end of a chain that reaches revision `reached` with the segment `last`. The other
 /// segments that end there may confirm a later time.
 fn end_of_chain<'a>(
-    last: Option<&'a SegmentHead>,
+    last: Option<&'a SegmentHeader>,
     reached: Revision,
-    heads: &[&'a SegmentHead],
+    heads: &[&'a SegmentHeader],
 ) -> Option<TimelineEnd<'a>> {
     let others = heads.iter().copied().filter(|head| head.last == reached);
     TimelineEnd::among(last.into_iter().chain(others))

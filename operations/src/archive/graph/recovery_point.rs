@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{ListedSegment, Loss, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::{AccountsState, HistoryId, Position, SegmentHead};
+use etcdr_schemas::stream::{AccountsState, Position, SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
@@ -17,7 +17,7 @@ use crate::backup_cache::NextChange;
 
 /// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MomentName {
+pub enum PointName {
     /// The newest archived recovery point.
     Now,
     /// The state at a specific revision.
@@ -26,7 +26,7 @@ pub enum MomentName {
     At(DateTime<Utc>),
 }
 
-impl MomentName {
+impl PointName {
     /// Returns the recovery point that `name` refers to, or `None` if `name` is `latest` or a
     /// snapshot ID.
     #[must_use]
@@ -37,7 +37,7 @@ impl MomentName {
     }
 }
 
-impl fmt::Display for MomentName {
+impl fmt::Display for PointName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Now => f.write_str("now"),
@@ -56,7 +56,7 @@ pub(crate) enum SearchScope {
     /// The timelines of one etcd cluster, or of all of them.
     Cluster(Option<ClusterId>),
     /// The timeline that a pinned name specifies.
-    Timeline(HistoryId),
+    Timeline(TimelineId),
 }
 
 impl SearchScope {
@@ -67,7 +67,7 @@ impl SearchScope {
         }
     }
 
-    pub(crate) fn includes(self, history: HistoryId) -> bool {
+    pub(crate) fn includes(self, history: TimelineId) -> bool {
         match self {
             Self::Cluster(cluster_id) => cluster_id.is_none_or(|id| id == history.cluster_id),
             Self::Timeline(own) => own == history,
@@ -77,11 +77,11 @@ impl SearchScope {
 
 /// A recovery point that has been located in the repository.
 #[derive(Debug, Clone)]
-pub struct FoundMoment {
+pub struct FoundPoint {
     /// The name by which the recovery point was requested.
-    pub name: MomentName,
+    pub name: PointName,
     /// The timeline that contains the recovery point.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The revision of the recovery point.
     pub revision: Revision,
     /// The snapshot from which the recovery point is rebuilt.
@@ -97,7 +97,7 @@ pub struct FoundMoment {
     /// recovery point.
     pub set_back: Option<LastChange>,
     /// The segments to replay on the base snapshot, in order.
-    pub(crate) segments: Vec<(ListedSegment, SegmentHead)>,
+    pub(crate) segments: Vec<(ListedSegment, SegmentHeader)>,
     /// The manifest of `base`, if the search has kept it for a replay.
     pub(crate) base_manifest: Option<Arc<Manifest>>,
     /// The position in `history` that the base snapshot is known to contain.
@@ -142,12 +142,12 @@ pub(in crate::archive) enum OtherSide {
     After(SnapshotName),
 }
 
-impl FoundMoment {
+impl FoundPoint {
     /// Creates the recovery point at the revision of snapshot `base`, which needs no segments.
     pub(in crate::archive) const fn from_snapshot(
-        history: HistoryId,
+        history: TimelineId,
         base: SnapshotId,
-        name: MomentName,
+        name: PointName,
     ) -> Self {
         Self {
             name,
@@ -187,9 +187,9 @@ impl FoundMoment {
     /// Returns the requested name for a report, with `now` replaced by the revision. A rollback can
     /// change its meaning, so a command needs [`Self::pinned_name`].
     #[must_use]
-    pub fn lasting_name(&self) -> MomentName {
+    pub fn lasting_name(&self) -> PointName {
         match self.name {
-            MomentName::Now => MomentName::Revision(self.revision),
+            PointName::Now => PointName::Revision(self.revision),
             name => name,
         }
     }
@@ -301,9 +301,9 @@ impl LastChange {
     #[must_use]
     pub fn name(&self, current_cluster: ClusterId) -> String {
         if self.cluster_id == current_cluster {
-            MomentName::At(self.at).to_string()
+            PointName::At(self.at).to_string()
         } else {
-            format!("{}@{}", MomentName::At(self.at), self.cluster_id)
+            format!("{}@{}", PointName::At(self.at), self.cluster_id)
         }
     }
 }

@@ -16,7 +16,7 @@ use etcdr_repository::lineages::evidence::{Findings, Placement};
 use etcdr_repository::{Candidate, Inventory, Lineages, ListedSegment};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -51,7 +51,7 @@ pub struct KnownSnapshots<'a> {
 /// The part of a timeline that no retained plan needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::archive) struct ExpiredChanges {
-    pub(in crate::archive) history: HistoryId,
+    pub(in crate::archive) history: TimelineId,
     /// The revision up to which the changes have expired, unless a hold protects them.
     pub(in crate::archive) until: Revision,
     /// Whether the timeline has no changes left, and its record shows no break that still matters.
@@ -220,7 +220,7 @@ impl<'a> RetainedPlans<'a> {
     /// Returns the snapshots that are needed to restore the end of every lineage and of `forks`.
     pub(in crate::archive) fn snapshots_of_ends(
         &self,
-        forks: &[HistoryId],
+        forks: &[TimelineId],
     ) -> Result<BTreeSet<SnapshotId>, UncachedObjects> {
         let mut snapshots = self.lineages.last_snapshots();
         let forks =
@@ -353,7 +353,7 @@ impl<'a> RetainedPlans<'a> {
     /// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
     fn snapshots_around_start(
         &self,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Vec<SnapshotId>, UncachedObjects> {
         let first = self.cache.first_segments(history)?.first().map(|segment| segment.first);
         let candidates = self.snapshots.candidates.iter();
@@ -503,7 +503,7 @@ fn find_contradiction<'a>(
 /// Returns the merged segments of a timeline, and the time at which its last segment was stored.
 fn list_stored(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Result<(&[ListedSegment], Option<DateTime<Utc>>), UncachedObjects> {
     let packs = cache.segments_starting(history, SegmentKind::Pack, ALL_REVISIONS)?;
     let last_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
@@ -520,7 +520,7 @@ fn list_stored(
 /// segment is assumed to extend to the next one, so that its base snapshot is kept.
 fn retained_ranges(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     expired: Option<&OldSegments>,
 ) -> Result<Vec<RevisionSpan>, UncachedObjects> {
     let mut segments = cache.all_segments(history)?;

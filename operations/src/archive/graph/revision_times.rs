@@ -4,12 +4,12 @@ use std::ops::RangeInclusive;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
-use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
 use super::base_snapshots::{Candidates, find_base_snapshot};
-use super::recovery_point::MomentName;
+use super::recovery_point::PointName;
 use super::rivals::{is_contradicted, segments_containing_revision};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
@@ -42,7 +42,7 @@ const SEGMENT_KIND_SEARCH_ORDER: [SegmentKind; 2] = [SegmentKind::Pack, SegmentK
 /// The result of looking up the time at which a revision was received.
 enum RevisionReceiveTime<'a> {
     /// The time, and the segment that recorded it.
-    Known(NextChange, (ListedSegment, &'a SegmentHead)),
+    Known(NextChange, (ListedSegment, &'a SegmentHeader)),
     /// No decryption key matches the segment that contains the revision.
     Undecryptable,
     /// No segment contains the revision.
@@ -100,7 +100,7 @@ pub(super) fn last_revision_at_time(
         return Ok((reached, None));
     }
 
-    let wanted = MomentName::At(time).to_string();
+    let wanted = PointName::At(time).to_string();
     let later = cache.next_segments(timeline.id, Revision(reached.0.0.saturating_add(2)))?;
     let after = later.first().map(|segment| segment.first);
     let before = reached.1.map(|_| reached.0);
@@ -111,7 +111,7 @@ pub(super) fn last_revision_at_time(
 /// within `starts`.
 fn search_segments(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     starts: &RangeInclusive<Revision>,
     time: DateTime<Utc>,
 ) -> CacheQueryResult<Option<TimedRevision>> {
@@ -195,7 +195,7 @@ pub(super) fn find_snapshot_at_time(
 /// Returns the earliest authentication state in the headers of the segments with `revision`.
 pub(super) fn accounts_at_change(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     revision: Revision,
 ) -> Result<Option<AccountsState>, UncachedObjects> {
     let segments = segments_containing_revision(cache, history, revision)?;
@@ -207,7 +207,7 @@ pub(super) fn accounts_at_change(
 /// Returns `true` if an agent confirmed that no change followed `revision` until `time`.
 fn is_confirmed(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     revision: Revision,
     time: DateTime<Utc>,
 ) -> Result<bool, UncachedObjects> {
@@ -219,7 +219,7 @@ fn is_confirmed(
 /// Returns the first revision of the last segment that started before `time`, or 0 if none did.
 pub(in crate::archive) fn start_of_period(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     time: DateTime<Utc>,
 ) -> Result<Revision, UncachedObjects> {
     let likely = cache.revisions_around_time(history, time)?;
@@ -264,7 +264,7 @@ pub(super) fn ensure_no_changes_until(
         Some(until) => format!("the change archive ends at {}", format_time(until)),
         None => "no changes have been archived".to_owned(),
     };
-    let wanted = format!("{} ({why})", MomentName::At(time));
+    let wanted = format!("{} ({why})", PointName::At(time));
     let after = timeline.next_base_snapshot.map(|next_base| next_base.revision());
     Err(Error::NotCovered { wanted, before: Some(last), after }.into())
 }
@@ -293,7 +293,7 @@ fn last_started_segment<'a>(
     cache: &'a ClusterBackupCache,
     listed: &'a [ListedSegment],
     time: DateTime<Utc>,
-) -> Result<Option<(&'a ListedSegment, &'a SegmentHead)>, UncachedObjects> {
+) -> Result<Option<(&'a ListedSegment, &'a SegmentHeader)>, UncachedObjects> {
     let mut segments: Vec<_> = listed.iter().collect();
     let mut low = 0;
     let mut best = None;
@@ -347,7 +347,7 @@ fn last_started_segment<'a>(
 fn revision_in_segment(
     cache: &ClusterBackupCache,
     segment: &ListedSegment,
-    head: &SegmentHead,
+    head: &SegmentHeader,
     time: DateTime<Utc>,
 ) -> CacheQueryResult<TimedRevision> {
     let segment_end = (head.last, Some(head.to));
@@ -374,7 +374,7 @@ fn revision_in_segment(
 /// Returns the error of a corrupt segment if no other segment contains the revision.
 fn revision_receive_time(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     revision: Revision,
 ) -> CacheQueryResult<RevisionReceiveTime<'_>> {
     let mut received = None::<(NextChange, _)>;

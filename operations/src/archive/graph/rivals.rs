@@ -5,7 +5,7 @@
 use etcdr_repository::ListedSegment;
 use etcdr_repository::precedence::{is_merged, outranks};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 
 use super::chains::competing_segments;
 use crate::backup_cache::{CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable};
@@ -17,9 +17,9 @@ const MAX_SPANNED_SEGMENTS: usize = 256;
 /// then, with the spooled ones in between, or else earlier ones that span those.
 pub(super) fn segments_containing_revision(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     revision: Revision,
-) -> Result<Vec<(ListedSegment, &CachedRead<SegmentHead>)>, UncachedObjects> {
+) -> Result<Vec<(ListedSegment, &CachedRead<SegmentHeader>)>, UncachedObjects> {
     find_containing(cache, &cache.segments_around(history, revision..=revision)?, revision)
 }
 
@@ -27,7 +27,7 @@ fn find_containing<'a>(
     cache: &'a ClusterBackupCache,
     listed: &[ListedSegment],
     revision: Revision,
-) -> Result<Vec<(ListedSegment, &'a CachedRead<SegmentHead>)>, UncachedObjects> {
+) -> Result<Vec<(ListedSegment, &'a CachedRead<SegmentHeader>)>, UncachedObjects> {
     let started = listed.iter().rev().filter(|segment| segment.first <= revision);
     let containing = |candidates: Vec<&ListedSegment>| {
         let read = |segment: &ListedSegment| Ok((segment.clone(), cache.segment_header(segment)?));
@@ -81,7 +81,7 @@ pub(super) fn replace_outranked(
             }
         } else {
             // The keys suffice, which saves a request for each header.
-            let covers = |head: &SegmentHead| (head.first..=head.last).contains(&segment.first);
+            let covers = |head: &SegmentHeader| (head.first..=head.last).contains(&segment.first);
             packs.iter().find(|(_, head)| covers(head)).map(|(pack, _)| (*pack).clone())
         };
         let leader = rival.unwrap_or_else(|| segment.clone());
@@ -96,7 +96,7 @@ pub(super) fn replace_outranked(
 fn find_outranking(
     cache: &ClusterBackupCache,
     listed: &[ListedSegment],
-    head: &SegmentHead,
+    head: &SegmentHeader,
     revision: Revision,
 ) -> Result<Option<ListedSegment>, UncachedObjects> {
     if is_merged(head) {
@@ -118,7 +118,7 @@ fn find_outranking(
 /// that cannot be read contradict nothing.
 pub(super) fn is_contradicted(
     cache: &ClusterBackupCache,
-    (segment, head): (&ListedSegment, &SegmentHead),
+    (segment, head): (&ListedSegment, &SegmentHeader),
     revision: Revision,
 ) -> Result<bool, UncachedObjects> {
     let listed = cache.segments_around(head.history, revision..=revision)?;

@@ -32,7 +32,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
-use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
+use etcdr_schemas::stream::{SegmentHeader, TimelineAnswer, TimelineId};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::base_snapshots::{find_base_snapshot, find_later_snapshot};
@@ -40,7 +40,7 @@ use super::chains::segments_between;
 use super::forks::find_in_fork;
 use super::overlaps::{Reached, further_timelines, is_outside_timelines};
 use super::records::decryptable_copy;
-use super::recovery_point::{AccountsEvidence, FoundMoment, MomentName, SearchScope};
+use super::recovery_point::{AccountsEvidence, FoundPoint, PointName, SearchScope};
 use super::revision_times::{
     accounts_at_change, ensure_no_changes_until, find_snapshot_at_time, last_revision_at_time,
     segment_receive_times,
@@ -65,9 +65,9 @@ const MAX_SEARCHED_SEGMENTS: usize = 16;
 pub(in crate::archive) fn find_recovery_point(
     cache: &ClusterBackupCache,
     seen: Option<&SeenChangeArchive>,
-    name: MomentName,
+    name: PointName,
     scope: SearchScope,
-) -> CacheQueryResult<Option<FoundMoment>> {
+) -> CacheQueryResult<Option<FoundPoint>> {
     let result = separate_cache_misses(match scope {
         SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
         SearchScope::Timeline(fork) if fork.is_fork() => {
@@ -101,14 +101,14 @@ pub(in crate::archive) fn find_recovery_point(
 /// Finds a recovery point using only the repository's contents, without the local state.
 fn find_in_repository(
     cache: &ClusterBackupCache,
-    name: MomentName,
+    name: PointName,
     cluster_id: Option<ClusterId>,
-) -> CacheQueryResult<Option<FoundMoment>> {
+) -> CacheQueryResult<Option<FoundPoint>> {
     let timelines = Timeline::load_all(cache, cluster_id)?;
     let has_started = |timeline: &&Timeline| match name {
-        MomentName::Now => true,
-        MomentName::Revision(revision) => timeline.base_snapshot.revision() <= revision,
-        MomentName::At(time) => timeline.base_snapshot.time() <= time,
+        PointName::Now => true,
+        PointName::Revision(revision) => timeline.base_snapshot.revision() <= revision,
+        PointName::At(time) => timeline.base_snapshot.time() <= time,
     };
     let Some(timeline) = timelines.iter().rfind(has_started).or(timelines.first()) else {
         return Ok(None);
@@ -116,7 +116,7 @@ fn find_in_repository(
 
     let result = separate_cache_misses(find_in_timeline_or_snapshot(cache, timeline, name))?;
     let point = match (name, result) {
-        (MomentName::Now, result) => {
+        (PointName::Now, result) => {
             return resolve_newest_recovery_point(cache, &timelines, cluster_id, result);
         }
         (_, Err(error @ Error::NotCovered { .. })) => {
@@ -138,10 +138,10 @@ fn find_in_repository(
 fn reject_ambiguous_time(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    point: &FoundMoment,
+    point: &FoundPoint,
 ) -> CacheQueryResult<()> {
     let other = timelines.iter().rfind(|it| it.id.cluster_id != point.history.cluster_id);
-    let (MomentName::At(_), Some(other)) = (point.name, other) else { return Ok(()) };
+    let (PointName::At(_), Some(other)) = (point.name, other) else { return Ok(()) };
     let origin = cache.state(&point.base)?.and_then(|state| state.record()?.origin);
     let Some(restore) = origin.filter(|it| it.kind == BreakKind::Restore) else { return Ok(()) };
 
@@ -160,17 +160,17 @@ fn reject_ambiguous_time(
 /// Finds a recovery point in the timeline with the given ID.
 pub(in crate::archive) fn find_by_timeline_id(
     cache: &ClusterBackupCache,
-    history: HistoryId,
-    name: MomentName,
-) -> CacheQueryResult<FoundMoment> {
+    history: TimelineId,
+    name: PointName,
+) -> CacheQueryResult<FoundPoint> {
     find_in_timeline(cache, &find_timeline(cache, history, name)?, name)
 }
 
 /// Returns the timeline with the given ID, or an error that reports `wanted` as not covered.
 fn find_timeline(
     cache: &ClusterBackupCache,
-    history: HistoryId,
-    wanted: MomentName,
+    history: TimelineId,
+    wanted: PointName,
 ) -> CacheQueryResult<Timeline> {
     let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
     timelines.into_iter().find(|timeline| timeline.id == history).ok_or_else(|| {
@@ -184,7 +184,7 @@ pub(in crate::archive) fn find_timeline_of_point(
     cache: &ClusterBackupCache,
     cluster_id: Option<ClusterId>,
     (revision, at): (Revision, DateTime<Utc>),
-) -> CacheQueryResult<Option<HistoryId>> {
+) -> CacheQueryResult<Option<TimelineId>> {
     let before = Revision(revision.0.saturating_sub(1));
     for timeline in Timeline::load_all(cache, cluster_id)?.iter().rev() {
         let base = timeline.base_snapshot;
@@ -193,7 +193,7 @@ pub(in crate::archive) fn find_timeline_of_point(
         }
 
         // Receive times are stored in whole milliseconds.
-        let has_point = |head: &SegmentHead| {
+        let has_point = |head: &SegmentHeader| {
             let period = head.from.timestamp_millis()..=head.to.timestamp_millis();
             (head.first..=head.last).contains(&revision) && period.contains(&at.timestamp_millis())
         };
@@ -213,14 +213,14 @@ pub(in crate::archive) fn find_timeline_of_point(
 fn find_in_timeline_or_snapshot(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    name: MomentName,
-) -> CacheQueryResult<FoundMoment> {
+    name: PointName,
+) -> CacheQueryResult<FoundPoint> {
     match (separate_cache_misses(find_in_timeline(cache, timeline, name))?, name) {
-        (Err(Error::NotCovered { wanted, before, after }), MomentName::Revision(revision)) => {
+        (Err(Error::NotCovered { wanted, before, after }), PointName::Revision(revision)) => {
             match find_later_snapshot(cache, timeline, revision)? {
                 Some((id, first)) if first == revision => {
-                    let point = FoundMoment::from_snapshot(timeline.id, id, name);
-                    Ok(FoundMoment { revision, ..point })
+                    let point = FoundPoint::from_snapshot(timeline.id, id, name);
+                    Ok(FoundPoint { revision, ..point })
                 }
                 later => {
                     let after = later.map(|(_, first)| first).or(after);
@@ -237,16 +237,16 @@ fn find_in_timeline_or_snapshot(
 fn find_in_timeline(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    name: MomentName,
-) -> CacheQueryResult<FoundMoment> {
+    name: PointName,
+) -> CacheQueryResult<FoundPoint> {
     let result = separate_cache_misses(find_by_replay(cache, timeline, name))?;
-    if let (Err(Error::NotCovered { before, .. }), MomentName::At(time)) = (&result, name)
+    if let (Err(Error::NotCovered { before, .. }), PointName::At(time)) = (&result, name)
         && let Some((base, next)) = find_snapshot_at_time(cache, timeline, time, *before)?
     {
-        let point = FoundMoment::from_snapshot(timeline.id, base, name);
+        let point = FoundPoint::from_snapshot(timeline.id, base, name);
         let end = find_timeline_end(cache, timeline.id)?;
         let newest = end.map_or(point.newest, |end| end.head.last.max(point.newest));
-        return Ok(FoundMoment { next, newest, ..point });
+        return Ok(FoundPoint { next, newest, ..point });
     }
     Ok(result?)
 }
@@ -255,14 +255,14 @@ fn find_in_timeline(
 fn find_by_replay(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
-    name: MomentName,
-) -> CacheQueryResult<FoundMoment> {
+    name: PointName,
+) -> CacheQueryResult<FoundPoint> {
     let first_base = timeline.base_snapshot;
     let not_covered = |before, after| -> CacheQueryError {
         Error::NotCovered { wanted: name.to_string(), before, after }.into()
     };
-    if matches!(name, MomentName::Revision(revision) if revision < first_base.revision())
-        || matches!(name, MomentName::At(time) if time < first_base.time())
+    if matches!(name, PointName::Revision(revision) if revision < first_base.revision())
+        || matches!(name, PointName::At(time) if time < first_base.time())
     {
         return Err(not_covered(None, Some(first_base.revision())));
     }
@@ -274,19 +274,19 @@ fn find_by_replay(
 
     let mut next = None;
     let (revision, at) = match name {
-        MomentName::Now => {
+        PointName::Now => {
             ensure_end_is_readable(cache, timeline.id, end.map(|end| end.head.last))?;
             let newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
             // Archiving has stopped, but snapshots are still being taken.
             if let Some((snapshot, _)) =
                 newest_base.filter(|(snapshot, _)| snapshot.revision() > last)
             {
-                return Ok(FoundMoment::from_snapshot(timeline.id, snapshot, name));
+                return Ok(FoundPoint::from_snapshot(timeline.id, snapshot, name));
             }
             (last, last_received_at)
         }
-        MomentName::Revision(revision) => (revision, None),
-        MomentName::At(time) => {
+        PointName::Revision(revision) => (revision, None),
+        PointName::At(time) => {
             let until = end.map(|end| end.until);
             if Some(time) > until {
                 ensure_no_changes_until(cache, timeline, (last, until), time)?;
@@ -317,10 +317,10 @@ fn find_by_replay(
     // The snapshot may only have the revision of the start, and a revision must keep its meaning.
     let has_answers = cache.state(&base)?.is_some_and(|it| !it.timeline_checks.is_empty());
     let is_outside_timeline = end.is_none() && !is_proved && has_answers;
-    if is_outside_timeline && matches!(name, MomentName::Revision(_)) {
+    if is_outside_timeline && matches!(name, PointName::Revision(_)) {
         return Err(not_covered(None, None));
     }
-    Ok(FoundMoment {
+    Ok(FoundPoint {
         next,
         newest: last,
         is_outside_timeline,
@@ -334,15 +334,15 @@ fn replay_from(
     cache: &ClusterBackupCache,
     timeline: &Timeline,
     base: SnapshotId,
-    (name, revision, at): (MomentName, Revision, Option<DateTime<Utc>>),
-) -> CacheQueryResult<FoundMoment> {
+    (name, revision, at): (PointName, Revision, Option<DateTime<Utc>>),
+) -> CacheQueryResult<FoundPoint> {
     let chain = segments_between(cache, timeline.id, base.revision(), revision)?;
     if chain.reached < revision {
         let unavailable = chain.unavailable.map(|error| error.clone().into());
         let (wanted, before) = (name.to_string(), Some(chain.reached));
         return Err(unavailable.unwrap_or(Error::NotCovered { wanted, before, after: None }.into()));
     }
-    let to_replay = |(segment, head): (_, &SegmentHead)| (segment, head.clone());
+    let to_replay = |(segment, head): (_, &SegmentHeader)| (segment, head.clone());
     let segments: Vec<_> = chain.segments.into_iter().map(to_replay).collect();
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
@@ -351,10 +351,10 @@ fn replay_from(
         _ => at,
     };
 
-    let point = FoundMoment::from_snapshot(timeline.id, base, name);
+    let point = FoundPoint::from_snapshot(timeline.id, base, name);
     let mut checks = cache.state(&base)?.into_iter().flat_map(|it| &it.timeline_checks);
     let own = checks.find(|it| (it.history, it.answer) == (timeline.id, TimelineAnswer::Contains));
-    Ok(FoundMoment {
+    Ok(FoundPoint {
         revision,
         at,
         segments,
@@ -369,8 +369,8 @@ fn resolve_newest_recovery_point(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
     cluster_id: Option<ClusterId>,
-    result: Result<FoundMoment, Error>,
-) -> CacheQueryResult<Option<FoundMoment>> {
+    result: Result<FoundPoint, Error>,
+) -> CacheQueryResult<Option<FoundPoint>> {
     let latest = cluster_id.map_or_else(SnapshotName::latest, SnapshotName::latest_of);
     let latest = match cache.resolve_snapshot_name(&latest)? {
         Ok(latest) => Some(*latest),
@@ -385,7 +385,7 @@ fn resolve_newest_recovery_point(
         && current_id != newest.id.cluster_id
         && timelines.iter().any(|timeline| timeline.id.cluster_id == current_id)
     {
-        return find_in_repository(cache, MomentName::Now, Some(current_id));
+        return find_in_repository(cache, PointName::Now, Some(current_id));
     }
 
     let base = result.as_ref().ok().map(|point| point.base);
@@ -394,7 +394,7 @@ fn resolve_newest_recovery_point(
             || is_superseded_by(cache, result.as_ref().ok(), &latest)?)
     {
         let reached = Reached { base: latest, revision: latest.revision(), timeline: None };
-        let later = find_further_point(cache, timelines, reached, MomentName::Now)?;
+        let later = find_further_point(cache, timelines, reached, PointName::Now)?;
         return later.map(|point| losses::add_preceding_loss(cache, timelines, point)).transpose();
     }
 
@@ -406,7 +406,7 @@ fn resolve_newest_recovery_point(
 /// a timeline misses it if a wrong clock has dated it, or if the timeline's changes have expired.
 fn is_superseded_by(
     cache: &ClusterBackupCache,
-    point: Option<&FoundMoment>,
+    point: Option<&FoundPoint>,
     latest: &SnapshotId,
 ) -> Result<bool, UncachedObjects> {
     let Some(point) = point else { return Ok(false) };
@@ -428,10 +428,10 @@ fn is_superseded_by(
 fn extend_in_other_timelines(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    point: FoundMoment,
-) -> CacheQueryResult<FoundMoment> {
+    point: FoundPoint,
+) -> CacheQueryResult<FoundPoint> {
     // An agent that received a change late does not know when it was made, but another one may.
-    if point.name != MomentName::Now && !point.next.is_some_and(|next| next.late) {
+    if point.name != PointName::Now && !point.next.is_some_and(|next| next.late) {
         return Ok(point);
     }
     let timeline = timelines.iter().find(|timeline| timeline.id == point.history);
@@ -444,8 +444,8 @@ fn find_further_point(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
     reached: Reached<'_>,
-    name: MomentName,
-) -> CacheQueryResult<Option<FoundMoment>> {
+    name: PointName,
+) -> CacheQueryResult<Option<FoundPoint>> {
     let further = further_timelines(cache, timelines, reached)?.into_iter();
     let found = further.map(|it| separate_cache_misses(find_in_timeline(cache, it, name)));
     let points = UncachedObjects::collect_all(found)?.into_iter().flatten();
@@ -457,9 +457,9 @@ fn find_further_point(
 fn find_exact_snapshot(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    name: MomentName,
-) -> Result<Option<FoundMoment>, UncachedObjects> {
-    let (MomentName::Revision(revision), Some(newest)) = (name, timelines.last()) else {
+    name: PointName,
+) -> Result<Option<FoundPoint>, UncachedObjects> {
+    let (PointName::Revision(revision), Some(newest)) = (name, timelines.last()) else {
         return Ok(None);
     };
     // An older snapshot with a higher revision shows the state before a rollback.
@@ -473,8 +473,8 @@ fn find_exact_snapshot(
 
     let is_from_member =
         cache.state(id)?.is_some_and(|it| it.cluster_id == Some(newest.id.cluster_id));
-    let point = FoundMoment::from_snapshot(newest.id, decryptable_copy(cache, *id)?, name);
-    Ok(is_from_member.then_some(FoundMoment { is_outside_timeline: true, ..point }))
+    let point = FoundPoint::from_snapshot(newest.id, decryptable_copy(cache, *id)?, name);
+    Ok(is_from_member.then_some(FoundPoint { is_outside_timeline: true, ..point }))
 }
 
 /// Fails if `point` was requested by revision, lies before a rollback, and the cluster has reused
@@ -483,9 +483,9 @@ fn find_exact_snapshot(
 fn reject_ambiguous_revision(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
-    point: FoundMoment,
-) -> CacheQueryResult<FoundMoment> {
-    let MomentName::Revision(revision) = point.name else { return Ok(point) };
+    point: FoundPoint,
+) -> CacheQueryResult<FoundPoint> {
+    let PointName::Revision(revision) = point.name else { return Ok(point) };
     let Some(timeline) = timelines.iter().find(|timeline| timeline.id == point.history) else {
         return Ok(point);
     };
@@ -515,8 +515,8 @@ fn find_in_other_timelines(
     cache: &ClusterBackupCache,
     timelines: &[Timeline],
     searched: &Timeline,
-    wanted: MomentName,
-) -> CacheQueryResult<Option<FoundMoment>> {
+    wanted: PointName,
+) -> CacheQueryResult<Option<FoundPoint>> {
     for timeline in timelines.iter().rev().filter(|timeline| timeline.id != searched.id) {
         let Ok(point) = separate_cache_misses(find_in_timeline(cache, timeline, wanted))? else {
             continue;
@@ -529,7 +529,7 @@ fn find_in_other_timelines(
         // An agent may have kept archiving into the timeline after a later one had started.
         let base = searched.base_snapshot;
         let start = Reached { base, revision: base.revision(), timeline: Some(searched) };
-        if matches!(wanted, MomentName::At(_))
+        if matches!(wanted, PointName::At(_))
             || timeline.replaced_at.is_none()
                 && !further_timelines(cache, &[*timeline], start)?.is_empty()
         {
@@ -548,7 +548,7 @@ mod tests {
     use chrono::TimeDelta;
     use etcdr_repository::Listing;
     use etcdr_schemas::ClusterName;
-    use etcdr_schemas::stream::{HistoryAfter, HistoryRecord, STREAM_FORMAT};
+    use etcdr_schemas::stream::{STREAM_FORMAT, TimelineAfter, TimelineRecord};
 
     use super::*;
     use crate::backup_cache::{ObjectContent, ObjectRequest};
@@ -559,7 +559,7 @@ mod tests {
 
     /// Simulates reading an object from a repository with three timelines that have no changes.
     fn simulate_read(object: &ObjectRequest) -> ObjectContent {
-        let id = |cluster, number| HistoryId { cluster_id: ClusterId(cluster), number };
+        let id = |cluster, number| TimelineId { cluster_id: ClusterId(cluster), number };
         let timeline_ids = vec![id(7, 0), id(7, 1), id(8, 0)];
         match object {
             ObjectRequest::TimelineListing => ObjectContent::TimelineListing(timeline_ids),
@@ -572,13 +572,13 @@ mod tests {
                 let index = timeline_ids.iter().position(|candidate| candidate == id).unwrap();
                 let base = snapshot(i64::try_from(index).unwrap() + 1);
                 let after = index.checked_sub(1).and_then(|before| timeline_ids.get(before));
-                let record = HistoryRecord {
+                let record = TimelineRecord {
                     format: STREAM_FORMAT,
                     cluster: ClusterName::default(),
                     history: *id,
                     begun_at: base.time(),
                     base,
-                    after: after.map(|history| HistoryAfter {
+                    after: after.map(|history| TimelineAfter {
                         history: *history,
                         why: String::new(),
                         apart: true,
@@ -601,7 +601,7 @@ mod tests {
         let mut batch_sizes = Vec::new();
 
         let result = loop {
-            let name = MomentName::At(DateTime::UNIX_EPOCH);
+            let name = PointName::At(DateTime::UNIX_EPOCH);
             match find_recovery_point(&cache, None, name, SearchScope::Cluster(None)) {
                 Err(CacheQueryError::NeedsObjects(unread)) => {
                     let objects = unread.into_requests();

@@ -12,10 +12,10 @@ use etcdr_repository::SnapshotName;
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::lineages::evidence::Findings;
 use etcdr_schemas::lineage::{State, relate};
-use etcdr_schemas::stream::{HistoryId, SegmentHead, TimelineAnswer};
+use etcdr_schemas::stream::{SegmentHeader, TimelineAnswer, TimelineId};
 use etcdr_schemas::{ClusterId, Notice, Revision, SnapshotId};
 
-use super::recovery_point::{FoundMoment, MomentName};
+use super::recovery_point::{FoundPoint, PointName};
 use crate::support::alternative::{Alternative, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
@@ -34,7 +34,7 @@ pub(crate) struct Position {
     /// The snapshot that the data starts from.
     pub(crate) base: SnapshotId,
     /// The timeline that the data lies on, or `None` for a snapshot on its own.
-    pub(crate) timeline: Option<HistoryId>,
+    pub(crate) timeline: Option<TimelineId>,
     /// Whether the next change is known to come after the requested time.
     pub(super) is_settled: bool,
 }
@@ -45,10 +45,10 @@ impl From<SnapshotId> for Position {
     }
 }
 
-impl From<&FoundMoment> for Position {
-    fn from(point: &FoundMoment) -> Self {
+impl From<&FoundPoint> for Position {
+    fn from(point: &FoundPoint) -> Self {
         let is_settled = match (point.name, point.next) {
-            (MomentName::At(time), Some(next)) => next.at >= time,
+            (PointName::At(time), Some(next)) => next.at >= time,
             _ => false,
         };
         Self {
@@ -138,11 +138,11 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    pub(crate) fn new(name: MomentName, cluster_id: Option<ClusterId>) -> Self {
+    pub(crate) fn new(name: PointName, cluster_id: Option<ClusterId>) -> Self {
         let wanted_until = match name {
-            MomentName::Now => Some(DateTime::<Utc>::MAX_UTC),
-            MomentName::At(time) => Some(time),
-            MomentName::Revision(_) => None,
+            PointName::Now => Some(DateTime::<Utc>::MAX_UTC),
+            PointName::At(time) => Some(time),
+            PointName::Revision(_) => None,
         };
         Self { wanted_until, cluster_id, ..Self::default() }
     }
@@ -285,7 +285,7 @@ impl Seen {
         &mut self,
         source: (Place, &str),
         timeline: ArchivedTimeline,
-        head: &SegmentHead,
+        head: &SegmentHeader,
     ) {
         let is_whole = Some(head.to) <= self.wanted_until;
         let change = if is_whole { (head.last, head.to) } else { (head.first, head.from) };

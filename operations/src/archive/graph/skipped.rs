@@ -8,11 +8,11 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::ranges::newest_range;
-use super::recovery_point::{MomentName, SearchScope};
+use super::recovery_point::{PointName, SearchScope};
 use super::seen::Position;
 use super::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
@@ -26,14 +26,14 @@ const MAX_SEGMENTS_PER_TIMELINE: usize = 3;
 /// The data that a name resolves to, or the newest readable data if the search has failed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Choice {
-    pub(crate) name: MomentName,
+    pub(crate) name: PointName,
     /// The snapshot that the data starts from, or `None` if no snapshot is usable.
     pub(crate) base: Option<SnapshotId>,
     pub(crate) revision: Revision,
 }
 
 impl Choice {
-    pub(crate) fn of_snapshot(name: MomentName, id: Option<SnapshotId>) -> Self {
+    pub(crate) fn of_snapshot(name: PointName, id: Option<SnapshotId>) -> Self {
         Self { name, base: id, revision: id.map(|id| id.revision()).unwrap_or_default() }
     }
 
@@ -41,9 +41,9 @@ impl Choice {
     /// lower revision follows a rollback.
     fn may_lack_snapshot(&self, id: &SnapshotId) -> bool {
         let matches_name = match self.name {
-            MomentName::Now => true,
-            MomentName::At(time) => id.time() <= time,
-            MomentName::Revision(revision) => id.revision() <= revision,
+            PointName::Now => true,
+            PointName::At(time) => id.time() <= time,
+            PointName::Revision(revision) => id.revision() <= revision,
         };
         let is_later = |base: SnapshotId| {
             *id > base && !(base.revision()..=self.revision).contains(&id.revision())
@@ -58,7 +58,7 @@ impl Choice {
         last: Option<Revision>,
         until: DateTime<Utc>,
     ) -> bool {
-        self.name != MomentName::Revision(self.revision)
+        self.name != PointName::Revision(self.revision)
             && last.is_none_or(|last| last > self.revision)
             && self.base.is_none_or(|base| until >= base.time())
     }
@@ -77,7 +77,7 @@ pub(in crate::archive) struct FailedSegment {
 /// Returns the last segments of a timeline whose headers were requested in vain.
 pub(in crate::archive) fn failed_segments(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Vec<FailedSegment> {
     let listed = cache.listed_segments(history);
     let heads = listed.iter().flat_map(|segment| cache.segment_header(segment)).flatten();
@@ -141,14 +141,14 @@ pub(in crate::archive) fn newest_readable_point(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use MomentName::{At, Now};
+    use PointName::{At, Now};
 
     fn time(seconds: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(seconds, 0).unwrap()
     }
 
     /// Revision 20, built from a snapshot of revision 10 at second 100.
-    fn choice(name: MomentName) -> Choice {
+    fn choice(name: PointName) -> Choice {
         let base = SnapshotId::new(time(100), Revision(10), 0);
         Choice { name, base: Some(base), revision: Revision(20) }
     }
@@ -164,7 +164,7 @@ mod tests {
             ("before a rollback", Now, 99, 50, false),
             ("by the wanted time", At(time(101)), 101, 21, true),
             ("after the wanted time", At(time(101)), 102, 21, false),
-            ("beyond the wanted revision", MomentName::Revision(Revision(25)), 101, 26, false),
+            ("beyond the wanted revision", PointName::Revision(Revision(25)), 101, 26, false),
         ] {
             let id = SnapshotId::new(time(second), Revision(revision), 0);
             assert_eq!(choice(name).may_lack_snapshot(&id), expected, "{case}");
@@ -178,7 +178,7 @@ mod tests {
             ("with an unknown end", Now, None, 100, true),
             ("covered", Now, Some(20), 200, false),
             ("before the snapshot", Now, None, 99, false),
-            ("exact match", MomentName::Revision(Revision(20)), None, 200, false),
+            ("exact match", PointName::Revision(Revision(20)), None, 200, false),
         ] {
             let may_lack = choice(name).may_lack_changes(last.map(Revision), time(second));
             assert_eq!(may_lack, expected, "{case}");

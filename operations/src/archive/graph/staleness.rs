@@ -3,11 +3,11 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, Revision};
 
 use super::CacheQueryResult;
-use super::recovery_point::{FoundMoment, LastChange, MomentName, SearchScope};
+use super::recovery_point::{FoundPoint, LastChange, PointName, SearchScope};
 use super::timeline_end::find_timeline_end;
 use crate::Error;
 use crate::backup_cache::{ClusterBackupCache, is_corrupt_or_unsigned};
@@ -24,7 +24,7 @@ struct FallbackClusterState {
 }
 
 impl FallbackClusterState {
-    fn from_recovery_point(point: &FoundMoment) -> Self {
+    fn from_recovery_point(point: &FoundPoint) -> Self {
         let snapshot_time = point.base.time();
         Self {
             cluster_id: Some(point.history.cluster_id),
@@ -35,9 +35,9 @@ impl FallbackClusterState {
 
     /// Returns `true` if the missing changes came after this position and are needed to reach
     /// `name`.
-    fn is_missing_changes(self, missing: &MissingChanges, name: MomentName) -> bool {
+    fn is_missing_changes(self, missing: &MissingChanges, name: PointName) -> bool {
         let Self { cluster_id, revision, time: at } = self;
-        let is_exact = name == MomentName::Revision(revision);
+        let is_exact = name == PointName::Revision(revision);
         !is_exact
             && missing.may_precede_recovery_point(name)
             && !missing.is_before(cluster_id, revision, at)
@@ -54,31 +54,31 @@ impl MissingChanges {
 
     /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
     /// changes.
-    fn may_precede_recovery_point(&self, name: MomentName) -> bool {
+    fn may_precede_recovery_point(&self, name: PointName) -> bool {
         match name {
-            MomentName::Now => true,
-            MomentName::Revision(revision) => revision > self.base.revision(),
-            MomentName::At(time) => time >= self.base.time(),
+            PointName::Now => true,
+            PointName::Revision(revision) => revision > self.base.revision(),
+            PointName::At(time) => time >= self.base.time(),
         }
     }
 
     /// Returns `true` if the recovery point `name` lies within these missing changes.
-    fn covers_recovery_point(&self, name: MomentName) -> bool {
+    fn covers_recovery_point(&self, name: PointName) -> bool {
         match name {
-            MomentName::Now => true,
-            MomentName::Revision(revision) => (self.first..=self.last).contains(&revision),
-            MomentName::At(time) => (self.base.time()..=self.at).contains(&time),
+            PointName::Now => true,
+            PointName::Revision(revision) => (self.first..=self.last).contains(&revision),
+            PointName::At(time) => (self.base.time()..=self.at).contains(&time),
         }
     }
 }
 
 /// Returns `true` if `result` may lead to an older state than requested: the newest remaining
 /// point, or the snapshot before the requested point. Other errors have their own cause.
-fn may_restore_older_state(name: MomentName, result: &Result<Option<FoundMoment>, Error>) -> bool {
+fn may_restore_older_state(name: PointName, result: &Result<Option<FoundPoint>, Error>) -> bool {
     match result {
-        Ok(Some(_)) => name == MomentName::Now,
+        Ok(Some(_)) => name == PointName::Now,
         Ok(None) => true,
-        Err(error) => name != MomentName::Now && matches!(error, Error::NotCovered { .. }),
+        Err(error) => name != PointName::Now && matches!(error, Error::NotCovered { .. }),
     }
 }
 
@@ -88,9 +88,9 @@ fn may_restore_older_state(name: MomentName, result: &Result<Option<FoundMoment>
 pub(super) fn reject_if_changes_missing(
     cache: &ClusterBackupCache,
     seen: &SeenChangeArchive,
-    (name, scope): (MomentName, SearchScope),
-    result: Result<Option<FoundMoment>, Error>,
-) -> CacheQueryResult<Option<FoundMoment>> {
+    (name, scope): (PointName, SearchScope),
+    result: Result<Option<FoundPoint>, Error>,
+) -> CacheQueryResult<Option<FoundPoint>> {
     let is_possibly_older = may_restore_older_state(name, &result);
     if !is_possibly_older && result.is_err() {
         return Ok(result?);
@@ -127,7 +127,7 @@ pub(super) fn reject_if_changes_missing(
 /// Returns the position of the snapshot that `name` resolves to if no changes are archived.
 fn fallback_snapshot_state(
     cache: &ClusterBackupCache,
-    name: MomentName,
+    name: PointName,
     cluster_id: Option<ClusterId>,
 ) -> CacheQueryResult<Option<FallbackClusterState>> {
     let suffix = cluster_id.map(|id| format!("@{id}")).unwrap_or_default();
@@ -152,7 +152,7 @@ fn fallback_snapshot_state(
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.
 pub(in crate::archive) fn last_change_of_timeline(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
 ) -> CacheQueryResult<Option<LastChange>> {
     let head = find_timeline_end(cache, history)?.map(|end| end.head);
     let cluster_id = history.cluster_id;

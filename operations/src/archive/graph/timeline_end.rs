@@ -5,7 +5,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 
 use super::CacheQueryResult;
 use crate::Error;
@@ -15,7 +15,7 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
 #[derive(Debug, Clone, Copy)]
 pub(in crate::archive) struct TimelineEnd<'a> {
     /// The header of the segment that ends with the change.
-    pub(in crate::archive) head: &'a SegmentHead,
+    pub(in crate::archive) head: &'a SegmentHeader,
     /// The time up to which no further change was made.
     pub(in crate::archive) until: DateTime<Utc>,
 }
@@ -24,7 +24,7 @@ impl<'a> TimelineEnd<'a> {
     /// Returns the furthest revision in these segments. A merged segment is written after its short
     /// segments, so it may confirm a later time than they do.
     pub(in crate::archive) fn among(
-        heads: impl IntoIterator<Item = &'a SegmentHead>,
+        heads: impl IntoIterator<Item = &'a SegmentHeader>,
     ) -> Option<Self> {
         let ends = heads
             .into_iter()
@@ -41,7 +41,7 @@ impl<'a> TimelineEnd<'a> {
 /// Earlier changes may be missing.
 pub(in crate::archive) fn find_timeline_end(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Result<Option<TimelineEnd<'_>>, UncachedObjects> {
     Ok(TimelineEnd::among(cache.final_headers(history)?))
 }
@@ -49,7 +49,7 @@ pub(in crate::archive) fn find_timeline_end(
 /// Checks that no unreadable segment starts after `last`, the end of the timeline.
 pub(super) fn ensure_end_is_readable(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
     last: Option<Revision>,
 ) -> CacheQueryResult<()> {
     let mut later = cache.last_segments(history)?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, StoreFault};
 use etcdr_schemas::stream::{
-    HistoryBeginning, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentHead,
+    STREAM_FORMAT, SegmentHeader, TimelineBeginning, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{Revision, SnapshotId};
 
@@ -28,7 +28,7 @@ const MAX_MANIFEST_READS: usize = 16;
 #[derive(Debug, Clone)]
 pub(crate) struct ResolvedTimelineRecord {
     /// The stored record, or its reconstruction if the stored record is unusable.
-    pub(crate) record: HistoryRecord,
+    pub(crate) record: TimelineRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid.
     pub(crate) stored_record_problem: Option<String>,
     /// Whether the record was accepted without a required signature, and without a signed segment
@@ -42,7 +42,7 @@ pub(crate) struct ResolvedTimelineRecord {
 /// intact segment to reconstruct it from.
 pub(crate) fn read_or_rebuild_record(
     cache: &ClusterBackupCache,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
     let resolved = |record, stored_record_problem, is_unverified| {
         Ok(Some(ResolvedTimelineRecord { record, stored_record_problem, is_unverified }))
@@ -68,8 +68,8 @@ pub(crate) fn read_or_rebuild_record(
         let Ok(head) = cache.segment_header(segment)? else { continue };
         // Anyone with write access can create an unsigned record, so it must match the signed
         // segment header. Headers written by some versions do not include the timeline's beginning.
-        let matches_head = |record: &HistoryRecord| {
-            let is_same_beginning = |beginning: &HistoryBeginning| {
+        let matches_head = |record: &TimelineRecord| {
+            let is_same_beginning = |beginning: &TimelineBeginning| {
                 (&beginning.base, &beginning.after) == (&record.base, &record.after)
             };
             head.begun.as_ref().is_none_or(is_same_beginning)
@@ -81,10 +81,10 @@ pub(crate) fn read_or_rebuild_record(
         let beginning = match head.begun.clone() {
             Some(beginning) => beginning,
             None => {
-                HistoryBeginning { base: infer_base_snapshot(cache, history, head)?, after: None }
+                TimelineBeginning { base: infer_base_snapshot(cache, history, head)?, after: None }
             }
         };
-        let record = HistoryRecord {
+        let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: cache.name.clone(),
             history,
@@ -102,7 +102,7 @@ pub(crate) fn read_or_rebuild_record(
 /// unavailable, with the reasons. Such a timeline must not be taken for one that does not exist.
 pub(crate) fn unreadable_timelines(
     cache: &ClusterBackupCache,
-) -> Result<Vec<(HistoryId, Arc<RepositoryError>)>, UncachedObjects> {
+) -> Result<Vec<(TimelineId, Arc<RepositoryError>)>, UncachedObjects> {
     let unreadable = cache.unavailable_records().map(|(id, error)| {
         Ok(read_or_rebuild_record(cache, id)?.is_none().then(|| (id, Arc::clone(error))))
     });
@@ -110,7 +110,7 @@ pub(crate) fn unreadable_timelines(
 }
 
 /// Describes a timeline record that is [`ResolvedTimelineRecord::is_unverified`].
-pub(in crate::archive) fn describe_unverified_record(history: HistoryId) -> String {
+pub(in crate::archive) fn describe_unverified_record(history: TimelineId) -> String {
     format!(
         "the record of timeline {history} has no valid signature, and its segments are too old to \
          confirm it"
@@ -122,8 +122,8 @@ pub(in crate::archive) fn describe_unverified_record(history: HistoryId) -> Stri
 /// snapshot, unless it has expired.
 fn infer_base_snapshot(
     cache: &ClusterBackupCache,
-    history: HistoryId,
-    head: &SegmentHead,
+    history: TimelineId,
+    head: &SegmentHeader,
 ) -> Result<SnapshotId, UncachedObjects> {
     let preceding_revision = Revision(head.first.0 - 1);
     let mut candidates = cache.snapshots()?.ids.clone();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 use super::CacheQueryResult;
@@ -17,7 +17,7 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 /// A timeline and its relation to the previous and later timelines.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeline {
-    pub(crate) id: HistoryId,
+    pub(crate) id: TimelineId,
     /// The snapshot that the timeline starts from.
     pub(crate) base_snapshot: SnapshotId,
     /// The base snapshot of the previous timeline, if this one has diverged from it.
@@ -63,8 +63,8 @@ impl Timeline {
     }
 
     /// Creates the timelines for `records`, which must be in chronological order.
-    pub(crate) fn from_records(records: &[&HistoryRecord]) -> Vec<Self> {
-        let to_timeline = |(index, record): (usize, &&HistoryRecord)| {
+    pub(crate) fn from_records(records: &[&TimelineRecord]) -> Vec<Self> {
+        let to_timeline = |(index, record): (usize, &&TimelineRecord)| {
             let later = records.get(index + 1..).unwrap_or_default();
             let previous = index.checked_sub(1).and_then(|previous| records.get(previous));
             let left =
@@ -107,7 +107,7 @@ impl Timeline {
     }
 
     /// Returns the timeline as the lineages know it, given its last change.
-    pub(crate) fn archived(&self, last: Option<&SegmentHead>) -> ArchivedTimeline {
+    pub(crate) fn archived(&self, last: Option<&SegmentHeader>) -> ArchivedTimeline {
         let last = last.map(|head| (head.last.min(self.last_valid_revision), head.to));
         let is_apart = self.diverged_from_previous;
         let mut archived = ArchivedTimeline::new(self.id, self.base_snapshot, is_apart, last);
@@ -118,18 +118,18 @@ impl Timeline {
 
 /// Returns `true` if each revision identifies the same state in a timeline and in the next one.
 pub(in crate::archive) fn shares_revision_history(
-    record: &HistoryRecord,
-    next: &HistoryRecord,
+    record: &TimelineRecord,
+    next: &TimelineRecord,
 ) -> bool {
     record.history.cluster_id == next.history.cluster_id && !diverged_from_previous(next)
 }
 
-fn diverged_from_previous(record: &HistoryRecord) -> bool {
+fn diverged_from_previous(record: &TimelineRecord) -> bool {
     record.after.as_ref().is_some_and(|after| after.apart)
 }
 
 /// Returns the last valid revision of a timeline, according to the records of the later timelines.
-fn last_agreed_revision(history: HistoryId, later: &[&HistoryRecord]) -> Revision {
+fn last_agreed_revision(history: TimelineId, later: &[&TimelineRecord]) -> Revision {
     let mut after = later.iter().filter_map(|record| record.after.as_ref());
     let agreed = after.find_map(|after| after.agreed_until.filter(|_| after.history == history));
     agreed.unwrap_or(Revision(i64::MAX))
@@ -145,13 +145,13 @@ const TIMELINE_SORT_PASSES: usize = 8;
 /// the timelines of the same etcd cluster that have a lower number.
 pub(in crate::archive) fn sort_chronologically<T>(
     items: &mut [T],
-    get_record: impl Fn(&T) -> &HistoryRecord,
+    get_record: impl Fn(&T) -> &TimelineRecord,
 ) {
     items.sort_by_key(|item| get_record(item).history);
 
     let mut sort_keys = BTreeMap::new();
     for _ in 0..TIMELINE_SORT_PASSES {
-        let mut previous_id: Option<HistoryId> = None;
+        let mut previous_id: Option<TimelineId> = None;
         for record in items.iter().map(&get_record) {
             let id = record.history;
             let started_at = record.base.time();
@@ -180,7 +180,7 @@ pub(in crate::archive) fn sort_chronologically<T>(
 #[cfg(test)]
 mod tests {
     use chrono::TimeDelta;
-    use etcdr_schemas::stream::{HistoryAfter, STREAM_FORMAT};
+    use etcdr_schemas::stream::{STREAM_FORMAT, TimelineAfter};
 
     use super::*;
 
@@ -191,14 +191,14 @@ mod tests {
 
     #[test]
     fn wrong_clock_does_not_change_timeline_order() {
-        let id = |(cluster, number)| HistoryId { cluster_id: ClusterId(cluster), number };
-        let record = |timeline_id, hour, after: Option<(u64, u16)>| HistoryRecord {
+        let id = |(cluster, number)| TimelineId { cluster_id: ClusterId(cluster), number };
+        let record = |timeline_id, hour, after: Option<(u64, u16)>| TimelineRecord {
             format: STREAM_FORMAT,
             cluster: "default".parse().unwrap(),
             history: id(timeline_id),
             begun_at: snapshot(hour).time(),
             base: snapshot(hour),
-            after: after.map(|history| HistoryAfter {
+            after: after.map(|history| TimelineAfter {
                 history: id(history),
                 why: String::new(),
                 apart: true,
@@ -206,7 +206,7 @@ mod tests {
             }),
             by: String::new(),
         };
-        let delayed = |mut record: HistoryRecord| {
+        let delayed = |mut record: TimelineRecord| {
             record.begun_at += TimeDelta::milliseconds(300);
             record
         };
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn window_ignores_an_end_before_its_start() {
         let window = |from, to| Timeline {
-            id: HistoryId { cluster_id: ClusterId(1), number: 0 },
+            id: TimelineId { cluster_id: ClusterId(1), number: 0 },
             base_snapshot: snapshot(from),
             base_before_break: None,
             next_base_snapshot: Some(snapshot(to)),

@@ -6,8 +6,8 @@ use etcdr_repository::lineages::evidence::Findings;
 use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{
-    HistoryAfter, HistoryBeginning, HistoryId, HistoryRecord, Position, STREAM_FORMAT, SegmentBody,
-    SegmentHead, SegmentKind, SegmentWriter,
+    Position, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind, SegmentWriter, TimelineAfter,
+    TimelineBeginning, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
 
@@ -16,7 +16,7 @@ use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
 use super::store::{Host, Object, Segment, Snapshot, Stalled, Store};
 use crate::Error;
-use crate::archive::MomentName;
+use crate::archive::PointName;
 use crate::archive::graph::ends::follows_break;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{search, separate_cache_misses};
@@ -37,8 +37,8 @@ pub(super) struct Agent {
 /// The state of an agent that has joined a timeline.
 #[derive(Clone)]
 struct Watch {
-    history: HistoryId,
-    beginning: HistoryBeginning,
+    history: TimelineId,
+    beginning: TimelineBeginning,
     run: usize,
     /// The true time at which the watch started. Earlier changes are received late.
     since: DateTime<Utc>,
@@ -121,7 +121,7 @@ impl Agent {
     }
 
     /// Returns the last point that the agent reports as archived, unless it has spooled changes.
-    pub(super) fn archived(&self) -> Option<(HistoryId, Revision)> {
+    pub(super) fn archived(&self) -> Option<(TimelineId, Revision)> {
         let watch = self.watch.as_ref().filter(|_| self.spool.last().is_none())?;
         Some((watch.history, watch.written.revision))
     }
@@ -254,14 +254,14 @@ impl Agent {
         let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
 
         let history =
-            HistoryId { cluster_id: etcd.id, number: newest.map_or(0, |id| id.number + 1) };
-        let after = previous.map(|history| HistoryAfter {
+            TimelineId { cluster_id: etcd.id, number: newest.map_or(0, |id| id.number + 1) };
+        let after = previous.map(|history| TimelineAfter {
             history,
             why: String::new(),
             apart,
             agreed_until: None,
         });
-        let record = Object::Record(HistoryRecord {
+        let record = Object::Record(TimelineRecord {
             format: STREAM_FORMAT,
             cluster: ClusterName::default(),
             history,
@@ -273,7 +273,7 @@ impl Agent {
         let start = Position::anchored_at(base.revision());
         let is_first = store.upload(record).ok()?;
         is_first
-            .then(|| Watch::new(store, etcd, (history, HistoryBeginning { base, after }), start))
+            .then(|| Watch::new(store, etcd, (history, TimelineBeginning { base, after }), start))
     }
 
     /// Builds the segment from `start` to `end`, unless it would be empty.
@@ -298,7 +298,7 @@ impl Agent {
 
         let (agent, instance, server) = (self.name.to_owned(), String::new(), String::new());
         let (stored_sha256, recipients) = (Sha256Digest::of(b""), Vec::new());
-        let mut head = SegmentHead {
+        let mut head = SegmentHeader {
             format: STREAM_FORMAT,
             kind,
             cluster: ClusterName::default(),
@@ -333,7 +333,7 @@ impl Watch {
     fn new(
         store: &Store,
         etcd: &Etcd,
-        timeline: (HistoryId, HistoryBeginning),
+        timeline: (TimelineId, TimelineBeginning),
         written: Position,
     ) -> Self {
         let (history, beginning) = timeline;
@@ -353,7 +353,7 @@ fn join(
     let timeline = timeline.ok_or(Obstacle::Gap)?;
     let history = timeline.id;
     let plan = store.decide(|cache| {
-        separate_cache_misses(search::find_by_timeline_id(cache, history, MomentName::Now))
+        separate_cache_misses(search::find_by_timeline_id(cache, history, PointName::Now))
     });
     let base = plan.ok().and_then(|plan| store.snapshot(&plan.base)).ok_or(Obstacle::Gap)?;
 
@@ -399,7 +399,7 @@ fn join(
     }
 
     let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.head));
-    let beginning = HistoryBeginning { base: record.base, after: record.after.clone() };
+    let beginning = TimelineBeginning { base: record.base, after: record.after.clone() };
     Ok(Watch::new(store, etcd, (history, beginning), written))
 }
 
@@ -407,6 +407,6 @@ fn last_timeline(store: &Store) -> Option<Timeline> {
     store.decide(|cache| Timeline::load_all(cache, None)).last().copied()
 }
 
-fn is_replaced(store: &Store, history: HistoryId) -> bool {
+fn is_replaced(store: &Store, history: TimelineId) -> bool {
     store.timelines().any(|id| id.cluster_id == history.cluster_id && id > history)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 
 use super::etcd::{Data, Etcd};
 use super::save::CONCLUSIVE_RECORDS;
@@ -23,7 +23,7 @@ pub(super) struct Facts {
     pub(super) has_wrong_clock: bool,
     pub(super) has_old_writer: bool,
     /// The timelines that have had a segment without a position.
-    pub(super) timelines_by_revision: BTreeSet<HistoryId>,
+    pub(super) timelines_by_revision: BTreeSet<TimelineId>,
     /// The stored states that a later save could see the cluster lack.
     lacked: Vec<Data>,
     /// The stored states that a later save could not see the cluster lack.
@@ -170,7 +170,7 @@ impl Facts {
 }
 
 /// Returns `true` if a timeline has a segment that does not continue the ones before it.
-pub(super) fn has_gap_or_conflict(store: &Store, history: HistoryId) -> bool {
+pub(super) fn has_gap_or_conflict(store: &Store, history: TimelineId) -> bool {
     let mut reached: Option<&Data> = None;
     for segment in store.segments_of(history) {
         let is_continued = reached.is_none_or(|reached| {

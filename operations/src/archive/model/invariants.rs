@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::{Lineages, Loss, SnapshotName};
-use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
+use etcdr_schemas::stream::{TimelineAnswer, TimelineCheck, TimelineId};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::agent::Agent;
@@ -21,7 +21,7 @@ use crate::archive::graph::forks::Fork;
 use crate::archive::graph::ranges::{RestorableRange, restorable_ranges};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::forks::describe_if_lost;
-use crate::archive::{MomentName, Position, SearchScope, Seen};
+use crate::archive::{PointName, Position, SearchScope, Seen};
 use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 // The cases that the stored evidence cannot decide.
@@ -47,9 +47,9 @@ pub(super) struct Fault {
     pub(super) details: String,
 }
 
-type Verdict = Result<(), Fault>;
+type Judgment = Result<(), Fault>;
 
-fn require(holds: bool, rule: &'static str, details: impl FnOnce() -> String) -> Verdict {
+fn require(holds: bool, rule: &'static str, details: impl FnOnce() -> String) -> Judgment {
     if holds { Ok(()) } else { Err(Fault { rule, details: details() }) }
 }
 
@@ -58,11 +58,11 @@ pub(super) struct Trial {
     pub(super) world: World,
     facts: Facts,
     /// The states that pinned names have restored.
-    meanings: BTreeMap<(HistoryId, Revision), Data>,
+    meanings: BTreeMap<(TimelineId, Revision), Data>,
     /// The points that agents have reported as archived.
-    reported: BTreeSet<(HistoryId, Revision)>,
+    reported: BTreeSet<(TimelineId, Revision)>,
     /// The ranges that the last listing showed.
-    listed: Vec<(HistoryId, RestorableRange)>,
+    listed: Vec<(TimelineId, RestorableRange)>,
     /// The last backed-up state before an unintended break, until the next snapshot.
     end_before_accident: Option<Data>,
     /// The reasons why an invariant could not be kept.
@@ -83,7 +83,7 @@ impl Trial {
         }
     }
 
-    pub(super) fn step(&mut self, step: Step) -> Verdict {
+    pub(super) fn step(&mut self, step: Step) -> Judgment {
         let version = self.world.store.version;
         let is_upkeep = matches!(step, Step::Prune(_) | Step::Copy | Step::CopyRecent);
         let before = is_upkeep.then(|| self.restorable_points());
@@ -129,7 +129,7 @@ impl Trial {
     }
 
     /// Passes a fault on, unless one of the model's facts excuses it.
-    fn excuse(&mut self, verdict: Verdict, excuses: &[(bool, &'static str)]) -> Verdict {
+    fn excuse(&mut self, verdict: Judgment, excuses: &[(bool, &'static str)]) -> Judgment {
         let Some((_, excuse)) = excuses.iter().find(|(applies, _)| *applies) else {
             return verdict;
         };
@@ -203,12 +203,12 @@ impl Trial {
         self.excuse(verdict, &excuses).map(|()| Some(now))
     }
 
-    fn check_left_behind(&mut self, now: &Restored) -> Verdict {
+    fn check_left_behind(&mut self, now: &Restored) -> Judgment {
         let store = &self.world.store;
         let latest = || store.latest(&SnapshotName::latest()).ok().map(Position::from);
         let chosen = now.plan.as_ref().map(Position::from).or_else(latest);
         let seen = store.decide(|cache| {
-            Seen::new(MomentName::Now, None).with_archive(cache, MomentName::Now, chosen)
+            Seen::new(PointName::Now, None).with_archive(cache, PointName::Now, chosen)
         });
         let left = seen.left_behind(chosen);
 
@@ -233,7 +233,7 @@ impl Trial {
     }
 
     /// Returns `true` if a late segment has met another history where an older version has written.
-    fn has_unranked_rivals(&self, history: HistoryId) -> bool {
+    fn has_unranked_rivals(&self, history: TimelineId) -> bool {
         self.world.store.uploads.late_rivals.iter().any(|(own, ..)| *own == history)
             && self.facts.timelines_by_revision.contains(&history)
     }
@@ -241,7 +241,7 @@ impl Trial {
     /// Restores a pinned name, which must mean the same state as before.
     fn check_pinned(
         &mut self,
-        point: (HistoryId, Revision),
+        point: (TimelineId, Revision),
     ) -> Result<Result<Data, String>, Fault> {
         let restored = self.existed(restore_pinned(&self.world.store, point))?;
         let restored = restored.map(|restored| restored.data);
@@ -262,7 +262,7 @@ impl Trial {
 
     // Invariant 2.
 
-    fn listed_ranges(&self) -> Vec<(HistoryId, RestorableRange)> {
+    fn listed_ranges(&self) -> Vec<(TimelineId, RestorableRange)> {
         let ranges = self.world.store.decide(|cache| {
             UncachedObjects::collect_all(Timeline::load_all(cache, None)?.iter().map(|timeline| {
                 let ranges = restorable_ranges(cache, timeline, ALL_REVISIONS)?;
@@ -274,7 +274,7 @@ impl Trial {
 
     /// Checks the ranges that have changed, or else all. The others take turns, as do the revisions
     /// within a range.
-    fn check_listing(&mut self, checks_all: bool) -> Verdict {
+    fn check_listing(&mut self, checks_all: bool) -> Judgment {
         let ranges = self.listed_ranges();
         let earlier = std::mem::replace(&mut self.listed, ranges.clone());
         let turn = self.world.store.version;
@@ -322,15 +322,15 @@ impl Trial {
 
     fn check_time(
         &mut self,
-        (history, range): (HistoryId, &RestorableRange),
+        (history, range): (TimelineId, &RestorableRange),
         last: &Data,
         is_shown_twice: bool,
-    ) -> Verdict {
+    ) -> Judgment {
         // A time cannot choose between two clusters that ran at once, or that seem to have.
         let is_ambiguous = is_shown_twice || self.facts.has_split || self.facts.has_wrong_clock;
         let scope =
             if is_ambiguous { SearchScope::Timeline(history) } else { SearchScope::Cluster(None) };
-        let name = MomentName::At(range.until);
+        let name = PointName::At(range.until);
         let selected = self.existed(restore_point(&self.world.store, name, scope))?;
         let selected = selected.map(|restored| restored.data);
 
@@ -372,7 +372,7 @@ impl Trial {
         names.into_iter().filter_map(restore).collect()
     }
 
-    fn check_kept(&mut self, before: &[(String, Data)], step: Step) -> Verdict {
+    fn check_kept(&mut self, before: &[(String, Data)], step: Step) -> Judgment {
         let after = self.restorable_points();
         let store = &self.world.store;
         let newest = store.snapshots().max_by_key(|it| it.stored_at).map(|it| &it.etcd.data);
@@ -419,7 +419,7 @@ impl Trial {
     }
 
     /// Checks that nothing is left of the serving run before its last snapshot that has expired.
-    fn check_freed(&self, keep_last: u32) -> Verdict {
+    fn check_freed(&self, keep_last: u32) -> Judgment {
         let (store, facts) = (&self.world.store, &self.facts);
         let Some(newest) = store.snapshots().max_by_key(|it| it.stored_at) else { return Ok(()) };
         if facts.has_split || facts.has_wrong_clock || !store.holds.is_empty() {
@@ -469,7 +469,7 @@ impl Trial {
     // Invariant 4.
 
     /// Checks that the first snapshot after an accident raises an alarm if its save saw a loss.
-    fn check_alarm_is_raised(&mut self) -> Verdict {
+    fn check_alarm_is_raised(&mut self) -> Judgment {
         let (store, facts, etcd) = (&self.world.store, &self.facts, &self.world.sides[0]);
         let Some(first) = store.snapshots().find(|it| it.etcd.run == etcd.run) else {
             return Ok(());
@@ -491,7 +491,7 @@ impl Trial {
         self.excuse(verdict, &excuses)
     }
 
-    fn check_alarms(&mut self, now: Option<&Restored>) -> Verdict {
+    fn check_alarms(&mut self, now: Option<&Restored>) -> Judgment {
         let store = &self.world.store;
         let Ok(latest) = store.latest(&SnapshotName::latest()) else { return Ok(()) };
         let Snapshot { etcd: latest, host, .. } = store.snapshot(&latest).unwrap();
@@ -550,12 +550,12 @@ impl Trial {
 
     // Invariant 5.
 
-    fn reported_states(&self) -> BTreeMap<(HistoryId, Revision), Data> {
+    fn reported_states(&self) -> BTreeMap<(TimelineId, Revision), Data> {
         let restore = |it: &_| Some((*it, restore_pinned(&self.world.store, *it).ok()?.data));
         self.reported.iter().filter_map(restore).collect()
     }
 
-    fn check_reported(&mut self, before: &BTreeMap<(HistoryId, Revision), Data>) -> Verdict {
+    fn check_reported(&mut self, before: &BTreeMap<(TimelineId, Revision), Data>) -> Judgment {
         before.iter().try_for_each(|(point @ (history, revision), data)| {
             let after = restore_pinned(&self.world.store, *point).map(|it| it.data);
             let verdict = require(
@@ -570,7 +570,7 @@ impl Trial {
 
 /// Returns `true` if `history` has expired changes, the snapshot `base` is of another history, and
 /// no save has found that.
-fn is_foreign_to_expired(store: &Store, history: HistoryId, base: SnapshotId) -> bool {
+fn is_foreign_to_expired(store: &Store, history: TimelineId, base: SnapshotId) -> bool {
     let Some(base) = store.snapshot(&base) else { return false };
     let is_lacked =
         |it: &TimelineCheck| it.history == history && it.answer == TimelineAnswer::Lacks;
@@ -582,7 +582,7 @@ fn is_foreign_to_expired(store: &Store, history: HistoryId, base: SnapshotId) ->
 }
 
 /// Returns `true` if only a late segment of another history has the revision of `point`.
-fn is_in_late_end(store: &Store, (history, revision): (HistoryId, Revision)) -> bool {
+fn is_in_late_end(store: &Store, (history, revision): (TimelineId, Revision)) -> bool {
     let mut containing = store.segments_of(history);
     containing.retain(|it| (it.head.first..=it.head.last).contains(&revision));
     !containing.is_empty()
@@ -590,7 +590,7 @@ fn is_in_late_end(store: &Store, (history, revision): (HistoryId, Revision)) -> 
 }
 
 /// Returns `true` if no later timeline has the same cluster ID.
-fn is_newest(store: &Store, history: HistoryId) -> bool {
+fn is_newest(store: &Store, history: TimelineId) -> bool {
     !store.timelines().any(|other| other.cluster_id == history.cluster_id && other > history)
 }
 

@@ -1,14 +1,14 @@
 //! Carries out the product's plans on the true states.
 
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::etcd::Data;
 use super::store::Store;
 use crate::archive::graph::search::find_recovery_point;
 use crate::archive::reading::joins::JoinCheck;
-use crate::archive::{FoundMoment, MomentName, SearchScope};
+use crate::archive::{FoundPoint, PointName, SearchScope};
 
 /// The result of a restore.
 pub(super) struct Restored {
@@ -16,7 +16,7 @@ pub(super) struct Restored {
     /// The run of the cluster that the last replayed object came from.
     pub(super) run: usize,
     /// The plan, unless the name selected a snapshot.
-    pub(super) plan: Option<FoundMoment>,
+    pub(super) plan: Option<FoundPoint>,
 }
 
 /// The reason why a restore gives no state that existed.
@@ -25,18 +25,18 @@ pub(super) enum Failure {
     /// The product reported this error, and restored nothing.
     Refused(String),
     /// The product combined two histories in this timeline.
-    Spliced(HistoryId, String),
+    Spliced(TimelineId, String),
 }
 
 pub(super) fn restore_now(store: &Store) -> Result<Restored, Failure> {
-    restore_point(store, MomentName::Now, SearchScope::Cluster(None))
+    restore_point(store, PointName::Now, SearchScope::Cluster(None))
 }
 
 pub(super) fn restore_pinned(
     store: &Store,
-    (history, revision): (HistoryId, Revision),
+    (history, revision): (TimelineId, Revision),
 ) -> Result<Restored, Failure> {
-    restore_point(store, MomentName::Revision(revision), SearchScope::Timeline(history))
+    restore_point(store, PointName::Revision(revision), SearchScope::Timeline(history))
 }
 
 /// Restores a name that the product printed: a pinned name or a snapshot ID.
@@ -56,7 +56,7 @@ fn restore_snapshot(store: &Store, id: SnapshotId) -> Result<Restored, Failure> 
 /// Plans and replays a point. A segment that the replay rejects is left out of the next plan.
 pub(super) fn restore_point(
     store: &Store,
-    name: MomentName,
+    name: PointName,
     scope: SearchScope,
 ) -> Result<Restored, Failure> {
     let mut rejected = Vec::new();
@@ -64,7 +64,7 @@ pub(super) fn restore_point(
         let found = store.search(&rejected, |cache| find_recovery_point(cache, None, name, scope));
         let plan = match found.map_err(|error| Failure::Refused(error.to_string()))? {
             Some(plan) => plan,
-            None if name == MomentName::Now => {
+            None if name == PointName::Now => {
                 let latest = store.latest(&SnapshotName::latest());
                 let latest = latest.map_err(|error| Failure::Refused(error.to_string()))?;
                 return restore_snapshot(store, latest);
@@ -81,7 +81,7 @@ pub(super) fn restore_point(
 
 /// Applies the segments of a plan to its base snapshot, or returns the key of the one that the
 /// product's check of the joins rejects.
-fn replay(store: &Store, plan: FoundMoment) -> Result<Result<Restored, Failure>, String> {
+fn replay(store: &Store, plan: FoundPoint) -> Result<Result<Restored, Failure>, String> {
     let Some(base) = store.snapshot(&plan.base).map(|snapshot| &snapshot.etcd) else {
         return Ok(Err(Failure::Refused(format!("the base {} does not exist", plan.base))));
     };

@@ -3,7 +3,7 @@
 use etcdr_repository::{Predecessors, newest};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Member, Source};
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
 
 use super::etcd::Etcd;
@@ -56,7 +56,7 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
 }
 
 /// Returns what a save sees of a timeline and of the cluster.
-fn observe(store: &Store, etcd: &Etcd, history: HistoryId) -> TimelineObservation {
+fn observe(store: &Store, etcd: &Etcd, history: TimelineId) -> TimelineObservation {
     let base = store.records()[&history].base;
     let segments = store.segments_of(history);
     let last = segments.iter().map(|it| &it.head).max_by_key(|head| head.last);
@@ -74,7 +74,7 @@ fn observe(store: &Store, etcd: &Etcd, history: HistoryId) -> TimelineObservatio
         history,
         base: Some(base),
         end,
-        position: last.and_then(SegmentHead::end_position),
+        position: last.and_then(SegmentHeader::end_position),
         cluster_revision: etcd.revision(),
         records,
     }

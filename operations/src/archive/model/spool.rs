@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use etcdr_repository::precedence::sent_header;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{
-    HistoryBeginning, HistoryId, Position, RowSum, SegmentHead, SegmentKind,
+    Position, RowSum, SegmentHeader, SegmentKind, TimelineBeginning, TimelineId,
 };
 
 use super::etcd::Data;
 use super::store::{HeldPoint, Host, Segment, Stalled, Store};
-use crate::archive::MomentName;
+use crate::archive::PointName;
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::reading::joins::add_record;
@@ -116,7 +116,11 @@ pub(super) fn revision_sums(data: &Data, after: Revision) -> RevisionSums {
 }
 
 /// Returns the headers of a timeline that overlap or touch `own`.
-pub(super) fn headers_around(store: &Store, history: HistoryId, own: &Trail) -> Vec<SegmentHead> {
+pub(super) fn headers_around(
+    store: &Store,
+    history: TimelineId,
+    own: &Trail,
+) -> Vec<SegmentHeader> {
     let touches =
         |it: &&Segment| it.head.last >= own.start().revision && it.before() <= own.end().revision;
     store.segments_of(history).into_iter().filter(touches).map(|it| it.head.clone()).collect()
@@ -136,10 +140,10 @@ fn upload_by_revision(store: &mut Store, file: Segment) {
 }
 
 fn with_kind(segment: &Segment, kind: SegmentKind) -> Segment {
-    Segment { head: SegmentHead { kind, ..segment.head.clone() }, ..segment.clone() }
+    Segment { head: SegmentHeader { kind, ..segment.head.clone() }, ..segment.clone() }
 }
 
-fn find_fork(store: &Store, head: &SegmentHead) -> Option<Fork> {
+fn find_fork(store: &Store, head: &SegmentHeader) -> Option<Fork> {
     let forks = store.decide(|cache| {
         UncachedObjects::collect_all(store.forks().map(|id| Fork::load(cache, id)))
     });
@@ -150,7 +154,7 @@ fn find_fork(store: &Store, head: &SegmentHead) -> Option<Fork> {
 fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, differs: bool) {
     let timeline = file.head.history;
     let mut record = fork.map(|fork| fork.record).unwrap_or_else(|| {
-        let mut ids = HistoryId::FORK_NUMBERS.map(|number| HistoryId { number, ..timeline });
+        let mut ids = TimelineId::FORK_NUMBERS.map(|number| TimelineId { number, ..timeline });
         let id = ids.find(|id| !store.records().contains_key(id)).unwrap();
         new_record(&file.head, id, differs, store.now)
     });
@@ -159,7 +163,7 @@ fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, diffe
 
     let revision = after.agreed_until.unwrap();
     let start = store.decide(|cache| {
-        let name = MomentName::Revision(revision);
+        let name = PointName::Revision(revision);
         separate_cache_misses(search::find_by_timeline_id(cache, timeline, name))
     });
     if let (true, Ok(start)) = (after.apart, start) {
@@ -167,7 +171,7 @@ fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, diffe
     }
 
     file.head.history = record.history;
-    file.head.begun = Some(HistoryBeginning { base: record.base, after: record.after.clone() });
+    file.head.begun = Some(TimelineBeginning { base: record.base, after: record.after.clone() });
     store.put_record(record);
     store.create_segment(file);
 }

@@ -16,7 +16,7 @@ use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::SignatureState;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest, SnapshotId};
 
 use super::etcd::{Change, Data, Etcd};
@@ -55,7 +55,7 @@ pub(super) struct Snapshot {
 
 #[derive(Clone)]
 pub(super) struct Segment {
-    pub(super) head: SegmentHead,
+    pub(super) head: SegmentHeader,
     /// The block with the receive times.
     pub(super) times: Vec<u8>,
     /// The state after the segment's last change.
@@ -79,13 +79,13 @@ impl Segment {
     }
 }
 
-pub(super) type SegmentKey = (HistoryId, Revision, SegmentKind);
+pub(super) type SegmentKey = (TimelineId, Revision, SegmentKind);
 
 /// A hold that keeps the plan for the start of a fork.
 #[derive(Clone, Copy)]
 pub(super) struct HeldPoint {
     pub(super) base: SnapshotId,
-    pub(super) history: HistoryId,
+    pub(super) history: TimelineId,
     pub(super) revision: Revision,
 }
 
@@ -94,9 +94,9 @@ pub(super) struct Store {
     pub(super) now: DateTime<Utc>,
     snapshots: BTreeMap<SnapshotId, Snapshot>,
     /// The records of the timelines and the forks.
-    records: BTreeMap<HistoryId, HistoryRecord>,
+    records: BTreeMap<TimelineId, TimelineRecord>,
     segments: BTreeMap<SegmentKey, (ListedSegment, Segment)>,
-    pruned_until: BTreeMap<HistoryId, Revision>,
+    pruned_until: BTreeMap<TimelineId, Revision>,
     pub(super) holds: Vec<HeldPoint>,
     pub(super) uploads: Uploads,
     /// The number of changes to the repository.
@@ -134,16 +134,16 @@ impl Store {
         self.snapshots.get(id)
     }
 
-    pub(super) const fn records(&self) -> &BTreeMap<HistoryId, HistoryRecord> {
+    pub(super) const fn records(&self) -> &BTreeMap<TimelineId, TimelineRecord> {
         &self.records
     }
 
     /// Returns the IDs of the timelines in ascending order, without the forks.
-    pub(super) fn timelines(&self) -> impl DoubleEndedIterator<Item = HistoryId> {
+    pub(super) fn timelines(&self) -> impl DoubleEndedIterator<Item = TimelineId> {
         self.records.keys().copied().filter(|id| !id.is_fork())
     }
 
-    pub(super) fn forks(&self) -> impl Iterator<Item = HistoryId> {
+    pub(super) fn forks(&self) -> impl Iterator<Item = TimelineId> {
         self.records.keys().copied().filter(|id| id.is_fork())
     }
 
@@ -152,11 +152,11 @@ impl Store {
     }
 
     /// Returns the segments of a timeline by ascending first revision.
-    pub(super) fn segments_of(&self, history: HistoryId) -> Vec<&Segment> {
+    pub(super) fn segments_of(&self, history: TimelineId) -> Vec<&Segment> {
         self.entries_of(history).map(|(_, segment)| segment).collect()
     }
 
-    fn entries_of(&self, history: HistoryId) -> impl Iterator<Item = &(ListedSegment, Segment)> {
+    fn entries_of(&self, history: TimelineId) -> impl Iterator<Item = &(ListedSegment, Segment)> {
         let first = (history, Revision(0), SegmentKind::Live);
         let last = (history, Revision(i64::MAX), SegmentKind::Pack);
         self.segments.range(first..=last).map(|(_, entry)| entry)
@@ -166,12 +166,12 @@ impl Store {
         self.segments.get(key).map(|(_, segment)| segment)
     }
 
-    pub(super) fn pruned_until(&self, history: HistoryId) -> Option<Revision> {
+    pub(super) fn pruned_until(&self, history: TimelineId) -> Option<Revision> {
         self.pruned_until.get(&history).copied()
     }
 
     /// Returns the revision after which a timeline's changes have not been pruned.
-    pub(super) fn first_revision(&self, history: HistoryId) -> Revision {
+    pub(super) fn first_revision(&self, history: TimelineId) -> Revision {
         self.records[&history].base.revision().max(self.pruned_until(history).unwrap_or_default())
     }
 
@@ -205,12 +205,12 @@ impl Store {
         *cache = ClusterBackupCache::new(cache.name.clone(), String::new(), self.now, true);
     }
 
-    pub(super) fn put_record(&mut self, record: HistoryRecord) {
+    pub(super) fn put_record(&mut self, record: TimelineRecord) {
         self.version += 1;
         self.records.insert(record.history, record);
     }
 
-    pub(super) fn delete_record(&mut self, history: HistoryId) {
+    pub(super) fn delete_record(&mut self, history: TimelineId) {
         self.version += 1;
         self.records.remove(&history);
     }
@@ -243,7 +243,7 @@ impl Store {
         self.segments.remove(key).map(|(listed, _)| listed.key().to_owned())
     }
 
-    pub(super) fn log_pruned(&mut self, history: HistoryId, until: Revision) {
+    pub(super) fn log_pruned(&mut self, history: TimelineId, until: Revision) {
         self.version += 1;
         self.pruned_until.insert(history, until.max(self.pruned_until(history).unwrap_or(until)));
     }
@@ -321,7 +321,7 @@ impl Store {
                 ObjectContent::TimelineListing(self.timelines().collect())
             }
             ObjectRequest::DeletionLog => {
-                let to_entry = |(history, until): (&HistoryId, &Revision)| {
+                let to_entry = |(history, until): (&TimelineId, &Revision)| {
                     let extra = serde_json::Map::new();
                     LedgerChanges { history: *history, until: *until, noted_at: self.now, extra }
                 };
@@ -414,7 +414,7 @@ impl Store {
 /// Lists each object with its true state and the evidence that it records.
 impl fmt::Display for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |it: HistoryId| format!("{}-{}", it.cluster_id.0, it.number);
+        let name = |it: TimelineId| format!("{}-{}", it.cluster_id.0, it.number);
         for (id, Snapshot { state, etcd, .. }) in &self.snapshots {
             write!(f, "\n      {id}: {:?}, compacted {}", etcd.data, etcd.compacted)?;
             if let Some(record) = state.record() {
@@ -425,7 +425,7 @@ impl fmt::Display for Store {
                 write!(f, ", {:?} {} of {}", check.answer, check.revision, name(check.history))?;
             }
         }
-        for (history, HistoryRecord { base, after, .. }) in &self.records {
+        for (history, TimelineRecord { base, after, .. }) in &self.records {
             let apart = after.as_ref().is_some_and(|after| after.apart);
             write!(f, "\n      {} from {base}, apart {apart}:", name(*history))?;
             for Segment { head, end, .. } in self.segments_of(*history) {

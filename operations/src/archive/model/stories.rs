@@ -10,7 +10,7 @@ use super::restore::{Failure, restore_now, restore_point, restore_printed};
 use super::steps::Break::*;
 use super::steps::Step::{self, *};
 use super::world::World;
-use crate::archive::{MomentName, SearchScope};
+use crate::archive::{PointName, SearchScope};
 
 /// Applies `steps`, and checks the invariants after each of them without any exception.
 #[track_caller]
@@ -518,7 +518,7 @@ fn late_upload_that_goes_beyond_another_history_is_refused() {
 fn time_is_not_resolved_by_a_late_upload_from_before_a_rollback() {
     let before = [Run(0), Write(0, 3), StallAfter(0), Run(0), Stop(0)];
     let after = [Break(RevertDisk), Write(1, 5), Run(1), Merge(1), Deliver(0)];
-    let time = MomentName::At(tell(&[&before]).store.now);
+    let time = PointName::At(tell(&[&before]).store.now);
     let world = tell(&[&before, &after]);
     let restored = restore_point(&world.store, time, SearchScope::Cluster(None)).unwrap();
     assert_eq!(restored.data, Data::default());

@@ -11,8 +11,8 @@ use etcdr_schemas::stream::AccountsState;
 use etcdr_schemas::{ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
-use super::builder::WrittenMoment;
-use super::finder::{Finder, FoundMoment, MomentName};
+use super::builder::WrittenPoint;
+use super::finder::{Finder, FoundPoint, PointName};
 use crate::Error;
 use crate::archive::graph::recovery_point::{AccountsEvidence, SearchScope};
 use crate::backup_cache::BackupCacheLoader;
@@ -26,9 +26,9 @@ impl Finder<'_> {
     pub(super) async fn match_accounts(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        point: FoundMoment,
+        point: FoundPoint,
         scope: SearchScope,
-    ) -> FoundMoment {
+    ) -> FoundPoint {
         let later = snapshots_after(loader, point.name);
         if !later.contains(&point.base) {
             return point;
@@ -40,7 +40,7 @@ impl Finder<'_> {
         loader.cache.damaged_snapshots = excluded;
         match compared {
             Ok(Some(point)) => point,
-            Ok(None) | Err(_) => FoundMoment { accounts: AccountsEvidence::BaseIsLater, ..point },
+            Ok(None) | Err(_) => FoundPoint { accounts: AccountsEvidence::BaseIsLater, ..point },
         }
     }
 
@@ -48,12 +48,12 @@ impl Finder<'_> {
     async fn compare_with_earlier_base(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        point: &FoundMoment,
+        point: &FoundPoint,
         scope: SearchScope,
-    ) -> Result<Option<FoundMoment>, Error> {
+    ) -> Result<Option<FoundPoint>, Error> {
         // A later change cannot have happened by the requested time.
         let unchanged =
-            || Ok(Some(FoundMoment { accounts: AccountsEvidence::None, ..point.clone() }));
+            || Ok(Some(FoundPoint { accounts: AccountsEvidence::None, ..point.clone() }));
         let later_accounts = self.accounts_in(&point.base).await?;
         if !is_newer(later_accounts, NO_ACCOUNTS) {
             return unchanged();
@@ -61,12 +61,12 @@ impl Finder<'_> {
 
         let earlier = self.find_with(loader, point.name, scope).await?;
         let is_same =
-            |it: &FoundMoment| (it.history, it.revision) == (point.history, point.revision);
+            |it: &FoundPoint| (it.history, it.revision) == (point.history, point.revision);
         let Some(earlier) = earlier.filter(is_same) else { return Ok(None) };
         if self.accounts_in(&earlier.base).await? == later_accounts {
             return unchanged();
         }
-        Ok(Some(FoundMoment { accounts: AccountsEvidence::ChangedBy(point.base), ..earlier }))
+        Ok(Some(FoundPoint { accounts: AccountsEvidence::ChangedBy(point.base), ..earlier }))
     }
 
     async fn accounts_in(&self, id: &SnapshotId) -> Result<AccountsState, Error> {
@@ -78,8 +78,8 @@ impl Finder<'_> {
 
 /// Returns the snapshots whose IDs are dated after the time that `name` asks for. An ID has whole
 /// seconds, so a loaded manifest decides for a time within a second.
-fn snapshots_after(loader: &BackupCacheLoader<'_>, name: MomentName) -> BTreeSet<SnapshotId> {
-    let (MomentName::At(time), Ok(listing)) = (name, loader.cache.snapshots()) else {
+fn snapshots_after(loader: &BackupCacheLoader<'_>, name: PointName) -> BTreeSet<SnapshotId> {
+    let (PointName::At(time), Ok(listing)) = (name, loader.cache.snapshots()) else {
         return BTreeSet::new();
     };
     let started_at = |id: &SnapshotId| match loader.cache.manifest(id) {
@@ -110,8 +110,8 @@ fn is_newer(state: AccountsState, other: AccountsState) -> bool {
 /// # Errors
 /// Fails if the database cannot be read.
 pub fn stale_accounts_warning(
-    moment: &FoundMoment,
-    written: &WrittenMoment,
+    moment: &FoundPoint,
+    written: &WrittenPoint,
 ) -> Result<Option<String>, EngineError> {
     let changed = moment.segments.last().and_then(|(_, head)| head.changed_accounts);
     let restored = read_accounts(written.reader()?)?;

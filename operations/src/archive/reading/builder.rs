@@ -20,7 +20,7 @@ use etcdr_restore_engine::segment::Decoder;
 use etcdr_restore_engine::{Error as EngineError, write_in_background};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
-use etcdr_schemas::stream::{Position, SegmentHead, StreamHash};
+use etcdr_schemas::stream::{Position, SegmentHeader, StreamHash};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, Notice, NoticeKind, Progress, ReadAt as _, Revision, RunningSha256,
     Sha256Digest,
@@ -33,7 +33,7 @@ use super::joins::JoinCheck;
 use super::metadata::SegmentMetadata;
 use super::read_plan::{MAX_PREFETCHED_SEGMENTS, ReadPlan};
 use crate::Error;
-use crate::archive::graph::recovery_point::FoundMoment;
+use crate::archive::graph::recovery_point::FoundPoint;
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The maximum number of segments that are searched for a compact revision before assuming that
@@ -70,11 +70,11 @@ impl Finder<'_> {
     /// written. The file is then removed.
     pub async fn write(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         history: History,
         file: OutFile,
         progress: Arc<dyn Progress>,
-    ) -> Result<WrittenMoment, Error> {
+    ) -> Result<WrittenPoint, Error> {
         let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
         let finder = self.with_repository(&repository);
 
@@ -84,12 +84,12 @@ impl Finder<'_> {
     /// Like [`Finder::write`]. If a segment is unusable, stores its key in `failed_segment`.
     pub(super) async fn write_or_name_segment(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         history: History,
         file: OutFile,
         progress: Arc<dyn Progress>,
         failed_segment: &Arc<OnceLock<String>>,
-    ) -> Result<WrittenMoment, Error> {
+    ) -> Result<WrittenPoint, Error> {
         let written = self.replay_to_file(point, history, file, progress, failed_segment).await;
         written.map_err(|error| name_corrupt_object(error, point, failed_segment))
     }
@@ -98,12 +98,12 @@ impl Finder<'_> {
     /// `failed_segment`.
     async fn replay_to_file(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         history: History,
         file: OutFile,
         progress: Arc<dyn Progress>,
         failed_segment: &Arc<OnceLock<String>>,
-    ) -> Result<WrittenMoment, Error> {
+    ) -> Result<WrittenPoint, Error> {
         let input = self.open_replay_input(point, failed_segment).await?;
         let needs_summary = self.summarizes_records;
 
@@ -124,7 +124,7 @@ impl Finder<'_> {
             file.end_write_behind()?;
             let size = file.current_path().metadata()?.len();
 
-            Ok(WrittenMoment {
+            Ok(WrittenPoint {
                 file,
                 size,
                 fingerprint: Sha256Digest::of(content.as_bytes()),
@@ -144,7 +144,7 @@ impl Finder<'_> {
     /// Fails if the snapshot or a segment is unreadable or corrupt, or if the hash does not match.
     pub async fn verify_hash(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         progress: Arc<dyn Progress>,
     ) -> Result<Option<StreamHash>, Error> {
         self.replay_to_hash(point, progress, &Arc::default()).await
@@ -153,7 +153,7 @@ impl Finder<'_> {
     /// Like [`Finder::verify_hash`]. If a segment is unusable, stores its key in `failed_segment`.
     pub(super) async fn replay_to_hash(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         progress: Arc<dyn Progress>,
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<Option<StreamHash>, Error> {
@@ -169,7 +169,7 @@ impl Finder<'_> {
     }
 
     /// Returns a blocking reader for the records between the base snapshot and a recovery point.
-    pub(crate) fn segment_record_source(&self, point: &FoundMoment) -> SegmentRecordSource {
+    pub(crate) fn segment_record_source(&self, point: &FoundPoint) -> SegmentRecordSource {
         SegmentRecordSource {
             reader: SegmentReader {
                 runtime_handle: Handle::current(),
@@ -185,7 +185,7 @@ impl Finder<'_> {
     }
 
     /// Returns the manifest of the base snapshot, and reads it only if the search has not kept it.
-    pub(crate) async fn base_manifest(&self, point: &FoundMoment) -> Result<Arc<Manifest>, Error> {
+    pub(crate) async fn base_manifest(&self, point: &FoundPoint) -> Result<Arc<Manifest>, Error> {
         match &point.base_manifest {
             Some(manifest) if manifest.id == point.base => Ok(Arc::clone(manifest)),
             _ => Ok(self.repository.manifest(self.cluster, &point.base).await?.manifest.into()),
@@ -194,7 +194,7 @@ impl Finder<'_> {
 
     async fn open_replay_input(
         &self,
-        point: &FoundMoment,
+        point: &FoundPoint,
         failed_segment: &Arc<OnceLock<String>>,
     ) -> Result<ArchiveReplayInput, Error> {
         let manifest = self.base_manifest(point).await?;
@@ -264,7 +264,7 @@ impl ArchivedChanges {
 /// Attributes corruption to `failed_segment`, or else to the base snapshot.
 pub(super) fn name_corrupt_object(
     error: Error,
-    point: &FoundMoment,
+    point: &FoundPoint,
     failed_segment: &OnceLock<String>,
 ) -> Error {
     if error.diagnosis().code != ExitCode::Damaged {
@@ -290,7 +290,7 @@ fn require_reported_hash(found: Option<u32>, reported: Option<&StreamHash>) -> R
 
 /// The database file that was rebuilt for a recovery point. Dropping this value deletes the file.
 #[derive(Debug)]
-pub struct WrittenMoment {
+pub struct WrittenPoint {
     file: OutFile,
     /// The size of the file in bytes.
     pub size: u64,
@@ -306,7 +306,7 @@ pub struct WrittenMoment {
     guessed_ttls: Vec<GuessedTtl>,
 }
 
-impl WrittenMoment {
+impl WrittenPoint {
     /// Returns notes about the leases whose TTL had to be guessed.
     #[must_use]
     pub fn lease_notices(&self) -> Vec<Notice> {
@@ -398,7 +398,7 @@ fn hash_file(file: &LocalFile) -> io::Result<RunningSha256> {
 
 type OpenSegmentResult = Result<OpenSegment, etcdr_repository::Error>;
 /// A listed segment with its header.
-type SegmentWithHeader = (ListedSegment, SegmentHead);
+type SegmentWithHeader = (ListedSegment, SegmentHeader);
 
 /// A blocking source of the records in a sequence of segments.
 pub(crate) struct SegmentRecordSource {

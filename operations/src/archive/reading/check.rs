@@ -12,16 +12,16 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
-use etcdr_schemas::stream::{HistoryId, Position, SegmentKind};
+use etcdr_schemas::stream::{Position, SegmentKind, TimelineId};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
 };
 
 use super::finder::Finder;
-use super::survey::{SurveyedHistory, SurveyedSegment, timelines_of};
+use super::survey::{SurveyedSegment, SurveyedTimeline, timelines_of};
 use crate::Error;
 use crate::archive::graph::base_snapshots::Candidates;
-use crate::archive::graph::recovery_point::MomentName;
+use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::timeline_records::describe_unverified_record;
 use crate::setup::trust::memory::changes::MissingChanges;
 
@@ -152,7 +152,7 @@ pub async fn check(
         at: now,
         level,
         ok: true,
-        parts: histories.iter().flat_map(SurveyedHistory::parts).collect(),
+        parts: histories.iter().flat_map(SurveyedTimeline::parts).collect(),
         segments: 0,
         bytes: 0,
         rows: 0,
@@ -197,15 +197,15 @@ pub fn missing_change_findings(
 /// Returns the problems that can be detected from the segment headers and the list of snapshots
 /// alone.
 #[must_use]
-pub fn check_headers(histories: &[SurveyedHistory], snapshots: &[SnapshotId]) -> Vec<Finding> {
+pub fn check_headers(histories: &[SurveyedTimeline], snapshots: &[SnapshotId]) -> Vec<Finding> {
     header_findings(histories, snapshots, &BTreeMap::new())
 }
 
 /// Like [`check_headers`], but reports nothing that the `unavailable` segments may explain.
 fn header_findings(
-    histories: &[SurveyedHistory],
+    histories: &[SurveyedTimeline],
     snapshots: &[SnapshotId],
-    unavailable: &BTreeMap<HistoryId, Vec<ListedSegment>>,
+    unavailable: &BTreeMap<TimelineId, Vec<ListedSegment>>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (history, timeline) in histories.iter().zip(timelines_of(histories)) {
@@ -272,7 +272,7 @@ fn header_findings(
 /// A segment ends before the next one of its kind starts, unless two agents wrote them.
 fn may_contain(
     unavailable: &[ListedSegment],
-    history: &SurveyedHistory,
+    history: &SurveyedTimeline,
     revisions: &RangeInclusive<i64>,
 ) -> bool {
     let is_last_of_kind = |kind: SegmentKind| {
@@ -285,7 +285,7 @@ fn may_contain(
 }
 
 /// Returns a finding for each segment whose header is damaged or does not fit the other segments.
-fn segment_findings(history: &SurveyedHistory) -> impl Iterator<Item = Finding> {
+fn segment_findings(history: &SurveyedTimeline) -> impl Iterator<Item = Finding> {
     let spliced = find_splices(history).into_iter().map(|segment| {
         let message = "the segment belongs to another history than the segments that it joins";
         DIFFERS.at(segment.key(), message)
@@ -299,7 +299,7 @@ fn damaged_header_finding(SurveyedSegment { listed, head }: &SurveyedSegment) ->
 
 /// Returns the segments that have another position than an earlier segment has at the same
 /// revision. Replaying both would produce a state that never existed.
-pub(crate) fn find_splices(history: &SurveyedHistory) -> Vec<&ListedSegment> {
+pub(crate) fn find_splices(history: &SurveyedTimeline) -> Vec<&ListedSegment> {
     let mut known = BTreeMap::new();
     let mut spliced = Vec::new();
     for SurveyedSegment { listed, head } in &history.segments {
@@ -319,7 +319,7 @@ pub(crate) fn find_splices(history: &SurveyedHistory) -> Vec<&ListedSegment> {
 }
 
 /// Returns a finding for the most recent hash mismatch between members, if there was one.
-fn hash_mismatch_finding(history: &SurveyedHistory) -> Option<Finding> {
+fn hash_mismatch_finding(history: &SurveyedTimeline) -> Option<Finding> {
     let hashes = history.intact_headers().filter_map(|head| head.hash_kv.as_ref());
     let last = hashes.filter(|hash| !hash.dissented.is_empty()).max_by_key(|hash| hash.revision)?;
 
@@ -373,7 +373,7 @@ async fn verify_segments(
 /// `report`.
 async fn verify_timeline_hash_kv(
     finder: &Finder<'_>,
-    history: &SurveyedHistory,
+    history: &SurveyedTimeline,
     progress: &Arc<dyn Progress>,
     report: &mut StreamVerifyReport,
 ) -> Result<(), Error> {
@@ -381,7 +381,7 @@ async fn verify_timeline_hash_kv(
     let id = history.record.history;
     let place = id.to_string();
     let verification = async {
-        let point = finder.find_in_timeline(id, MomentName::Revision(revision)).await?;
+        let point = finder.find_in_timeline(id, PointName::Revision(revision)).await?;
         finder.verify_hash(&point, Arc::clone(progress)).await
     };
     match verification.await {

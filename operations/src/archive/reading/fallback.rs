@@ -10,10 +10,10 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Revision};
 
-use super::builder::{WrittenMoment, name_corrupt_object};
+use super::builder::{WrittenPoint, name_corrupt_object};
 use super::finder::{Finder, Search};
 use crate::Error;
-use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::archive::graph::recovery_point::{FoundPoint, PointName, SearchScope};
 use crate::archive::graph::seen::Seen;
 use crate::backup_cache::{ClusterBackupCache, is_unreadable_object};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
@@ -29,18 +29,18 @@ pub type MakeFile<'a> = dyn Fn() -> Result<OutFile, Error> + Send + Sync + 'a;
 
 /// A recovery point with its rebuilt database.
 #[derive(Debug)]
-pub struct BuiltMoment {
+pub struct BuiltPoint {
     /// The location of the recovery point in the archive.
-    pub found: FoundMoment,
+    pub found: FoundPoint,
     /// The rebuilt database file.
-    pub written: WrittenMoment,
+    pub written: WrittenPoint,
     /// The warnings and notes.
     pub notices: Vec<Notice>,
 }
 
-impl BuiltMoment {
+impl BuiltPoint {
     /// Creates the result, with a warning if the cluster was rolled back.
-    pub(crate) fn new(found: FoundMoment, written: WrittenMoment) -> Self {
+    pub(crate) fn new(found: FoundPoint, written: WrittenPoint) -> Self {
         let notices = found.notices().into_iter().chain(written.lease_notices()).collect();
         Self { found, written, notices }
     }
@@ -48,7 +48,7 @@ impl BuiltMoment {
 
 /// A recovery point whose replay has succeeded.
 pub(crate) struct Replayed<T> {
-    pub(crate) found: FoundMoment,
+    pub(crate) found: FoundPoint,
     pub(crate) output: T,
     /// The warnings about objects that were replaced with others.
     pub(crate) notices: Vec<Notice>,
@@ -63,12 +63,12 @@ impl Finder<'_> {
     /// error.
     pub async fn build(
         &self,
-        name: MomentName,
+        name: PointName,
         cluster_id: Option<ClusterId>,
         history: History,
         create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
-    ) -> Result<Option<BuiltMoment>, Error> {
+    ) -> Result<Option<BuiltPoint>, Error> {
         let scope = SearchScope::Cluster(cluster_id);
         let search = self.build_in_scope(name, scope, history, create_file, progress).await;
         Ok(search.result?.map(|mut built| {
@@ -81,12 +81,12 @@ impl Finder<'_> {
     /// Like [`Finder::build`], but can also be limited to one timeline.
     pub(crate) async fn build_in_scope(
         &self,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
         history: History,
         create_file: &MakeFile<'_>,
         progress: &Arc<dyn Progress>,
-    ) -> Search<BuiltMoment> {
+    ) -> Search<BuiltPoint> {
         // The search reads some of the objects that the replay needs. If no file can be created,
         // the error is reported once a recovery point has been found.
         let repository = match create_file() {
@@ -100,7 +100,7 @@ impl Finder<'_> {
         };
 
         let to_built = |Replayed { found, output, notices }| {
-            let mut built = BuiltMoment::new(found, output);
+            let mut built = BuiltPoint::new(found, output);
             built.notices.splice(..0, notices);
             built
         };
@@ -110,7 +110,7 @@ impl Finder<'_> {
     /// Like [`Finder::build_in_scope`], but writes nothing. The output is the matching HashKV.
     pub(crate) async fn verify_in_scope(
         &self,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
         progress: &Arc<dyn Progress>,
     ) -> Search<Replayed<Option<StreamHash>>> {
@@ -125,9 +125,9 @@ impl Finder<'_> {
     /// store its key in the second argument.
     async fn replay_in_scope<T, F: Future<Output = Result<T, Error>>>(
         &self,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-        replay: impl Fn(FoundMoment, Arc<OnceLock<String>>) -> F,
+        replay: impl Fn(FoundPoint, Arc<OnceLock<String>>) -> F,
     ) -> Search<Replayed<T>> {
         let mut loader = self.start_tolerant_search();
         let mut failures = FailedAttempts::default();
@@ -182,7 +182,7 @@ impl FailedAttempts {
     fn exclude_object(
         &mut self,
         cache: &mut ClusterBackupCache,
-        point: &FoundMoment,
+        point: &FoundPoint,
         segment: Option<&String>,
         error: &Error,
     ) -> bool {
@@ -221,7 +221,7 @@ impl FailedAttempts {
     /// Ends the search with a point and its output, or with the first error if that is forbidden.
     fn conclude<T>(
         mut self,
-        result: Option<(FoundMoment, T)>,
+        result: Option<(FoundPoint, T)>,
         mut seen: Seen,
     ) -> Search<Replayed<T>> {
         let revision = result.as_ref().map(|(found, _)| found.revision);

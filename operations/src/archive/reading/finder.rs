@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Listing, Repository, SnapshotName};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::local_state::add_spools;
@@ -22,7 +22,7 @@ use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 use crate::support::skipped::SkippedData;
 
-pub use crate::archive::graph::recovery_point::{FoundMoment, LastChange, MomentName};
+pub use crate::archive::graph::recovery_point::{FoundPoint, LastChange, PointName};
 
 /// The outcome of a search that chooses data.
 #[must_use]
@@ -114,9 +114,9 @@ impl<'a> Finder<'a> {
     /// two clusters share one name and `cluster_id` is needed to choose between them.
     pub async fn find(
         &self,
-        name: MomentName,
+        name: PointName,
         cluster_id: Option<ClusterId>,
-    ) -> Result<Option<FoundMoment>, Error> {
+    ) -> Result<Option<FoundPoint>, Error> {
         let scope = SearchScope::Cluster(cluster_id);
         let result = self.find_with(&mut self.start_search(), name, scope).await;
         result.map_err(Error::unwrap_shared_object_error)
@@ -133,9 +133,9 @@ impl<'a> Finder<'a> {
     /// returns those that may be newer.
     pub(crate) async fn find_in_scope(
         &self,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> Search<FoundMoment> {
+    ) -> Search<FoundPoint> {
         let Search { result, seen } =
             self.choose_with(&mut self.start_tolerant_search(), name, scope).await;
         Search { result: result.map_err(Error::unwrap_shared_object_error), seen }
@@ -144,9 +144,9 @@ impl<'a> Finder<'a> {
     pub(super) async fn choose_with(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> Search<FoundMoment> {
+    ) -> Search<FoundPoint> {
         let result = self.find_with(loader, name, scope).await;
         let mut seen = match Box::pin(seen_by_search(loader, (name, scope), &result)).await {
             Ok(seen) => seen,
@@ -171,7 +171,7 @@ impl<'a> Finder<'a> {
         &self,
         seen: &mut Seen,
         listing: &Listing,
-        (name, chosen): (MomentName, Option<SnapshotId>),
+        (name, chosen): (PointName, Option<SnapshotId>),
     ) -> Result<(), Error> {
         let add = |cache: &ClusterBackupCache| {
             let mut seen = seen.clone();
@@ -203,9 +203,9 @@ impl<'a> Finder<'a> {
     pub(super) async fn find_with(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        name: MomentName,
+        name: PointName,
         scope: SearchScope,
-    ) -> Result<Option<FoundMoment>, Error> {
+    ) -> Result<Option<FoundPoint>, Error> {
         let seen = self.local_state.as_ref().map(|memory| memory.read_seen_archive(self.now));
         let find = |cache: &_| {
             let result = search::find_recovery_point(cache, seen.as_ref(), name, scope);
@@ -257,9 +257,9 @@ impl<'a> Finder<'a> {
     /// See [`Finder::find`].
     pub async fn find_in_timeline(
         &self,
-        history: HistoryId,
-        name: MomentName,
-    ) -> Result<FoundMoment, Error> {
+        history: TimelineId,
+        name: PointName,
+    ) -> Result<FoundPoint, Error> {
         self.run_cache_query(|cache| search::find_by_timeline_id(cache, history, name)).await
     }
 
@@ -274,7 +274,7 @@ impl<'a> Finder<'a> {
     /// Like [`Finder::last_change`], but also returns the IDs of all timelines, oldest first.
     pub(crate) async fn last_change_and_timelines(
         &self,
-    ) -> Result<(Option<LastChange>, Vec<HistoryId>), Error> {
+    ) -> Result<(Option<LastChange>, Vec<TimelineId>), Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
             let ids: Vec<_> = Timeline::load_all(cache, None)?.iter().map(|it| it.id).collect();
             let last = ids.last().map(|id| staleness::last_change_of_timeline(cache, *id));
@@ -316,7 +316,7 @@ impl<'a> Finder<'a> {
     /// Returns the last change of the given timeline.
     pub(crate) async fn last_change_in_timeline(
         &self,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Option<LastChange>, Error> {
         self.run_cache_query(|cache| staleness::last_change_of_timeline(cache, history)).await
     }
@@ -332,7 +332,8 @@ impl BackupCacheLoader<'_> {
         let decide_if_readable = |cache: &ClusterBackupCache| {
             let decision = separate_cache_misses(decide(cache))?;
             for (id, error) in unreadable_timelines(cache)? {
-                let is_newer = |other: &HistoryId| other.cluster_id == id.cluster_id && *other > id;
+                let is_newer =
+                    |other: &TimelineId| other.cluster_id == id.cluster_id && *other > id;
                 if !cache.timeline_ids()?.iter().any(is_newer) {
                     return Ok(Err(error.into()));
                 }

@@ -6,7 +6,7 @@ use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::{ClusterName, Revision};
 
 use crate::archive::graph::forks::Fork;
-use crate::archive::graph::recovery_point::MomentName;
+use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
@@ -77,7 +77,7 @@ pub(in crate::archive) fn describe_if_lost(
     cache: &ClusterBackupCache,
     fork: &Fork,
 ) -> Result<Option<ForkedChanges>, UncachedObjects> {
-    let start = MomentName::Revision(fork.shared_until);
+    let start = PointName::Revision(fork.shared_until);
     let plan = separate_cache_misses(search::find_by_timeline_id(cache, fork.timeline, start))?;
     if plan.is_err() || fork.is_in_snapshot(cache)? {
         return Ok(None);

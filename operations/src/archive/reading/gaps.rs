@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::StreamPart;
 
-use super::survey::SurveyedHistory;
+use super::survey::SurveyedTimeline;
 use crate::archive::graph::timelines::shares_revision_history;
 
 /// The interruptions of the change archive. Ranges that overlap or are adjacent have none.
@@ -19,22 +19,22 @@ pub struct Gaps {
 impl Gaps {
     /// Finds the revisions that are in no segment and are not the base snapshot of a timeline.
     #[must_use]
-    pub fn of_revisions(histories: &[SurveyedHistory]) -> Self {
+    pub fn of_revisions(histories: &[SurveyedTimeline]) -> Self {
         Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
     }
 
     /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that
     /// started by `since`. A base snapshot contains the state at its revision, but not the change.
-    pub(super) fn in_changes_since(histories: &[SurveyedHistory], since: DateTime<Utc>) -> Self {
+    pub(super) fn in_changes_since(histories: &[SurveyedTimeline], since: DateTime<Utc>) -> Self {
         Self::find(histories, since, |history, part| {
             part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))
         })
     }
 
     fn find(
-        histories: &[SurveyedHistory],
+        histories: &[SurveyedTimeline],
         since: DateTime<Utc>,
-        first_revision_of: fn(&SurveyedHistory, &StreamPart) -> Revision,
+        first_revision_of: fn(&SurveyedTimeline, &StreamPart) -> Revision,
     ) -> Self {
         let mut gaps = Self::default();
         let lineages = histories

@@ -4,7 +4,7 @@
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{Position, RowSum, SegmentHead};
+use etcdr_schemas::stream::{Position, RowSum, SegmentHeader};
 
 /// Returns the checksum `sum` with one more record.
 pub(crate) fn add_record(sum: RowSum, key: RowKey, message: &[u8]) -> RowSum {
@@ -37,7 +37,7 @@ pub(crate) struct JoinCheck {
 #[derive(Debug)]
 pub(crate) struct SegmentJoin<'a> {
     check: &'a mut JoinCheck,
-    head: &'a SegmentHead,
+    head: &'a SegmentHeader,
     next_first: Revision,
     /// The last revision to use. The rest of a segment belongs to the other side of a fork.
     last: Revision,
@@ -61,8 +61,8 @@ impl JoinCheck {
     /// Starts reading the segment `head`, which is followed by `next`.
     pub(crate) fn begin<'a>(
         &'a mut self,
-        head: &'a SegmentHead,
-        next: Option<&SegmentHead>,
+        head: &'a SegmentHeader,
+        next: Option<&SegmentHeader>,
     ) -> SegmentJoin<'a> {
         let fork = next.filter(|next| next.history != head.history);
         let before_fork = fork.map(|fork| Revision(fork.first.0.saturating_sub(1)));
@@ -183,7 +183,7 @@ pub(crate) mod fixtures {
         sums(side, anchor + 1, revision).pop().map_or(start, |(at, sum)| start.advance(at, sum))
     }
 
-    pub(crate) fn head((side, anchor, first, last): Span) -> SegmentHead {
+    pub(crate) fn head((side, anchor, first, last): Span) -> SegmentHeader {
         let head = serde_json::json!({
             "format": 1, "kind": "live", "cluster": "default", "history": "0000000000000001-0000",
             "first": first, "last": last, "rows": 0, "sum": position(side, first - 1, last).sum,
@@ -191,7 +191,7 @@ pub(crate) mod fixtures {
             "writer": { "agent": "a", "instance": "1", "member": MemberId(1), "server": "3.6.0" },
             "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
         });
-        let mut head: SegmentHead = serde_json::from_value(head).unwrap();
+        let mut head: SegmentHeader = serde_json::from_value(head).unwrap();
         if let Some(anchor) = anchor {
             head.set_start_position(position(side, anchor, first - 1));
         }

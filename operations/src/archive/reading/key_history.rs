@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use super::finder::Finder;
 use super::gaps::Gaps;
-use super::survey::{SurveyedHistory, SurveyedSegment, survey_since};
+use super::survey::{SurveyedSegment, SurveyedTimeline, survey_since};
 use crate::Error;
 use crate::archive::graph::timelines::shares_revision_history;
 use crate::backup_cache::ChangeReceiveTimes;
@@ -67,7 +67,7 @@ impl HistoryQuestion {
     /// are already covered and must be skipped.
     fn select_segments<'h>(
         &self,
-        histories: &'h [SurveyedHistory],
+        histories: &'h [SurveyedTimeline],
     ) -> Vec<(&'h SurveyedSegment, Revision)> {
         let mut selected = Vec::new();
         let mut previous = None;

@@ -2,7 +2,7 @@
 
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::ClusterName;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, read_or_rebuild_record};
 use crate::backup_cache::BackupCacheLoader;
@@ -14,7 +14,7 @@ use crate::backup_cache::BackupCacheLoader;
 pub(crate) async fn read_timeline_record(
     repository: &Repository,
     cluster: &ClusterName,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
     BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, history))
         .await

@@ -16,7 +16,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 
 use super::finder::Finder;
-use super::survey::{SurveyedHistory, revisions_protected_by_holds, timelines_of};
+use super::survey::{SurveyedTimeline, revisions_protected_by_holds, timelines_of};
 use crate::archive::graph::ends::archived_timelines;
 use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};
@@ -32,7 +32,7 @@ use crate::setup::trust::memory::changes::MissingChanges;
 #[must_use]
 pub fn timeline(
     snapshots: &[SnapshotSummary],
-    histories: &[SurveyedHistory],
+    histories: &[SurveyedTimeline],
 ) -> Vec<TimelinePeriod> {
     let usable = snapshots.iter().filter(|snapshot| is_usable(snapshot) && !snapshot.imported);
     let bases: Vec<_> = usable.map(|snapshot| snapshot.id).collect();
@@ -293,7 +293,7 @@ fn revisions_in_next_snapshot(
 #[must_use]
 pub fn random_restorable_second(
     snapshots: &[SnapshotId],
-    histories: &[SurveyedHistory],
+    histories: &[SurveyedTimeline],
     random: u64,
 ) -> Option<DateTime<Utc>> {
     let periods = periods_of(&surveyed_ranges(snapshots, histories), has_changes);
@@ -325,8 +325,11 @@ const fn has_changes(range: &RestorableRange) -> bool {
 
 /// Returns the ranges of surveyed timelines. Their manifests are not known, so each of `snapshots`
 /// whose ID fits a timeline counts as a base.
-fn surveyed_ranges(snapshots: &[SnapshotId], histories: &[SurveyedHistory]) -> Vec<TimelineRanges> {
-    let to_ranges = |(history, timeline): (&SurveyedHistory, Timeline)| {
+fn surveyed_ranges(
+    snapshots: &[SnapshotId],
+    histories: &[SurveyedTimeline],
+) -> Vec<TimelineRanges> {
+    let to_ranges = |(history, timeline): (&SurveyedTimeline, Timeline)| {
         let is_base = |_: &SnapshotId| Ok::<_, Infallible>(true);
         let Ok(ranges) = find_ranges(&timeline, snapshots, history.intact_headers(), is_base);
         TimelineRanges { timeline, ranges, held: history.held.clone() }

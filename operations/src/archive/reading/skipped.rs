@@ -4,7 +4,7 @@
 use etcdr_repository::{Repository, SnapshotName};
 
 use crate::Error;
-use crate::archive::graph::recovery_point::{FoundMoment, MomentName, SearchScope};
+use crate::archive::graph::recovery_point::{FoundPoint, PointName, SearchScope};
 use crate::archive::graph::seen::{Position, Seen};
 use crate::archive::graph::skipped::{
     Choice, FailedSegment, failed_segments, newest_readable_point, skipped_snapshots,
@@ -15,8 +15,8 @@ use crate::support::skipped::SkippedData;
 /// Returns what a search for `name` has seen in the repository, given its `result`.
 pub(super) async fn seen_by_search(
     loader: &mut BackupCacheLoader<'_>,
-    (name, scope): (MomentName, SearchScope),
-    result: &Result<Option<FoundMoment>, Error>,
+    (name, scope): (PointName, SearchScope),
+    result: &Result<Option<FoundPoint>, Error>,
 ) -> Result<Seen, Error> {
     let mut seen = Seen::new(name, scope.cluster_id());
     seen.skipped = skipped_by_search(loader, (name, scope), result).await?;
@@ -38,8 +38,8 @@ pub(super) async fn seen_by_search(
 /// name falls back to a snapshot, the code that resolves it reports the skipped snapshots.
 async fn skipped_by_search(
     loader: &mut BackupCacheLoader<'_>,
-    (name, scope): (MomentName, SearchScope),
-    result: &Result<Option<FoundMoment>, Error>,
+    (name, scope): (PointName, SearchScope),
+    result: &Result<Option<FoundPoint>, Error>,
 ) -> Result<Vec<SkippedData>, Error> {
     // A search that succeeds has read all that it needs of its own timeline.
     let own = result.iter().flatten().map(|point| point.history).next();
@@ -49,7 +49,7 @@ async fn skipped_by_search(
 
     let mut skipped = Vec::new();
     let choice = match result {
-        Ok(Some(_)) if name != MomentName::Now => return Ok(skipped),
+        Ok(Some(_)) if name != PointName::Now => return Ok(skipped),
         Ok(Some(point)) => {
             let choice = Choice { name, base: Some(point.base), revision: point.revision };
             skipped = loader.load_until_decided(|it| skipped_snapshots(it, &choice)).await?;
@@ -69,7 +69,7 @@ async fn skipped_by_search(
         Err(_) => {
             let readable = loader.load_until_decided(|it| newest_readable_point(it, scope)).await?;
             readable.map_or(Choice::of_snapshot(name, None), |it| Choice {
-                name: MomentName::Now,
+                name: PointName::Now,
                 base: Some(it.base),
                 revision: it.revision,
             })
@@ -94,7 +94,7 @@ async fn describe_if_newer(
 
     // An untrusted header decides only whether to warn. Whoever can forge it can also delete it.
     if is_corruption(&error) && repository.checks_signatures() {
-        skipped = match repository.unverified_segment_head(&segment).await {
+        skipped = match repository.unverified_segment_header(&segment).await {
             Ok(head) => {
                 (last, until) = (Some(head.last), head.to);
                 SkippedData::untrusted(segment.key())

@@ -7,7 +7,7 @@ use std::path::Path;
 use etcdr_repository::SealedSegment;
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::file_watch::{self, Access};
-use etcdr_schemas::stream::{HistoryId, MAX_SEGMENT_BYTES, SegmentHead};
+use etcdr_schemas::stream::{MAX_SEGMENT_BYTES, SegmentHeader, TimelineId};
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
 
 use crate::Error;
@@ -21,7 +21,7 @@ const MAX_UNUSABLE_FILES: usize = 3;
 /// The files in a spool.
 pub(in crate::archive) struct SpoolListing {
     /// The names of the segments, in order, by their timelines.
-    pub(in crate::archive) timelines: BTreeMap<HistoryId, Vec<String>>,
+    pub(in crate::archive) timelines: BTreeMap<TimelineId, Vec<String>>,
     /// The note about the segments that the agent could not use, and has renamed.
     pub(in crate::archive) set_aside: Option<Notice>,
 }
@@ -99,7 +99,7 @@ pub(super) fn add_spool(seen: &mut Seen, dir: &Path, chosen: Position) {
 }
 
 /// Returns the headers of the first file and of the last usable one, and the files after that.
-fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHead>, Vec<SkippedData>) {
+fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHeader>, Vec<SkippedData>) {
     let read = |name: &String| read_spooled(dir, name).map(|segment| segment.head().clone());
     let mut heads = Vec::new();
     let mut unusable = Vec::new();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, HoldState, ListedSegment, Repository};
 use etcdr_schemas::report::StreamPart;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
 use crate::archive::graph::base_snapshots::Candidates;
@@ -20,9 +20,9 @@ use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
-pub struct SurveyedHistory {
+pub struct SurveyedTimeline {
     /// The timeline record, which identifies the base snapshot and the previous timeline.
-    pub record: HistoryRecord,
+    pub record: TimelineRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid. If this is set,
     /// `record` is reconstructed or unsigned.
     pub lost: Option<String>,
@@ -46,7 +46,7 @@ pub struct SurveyedSegment {
     /// The segment's entry in the object listing.
     pub listed: ListedSegment,
     /// The segment header, or the reason why it is unusable.
-    pub head: Result<SegmentHead, String>,
+    pub head: Result<SegmentHeader, String>,
 }
 
 /// Reads the segment headers of a cluster, grouped by timeline, oldest timeline first. Short
@@ -58,7 +58,7 @@ pub struct SurveyedSegment {
 pub async fn survey(
     repository: &Repository,
     cluster: &ClusterName,
-) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
     let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
     let histories = loader.survey(ClusterBackupCache::all_segments).await?;
     // The caller would report the object as corrupt.
@@ -76,7 +76,7 @@ pub(super) async fn survey_since(
     repository: &Repository,
     cluster: &ClusterName,
     since: DateTime<Utc>,
-) -> Result<Vec<SurveyedHistory>, RepositoryError> {
+) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
     let list = |cache: &ClusterBackupCache, history| {
         if let Some(end) = find_timeline_end(cache, history)?.filter(|end| end.head.to < since) {
             let mut last = cache.last_segments(history)?;
@@ -93,9 +93,9 @@ impl BackupCacheLoader<'_> {
     pub(super) async fn survey<F>(
         &mut self,
         list: F,
-    ) -> Result<Vec<SurveyedHistory>, RepositoryError>
+    ) -> Result<Vec<SurveyedTimeline>, RepositoryError>
     where
-        F: Fn(&ClusterBackupCache, HistoryId) -> Result<Vec<ListedSegment>, UncachedObjects>,
+        F: Fn(&ClusterBackupCache, TimelineId) -> Result<Vec<ListedSegment>, UncachedObjects>,
     {
         let read = self.load_until_decided(|cache| {
             UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
@@ -110,7 +110,7 @@ impl BackupCacheLoader<'_> {
                         (None, _) => return Ok(None),
                     };
                 let (held, pruned_until, agreed_until, expired) = Default::default();
-                Ok(Some(SurveyedHistory {
+                Ok(Some(SurveyedTimeline {
                     record,
                     lost,
                     segments,
@@ -141,7 +141,7 @@ impl BackupCacheLoader<'_> {
     }
 }
 
-pub(super) fn timelines_of(histories: &[SurveyedHistory]) -> Vec<Timeline> {
+pub(super) fn timelines_of(histories: &[SurveyedTimeline]) -> Vec<Timeline> {
     Timeline::from_records(&histories.iter().map(|history| &history.record).collect::<Vec<_>>())
 }
 
@@ -158,7 +158,7 @@ pub(super) fn with_headers(
 /// Returns the last revision that each hold protects in the given timeline.
 pub(super) fn revisions_protected_by_holds(
     holds: &BTreeMap<SnapshotId, HoldState>,
-    history: HistoryId,
+    history: TimelineId,
 ) -> Vec<Revision> {
     let held_ranges = holds.values().filter_map(|state| match state {
         HoldState::Holds(hold) => Some(hold.moments()),
@@ -168,7 +168,7 @@ pub(super) fn revisions_protected_by_holds(
     in_timeline.map(|moments| moments.last).collect()
 }
 
-impl SurveyedHistory {
+impl SurveyedTimeline {
     /// Returns the newest revision for which a HashKV of the members was recorded.
     #[must_use]
     pub fn last_hashed_revision(&self) -> Option<Revision> {
@@ -234,7 +234,8 @@ impl SurveyedHistory {
             }
 
             // The next range follows a gap, or belongs to another history.
-            let is_later = |head: &&&SegmentHead| head.last.min(self.agreed_until) > chain.reached;
+            let is_later =
+                |head: &&&SegmentHeader| head.last.min(self.agreed_until) > chain.reached;
             let mut later = heads.iter().enumerate().skip(skipped);
             let Some((index, head)) = later.find(|(_, head)| is_later(head)) else { break };
             skipped = index;
@@ -246,7 +247,7 @@ impl SurveyedHistory {
         if parts.is_empty() { vec![part] } else { parts }
     }
 
-    pub(super) fn intact_headers(&self) -> impl Iterator<Item = &SegmentHead> {
+    pub(super) fn intact_headers(&self) -> impl Iterator<Item = &SegmentHeader> {
         self.segments.iter().filter_map(|segment| segment.head.as_ref().ok())
     }
 }

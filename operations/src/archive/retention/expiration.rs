@@ -12,7 +12,7 @@ use etcdr_repository::{
 };
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::report::PrunedStream;
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
 use serde_json::Map;
@@ -121,7 +121,7 @@ pub async fn prune(
     };
     for ExpiredChanges { history, until, is_record_obsolete, packs } in timelines {
         if is_record_obsolete && !dry_run {
-            repository.delete_history(cluster, history).await?;
+            repository.delete_timeline(cluster, history).await?;
         }
 
         // Changes that a hold protected until now may be older than changes that are already
@@ -167,7 +167,7 @@ pub(crate) async fn delete_timelines(
             let segments: Vec<_> = pass.own_packs(&packs).iter().chain(&pass.short).collect();
             withheld += repository.delete_segments(&segments).await?;
         }
-        if withheld > 0 || !repository.delete_history(cluster, history).await? {
+        if withheld > 0 || !repository.delete_timeline(cluster, history).await? {
             return Ok(false);
         }
     }
@@ -192,7 +192,7 @@ impl SegmentPruner<'_> {
     /// up to `pruned_until` are in the deletion log.
     async fn prune_pass(
         &mut self,
-        history: HistoryId,
+        history: TimelineId,
         packs: &[ListedSegment],
         Pass { starts, short }: Pass,
         (cutoff, pruned_until): (Revision, Option<Revision>),
@@ -299,7 +299,7 @@ fn add_segment_to_prune_stats(
 async fn record_in_deletion_log(
     repository: &Repository,
     cluster: &ClusterName,
-    history: HistoryId,
+    history: TimelineId,
     until: Revision,
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
@@ -328,7 +328,7 @@ async fn segment_last_revision(
     if segment.first > cutoff {
         return Ok(segment.first);
     }
-    match repository.segment_head(segment).await {
+    match repository.segment_header(segment).await {
         Err(error) if is_corruption(&error) => Ok(segment.first),
         // The segment was deleted since the listing, or cannot be read. It is left alone.
         Err(error)
@@ -364,7 +364,7 @@ pub async fn infer_agent_retention(
 /// Returns the index ranges of the segments that held recovery points need.
 fn held_segment_ranges(
     segments: &[ListedSegment],
-    history: HistoryId,
+    history: TimelineId,
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Range<usize>> {
     let held_range = |(id, state): (&SnapshotId, &HoldState)| {
@@ -384,7 +384,7 @@ fn held_segment_ranges(
 #[cfg(test)]
 mod tests {
     use etcdr_repository::holds::holders::merge_holds;
-    use etcdr_schemas::hold::{HeldMoments, Hold, StreamHold};
+    use etcdr_schemas::hold::{HeldPoints, Hold, StreamHold};
 
     use super::*;
 
@@ -392,13 +392,13 @@ mod tests {
     fn every_change_that_a_hold_may_protect_is_kept() {
         let time = DateTime::UNIX_EPOCH;
         let id = SnapshotId::new(time, Revision(15), 0);
-        let timeline = |number| HistoryId { cluster_id: ClusterId(1), number };
+        let timeline = |number| TimelineId { cluster_id: ClusterId(1), number };
         let segments = [1, 11, 21, 31].map(|first| {
             let cluster = ClusterName::default();
             ListedSegment::new(&cluster, timeline(0), SegmentKind::Pack, Revision(first), time)
         });
         let hold = |number, last| {
-            let moments = Some(HeldMoments { history: timeline(number), last: Revision(last) });
+            let moments = Some(HeldPoints { history: timeline(number), last: Revision(last) });
             let stream = Some(StreamHold { moments, needed_until: None });
             Hold { stream, of_archive: Some(false), ..new_archive_hold(id, None, time, time) }
         };

@@ -10,17 +10,17 @@ use etcdr_repository::holds::holders::{
     new_archive_hold,
 };
 use etcdr_repository::{Error as RepositoryError, HoldState, Repository};
-use etcdr_schemas::hold::{HeldMoments, Hold, Holder};
+use etcdr_schemas::hold::{HeldPoints, Hold, Holder};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 
-use crate::archive::{Error, FoundMoment, MomentName};
+use crate::archive::{Error, FoundPoint, PointName};
 
-impl FoundMoment {
+impl FoundPoint {
     /// Returns the changes that a hold must protect in addition to the base snapshot, or `None` if
     /// the snapshot alone contains this recovery point.
     #[must_use]
-    pub fn to_hold(&self) -> Option<HeldMoments> {
-        let moments = HeldMoments { history: self.history, last: self.revision };
+    pub fn to_hold(&self) -> Option<HeldPoints> {
+        let moments = HeldPoints { history: self.history, last: self.revision };
         (self.revision > self.base.revision()).then_some(moments)
     }
 }
@@ -62,7 +62,7 @@ pub async fn hold(
         .any(|held| held.history == moments.history && held.last >= moments.last);
     let pruned_until = repository.ledger(cluster).await?.changes_until(moments.history);
     if pruned_until > Some(id.revision()) && !is_held_by_others {
-        being_pruned(MomentName::Revision(moments.last).to_string())
+        being_pruned(PointName::Revision(moments.last).to_string())
     } else {
         Ok(hold)
     }
@@ -130,16 +130,16 @@ pub async fn holds_of(
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub async fn holds_of_moment(
+pub async fn holds_of_point(
     repository: &Repository,
     cluster: &ClusterName,
-    point: &FoundMoment,
+    point: &FoundPoint,
     now: DateTime<Utc>,
 ) -> Result<Vec<HoldEntry>, RepositoryError> {
     let holds = repository.holds(cluster, now).await?.into_iter();
     let holders_of_point = |(id, state): (SnapshotId, HoldState)| {
         let protects_point = move |holder: &Holder| match holder.moments {
-            Some(HeldMoments { history, last }) => {
+            Some(HeldPoints { history, last }) => {
                 let range = id.revision()..=last;
                 history == point.history && range.contains(&point.revision)
             }
@@ -206,7 +206,7 @@ mod tests {
     use chrono::TimeDelta;
     use etcdr_schemas::ClusterId;
     use etcdr_schemas::hold::StreamHold;
-    use etcdr_schemas::stream::HistoryId;
+    use etcdr_schemas::stream::TimelineId;
 
     use super::*;
 
@@ -217,8 +217,8 @@ mod tests {
     }
 
     fn test_hold(reason: &str, last: Option<i64>, until: Option<i64>) -> Hold {
-        let history = HistoryId { cluster_id: ClusterId(1), number: 0 };
-        let moments = last.map(|last| HeldMoments { history, last: Revision(last) });
+        let history = TimelineId { cluster_id: ClusterId(1), number: 0 };
+        let moments = last.map(|last| HeldPoints { history, last: Revision(last) });
         Hold {
             reason: reason.to_owned(),
             expires_at: until.map(at_hour),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, precedence};
-use etcdr_schemas::stream::{HistoryId, Position, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -39,7 +39,7 @@ struct MergedRange {
 }
 
 impl MergedRange {
-    fn new(head: &SegmentHead, stored_at: DateTime<Utc>) -> Self {
+    fn new(head: &SegmentHeader, stored_at: DateTime<Utc>) -> Self {
         let earlier = head.to.min(stored_at).checked_sub_signed(MAX_CLOCK_ERROR);
         Self { first: head.first, last: head.last, predates_last: earlier.filter(|_| !head.late) }
     }
@@ -63,7 +63,7 @@ fn join_ranges(ranges: &[MergedRange]) -> Vec<MergedRange> {
 /// Fails if the storage backend fails.
 pub(crate) async fn delete_merged_segments(
     repository: &Repository,
-    (cluster, history): (&ClusterName, HistoryId),
+    (cluster, history): (&ClusterName, TimelineId),
     (pack, last): (&ListedSegment, Revision),
     known_ends: &BTreeMap<Revision, Revision>,
 ) -> Result<u64, RepositoryError> {
@@ -147,8 +147,8 @@ async fn read_range(
     check: MergedSegmentCheck,
 ) -> Result<Option<(MergedRange, [Option<Position>; 2])>, RepositoryError> {
     let head = match check {
-        MergedSegmentCheck::Header => Box::pin(repository.segment_head(pack)).await,
-        MergedSegmentCheck::Body => Box::pin(repository.checked_segment_head(pack)).await,
+        MergedSegmentCheck::Header => Box::pin(repository.segment_header(pack)).await,
+        MergedSegmentCheck::Body => Box::pin(repository.checked_segment_header(pack)).await,
     };
     match head {
         Err(error) if error.is_permanent() => Ok(None),
@@ -159,7 +159,7 @@ async fn read_range(
     }
 }
 
-fn positions_of(head: &SegmentHead) -> [Option<Position>; 2] {
+fn positions_of(head: &SegmentHeader) -> [Option<Position>; 2] {
     [head.start_position(), head.end_position()]
 }
 
@@ -173,7 +173,7 @@ async fn read_if_contained(
 ) -> Result<Option<Revision>, RepositoryError> {
     let agrees =
         |own: &Position| merged.get(&own.revision).and_then(|it| it.matches(own)) != Some(false);
-    let is_contained = match Box::pin(repository.segment_head(segment)).await {
+    let is_contained = match Box::pin(repository.segment_header(segment)).await {
         Err(error) if error.is_permanent() => is_corruption(&error),
         head => {
             head.map(|head| head.last <= last && positions_of(&head).iter().flatten().all(agrees))?

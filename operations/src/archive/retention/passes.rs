@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 
 use crate::archive::graph::retained::SHORT_SEGMENTS_PER_PASS;
@@ -12,7 +12,7 @@ use crate::archive::graph::retained::SHORT_SEGMENTS_PER_PASS;
 pub(crate) struct ShortSegmentPasses<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
-    history: HistoryId,
+    history: TimelineId,
     /// The revision at which the next pass starts, or `None` after the last.
     next_start: Option<Revision>,
 }
@@ -27,7 +27,7 @@ impl<'a> ShortSegmentPasses<'a> {
     pub(crate) const fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Self {
         Self { repository, cluster, history, next_start: Some(Revision(0)) }
     }

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status, Watch};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::manifest::Member;
-use etcdr_schemas::stream::{AccountsState, HistoryId, SegmentHead, SegmentWriter, StreamHash};
+use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentWriter, StreamHash, TimelineId};
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
@@ -24,7 +24,7 @@ use crate::{Clock, Error};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchiveProgress {
     /// The timeline that is being written.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The last revision that is stored in the repository.
     pub durable: Revision,
     /// The number of revisions of the cluster that are not in the repository yet.
@@ -245,14 +245,14 @@ pub(super) struct ArchiveSession {
 /// The position at which a writer continues a timeline.
 #[derive(Clone)]
 pub(super) struct ResumePosition {
-    pub(super) timeline: HistoryId,
+    pub(super) timeline: TimelineId,
     /// The base snapshot of the timeline's newest recovery point.
     pub(super) base_snapshot: SnapshotId,
     /// The revision before the first one that the writer handles.
     pub(super) start_after: Revision,
     /// The header of the newest stored segment, which follows `start_after`. The writer compares
     /// this segment with the member's records.
-    pub(super) newest_segment_header: Option<SegmentHead>,
+    pub(super) newest_segment_header: Option<SegmentHeader>,
 }
 
 /// Returns the newest of `histories`, which must be sorted, that belongs to an etcd cluster.
@@ -263,10 +263,10 @@ pub(super) struct ResumePosition {
 pub(super) async fn newest_timeline(
     repository: &Repository,
     cluster: &ClusterName,
-    histories: Vec<HistoryId>,
+    histories: Vec<TimelineId>,
     cluster_id: ClusterId,
-) -> Result<Option<HistoryId>, RepositoryError> {
-    let mut newest = None::<HistoryId>;
+) -> Result<Option<TimelineId>, RepositoryError> {
+    let mut newest = None::<TimelineId>;
     for history in histories.into_iter().filter(|history| history.cluster_id == cluster_id) {
         if history.number <= MAX_STRAY_TIMELINE_NUMBER
             || newest.is_some_and(|newest| history.number.abs_diff(newest.number) == 1)
@@ -283,7 +283,7 @@ impl ArchiveSession {
     pub(super) async fn newest_timeline(
         &self,
         cluster: &ClusterName,
-    ) -> Result<Option<HistoryId>, RepositoryError> {
+    ) -> Result<Option<TimelineId>, RepositoryError> {
         let histories = self.repository.histories(cluster).await?;
         newest_timeline(&self.repository, cluster, histories, self.member_status.cluster_id).await
     }

@@ -11,7 +11,7 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{EncodedSegment, Encoder, ReceiveTime, deletion};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{RowSum, SegmentHead};
+use etcdr_schemas::stream::{RowSum, SegmentHeader};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, interval};
 
@@ -253,7 +253,7 @@ impl MvccRecordBuffer {
     /// Fails if a record is missing, or if the recipients or the signing key are unusable.
     pub(super) async fn into_segment(
         self,
-        head: SegmentHead,
+        head: SegmentHeader,
         metadata: String,
         recipients: Option<Recipients>,
         key: Option<&SigningKey>,
@@ -271,7 +271,7 @@ impl MvccRecordBuffer {
         };
         let (encoded, packed) = spawn_blocking(compress).await??;
 
-        let head = SegmentHead {
+        let head = SegmentHeader {
             first: first.unwrap_or(head.first),
             last: last.unwrap_or(head.last),
             rows: encoded.rows,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use etcdr_node::Client;
 use etcdr_schemas::file_watch::Access;
-use etcdr_schemas::stream::{Position, SegmentHead};
+use etcdr_schemas::stream::{Position, SegmentHeader};
 use etcdr_schemas::{ClusterId, RaftIndex, Revision, Term};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -36,7 +36,7 @@ const PAST_READ_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     /// The header from which the next segment takes its timeline.
-    pub(super) next_header: SegmentHead,
+    pub(super) next_header: SegmentHeader,
     pub(super) end: Position,
     counters: Counters,
     /// The checksums of runs of revisions up to `end`, with their first revisions, shortest first.
@@ -45,7 +45,7 @@ pub(super) struct Checkpoint {
 
 /// Whether a member has the history that a checkpoint describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum CheckpointMatch {
     Same,
     Different,
     Unknown,
@@ -99,9 +99,9 @@ impl Checkpoint {
         &self,
         archiver: &Archiver<'_>,
         client: &Client,
-    ) -> Result<Verdict, Error> {
+    ) -> Result<CheckpointMatch, Error> {
         if !self.allows_counters(Counters::read(client).await?) {
-            return Ok(Verdict::Different);
+            return Ok(CheckpointMatch::Different);
         }
 
         // An idle cluster gets compacted up to its last revision, which can still be watched.
@@ -124,16 +124,16 @@ impl Checkpoint {
             && latest.0 >= earliest.0.saturating_add(live.revision.0.abs_diff(revision.0))
     }
 
-    fn compare_records(&self, member: &RevisionChecksums, compacted: Revision) -> Verdict {
+    fn compare_records(&self, member: &RevisionChecksums, compacted: Revision) -> CheckpointMatch {
         let last = self.end.revision;
         let matches = |(first, sum): &(Revision, u32)| Some(member.of_run(*first, last)? == *sum);
         match self.runs.iter().rev().find_map(matches) {
-            Some(true) => Verdict::Same,
+            Some(true) => CheckpointMatch::Same,
             // A compaction can remove the deletions of its own revision.
-            Some(false) if compacted < last => Verdict::Different,
+            Some(false) if compacted < last => CheckpointMatch::Different,
             // Every history continues a cluster without data.
-            None if last == Revision::FIRST => Verdict::Same,
-            _ => Verdict::Unknown,
+            None if last == Revision::FIRST => CheckpointMatch::Same,
+            _ => CheckpointMatch::Unknown,
         }
     }
 }
@@ -178,7 +178,7 @@ impl CheckpointWriter {
     }
 
     /// Records that the stored changes reach the position `end`.
-    pub(super) fn save(&mut self, end: Position, next_header: SegmentHead) {
+    pub(super) fn save(&mut self, end: Position, next_header: SegmentHeader) {
         let Some((file, counters)) = &self.target else { return };
         let is_own = (self.joins_at..=self.received_until).contains(&end.revision);
         if !is_own || self.saved == Some(end) {
@@ -279,7 +279,7 @@ fn checkpoint_file(settings: &Settings) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Different, Same, Unknown};
+    use super::CheckpointMatch::{Different, Same, Unknown};
     use super::*;
     use crate::archive::reading::joins::fixtures::{Side, head};
 

@@ -4,12 +4,14 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SealedSegment};
 use etcdr_schemas::hold::{Hold, StreamHold};
-use etcdr_schemas::stream::{HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentHead};
+use etcdr_schemas::stream::{
+    STREAM_FORMAT, SegmentHeader, TimelineAfter, TimelineId, TimelineRecord,
+};
 use etcdr_schemas::{Revision, SnapshotId};
 
 use crate::Error;
 use crate::archive::graph::forks::Fork;
-use crate::archive::graph::recovery_point::MomentName;
+use crate::archive::graph::recovery_point::PointName;
 use crate::archive::reading::finder::Finder;
 use crate::archive::retention::holds::hold;
 use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
@@ -20,7 +22,7 @@ pub(super) struct ForkWriter<'a> {
     /// The repository, with the key that signs records and headers.
     repository: &'a Repository,
     /// The IDs that are taken, in ascending order.
-    ids: Vec<HistoryId>,
+    ids: Vec<TimelineId>,
     forks: Vec<Fork>,
 }
 
@@ -28,8 +30,8 @@ impl<'a> ForkWriter<'a> {
     /// Reads those of the forks `ids` that belong to the etcd cluster of `head`.
     pub(super) async fn load(
         repository: &'a Repository,
-        head: &SegmentHead,
-        mut ids: Vec<HistoryId>,
+        head: &SegmentHeader,
+        mut ids: Vec<TimelineId>,
     ) -> Result<Self, RepositoryError> {
         ids.retain(|id| id.cluster_id == head.history.cluster_id);
         let forks = BackupCacheLoader::decide(repository, &head.cluster, |cache| {
@@ -41,14 +43,14 @@ impl<'a> ForkWriter<'a> {
 
     /// Returns the index of the fork that `head` continues. Two agents may have stored the same
     /// changes, and each keeps to its own fork.
-    fn find(&self, head: &SegmentHead) -> Option<usize> {
+    fn find(&self, head: &SegmentHeader) -> Option<usize> {
         let taking = self.forks.iter().enumerate().filter(|(_, fork)| fork.takes(head));
         let own = taking.max_by_key(|(_, fork)| fork.end.writer.agent == head.writer.agent);
         own.map(|(index, _)| index)
     }
 
     /// Returns `true` if `head` continues changes that differ from its timeline.
-    pub(super) fn follows_conflict(&self, head: &SegmentHead) -> bool {
+    pub(super) fn follows_conflict(&self, head: &SegmentHeader) -> bool {
         self.find(head).and_then(|index| self.forks.get(index)).is_some_and(|fork| fork.differs)
     }
 
@@ -69,14 +71,14 @@ impl<'a> ForkWriter<'a> {
             Some(fork) if fork.differs || !differs => fork.record,
             Some(Fork { mut record, .. }) => {
                 record.after.iter_mut().for_each(|after| after.apart = true);
-                repository.repair_history(&record).await?;
+                repository.repair_timeline(&record).await?;
                 self.announce(&record).await;
                 record
             }
             None => {
                 let record = new_record(head, self.next_id(head)?, differs, now);
                 self.ids.push(record.history);
-                if !repository.begin_history(&record).await? {
+                if !repository.begin_timeline(&record).await? {
                     return Ok(false);
                 }
                 self.announce(&record).await;
@@ -92,15 +94,15 @@ impl<'a> ForkWriter<'a> {
         Ok(true)
     }
 
-    fn next_id(&self, head: &SegmentHead) -> Result<HistoryId, RepositoryError> {
-        let ids = HistoryId::FORK_NUMBERS.map(|number| HistoryId { number, ..head.history });
+    fn next_id(&self, head: &SegmentHeader) -> Result<TimelineId, RepositoryError> {
+        let ids = TimelineId::FORK_NUMBERS.map(|number| TimelineId { number, ..head.history });
         ids.into_iter().find(|id| !self.ids.contains(id)).ok_or_else(|| {
             RepositoryError::Worker("all fork numbers of the cluster are taken".to_owned())
         })
     }
 
     /// Logs a fork, and keeps `prune` from deleting the point at which a conflicting one starts.
-    async fn announce(&self, record: &HistoryRecord) {
+    async fn announce(&self, record: &TimelineRecord) {
         let fork = record.history;
         let Some(after) = record.after.as_ref().filter(|after| after.apart) else {
             tracing::info!(%fork, "cannot compare spooled changes; storing them as a fork");
@@ -112,10 +114,14 @@ impl<'a> ForkWriter<'a> {
         }
     }
 
-    async fn hold_start(&self, record: &HistoryRecord, after: &HistoryAfter) -> Result<(), Error> {
+    async fn hold_start(
+        &self,
+        record: &TimelineRecord,
+        after: &TimelineAfter,
+    ) -> Result<(), Error> {
         let no_identities = Identities::none();
         let finder = Finder::new(self.repository, &record.cluster, &no_identities, record.begun_at);
-        let shared = MomentName::Revision(after.agreed_until.unwrap_or_default());
+        let shared = PointName::Revision(after.agreed_until.unwrap_or_default());
         let start = finder.find_in_timeline(after.history, shared).await?;
         let requested = Hold {
             snapshot: start.base,
@@ -134,20 +140,20 @@ impl<'a> ForkWriter<'a> {
 
 /// Returns the record of a fork whose first segment is `head`.
 pub(in crate::archive) fn new_record(
-    head: &SegmentHead,
-    id: HistoryId,
+    head: &SegmentHeader,
+    id: TimelineId,
     differs: bool,
     now: DateTime<Utc>,
-) -> HistoryRecord {
+) -> TimelineRecord {
     let shared_until = Revision(head.first.0.saturating_sub(1));
     let base = head.begun.as_ref().map(|begun| begun.base);
-    HistoryRecord {
+    TimelineRecord {
         format: STREAM_FORMAT,
         cluster: head.cluster.clone(),
         history: id,
         begun_at: now,
         base: base.unwrap_or_else(|| SnapshotId::new(head.from, shared_until, 0)),
-        after: Some(HistoryAfter {
+        after: Some(TimelineAfter {
             history: head.history,
             why: "spooled changes could not be added to it".to_owned(),
             apart: differs,

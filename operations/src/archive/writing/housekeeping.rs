@@ -10,7 +10,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::backoff::Backoff;
-use etcdr_schemas::stream::{HistoryId, SegmentKind};
+use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ const MAX_QUEUED_MERGES: usize = 16;
 /// A merged segment that the writer has stored.
 pub(super) struct Merge {
     pub(super) repository: Repository,
-    pub(super) history: HistoryId,
+    pub(super) history: TimelineId,
     pub(super) first: Revision,
     pub(super) last: Revision,
     pub(super) is_encrypted: bool,

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use etcdr_node::{Client, Status};
 use etcdr_repository::Repository;
-use etcdr_schemas::stream::{Position, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind};
 use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{sleep, timeout};
 
 use super::archiver::Archiver;
 use super::attempts::is_storage_outage;
 use super::changes::WatchReader;
-use super::checkpoint::{Checkpoint, CheckpointWriter, Verdict};
+use super::checkpoint::{Checkpoint, CheckpointMatch, CheckpointWriter};
 use super::leases::LeaseTracker;
 use super::placement::position_after;
 use super::spool::{LaterChanges, SegmentSpool};
@@ -42,7 +42,7 @@ pub(super) struct StorageOutageReader<'a> {
 /// The place at which the next segment is spooled.
 struct Continuation {
     /// The header from which the next segment takes its timeline.
-    header: SegmentHead,
+    header: SegmentHeader,
     position: Position,
     /// Whether the member is known to have the changes up to `position`. Until then, `header` is
     /// that of the newest spooled segment, which the member's records must match.
@@ -113,17 +113,17 @@ impl<'a> Archiver<'a> {
         checkpoint: Option<Checkpoint>,
     ) -> Result<Option<StorageOutageReader<'a>>, Error> {
         let (client, status) = member;
-        let is_same_cluster = |head: &SegmentHead| head.history.cluster_id == status.cluster_id;
+        let is_same_cluster = |head: &SegmentHeader| head.history.cluster_id == status.cluster_id;
         let spooled = spool.newest_segment_header().filter(is_same_cluster);
         let spool_end = spooled.as_ref().map(|head| (head.history, position_after(head)));
         let checkpoint = checkpoint
             .filter(|it| spool_end.is_none_or(|(history, _)| history == it.next_header.history));
         let verdict = match &checkpoint {
             Some(checkpoint) => checkpoint.compare(self, client).await?,
-            None => Verdict::Unknown,
+            None => CheckpointMatch::Unknown,
         };
 
-        if let Some(header) = spooled.filter(|_| verdict != Verdict::Different) {
+        if let Some(header) = spooled.filter(|_| verdict != CheckpointMatch::Different) {
             let after = Revision(header.first.0 - 1);
             let start =
                 Continuation { position: position_after(&header), header, is_proved: false };
@@ -134,7 +134,7 @@ impl<'a> Archiver<'a> {
 
         let Some(Checkpoint { next_header: header, end, .. }) = checkpoint else { return Ok(None) };
         let is_last = spool.is_empty() || spool_end == Some((header.history, end));
-        if verdict == Verdict::Same && is_last {
+        if verdict == CheckpointMatch::Same && is_last {
             let start = Continuation { header, position: end, is_proved: true };
             if let Some(reader) = self.watch_for_spool(member, end.revision, start).await? {
                 return Ok(Some(reader));
@@ -230,7 +230,7 @@ impl<'a> Archiver<'a> {
         let mut metadata =
             offline.leases.segment_metadata_lines(&rows, Some(&offline.client)).await;
         metadata.push_str(&offline.compactions.metadata_lines(first, last));
-        let mut head = SegmentHead {
+        let mut head = SegmentHeader {
             kind: SegmentKind::Live,
             until: None,
             writer: self.segment_writer_info(&offline.member_status),

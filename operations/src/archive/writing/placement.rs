@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use etcdr_repository::precedence::{outranks, overlap};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{Position, RowSum, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind};
 
 use crate::archive::graph::coverage::{RevisionSpan, contiguous_ranges};
 
@@ -58,7 +58,7 @@ impl Trail {
 
 /// Returns the position that a writer continues from after a segment with its own records. A
 /// segment without a position starts a new anchor.
-pub(crate) fn position_after(head: &SegmentHead) -> Position {
+pub(crate) fn position_after(head: &SegmentHeader) -> Position {
     head.end_position().unwrap_or_else(|| Position::anchored_at(head.last))
 }
 
@@ -77,7 +77,7 @@ pub(crate) enum AppendDecision {
 
 /// Decides whether a writer may continue the timeline. `own` is its position, followed by its
 /// unwritten records.
-pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHead]) -> AppendDecision {
+pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHeader]) -> AppendDecision {
     let Comparison { equal, conflict, stored_ranges } = Comparison::new(own, stored);
     let next = Revision(own.start.revision.0.saturating_add(1));
     if let Some(revision) = conflict {
@@ -86,7 +86,7 @@ pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHead]) -> AppendDecisi
 
     if let Some(last) = reach(&equal, next) {
         let ending = stored.iter().filter(|head| head.last == last);
-        let adopted = ending.filter_map(SegmentHead::end_position).min_by_key(|end| end.anchor);
+        let adopted = ending.filter_map(SegmentHeader::end_position).min_by_key(|end| end.anchor);
         return AppendDecision::Adopt(adopted.unwrap_or_else(|| Position::anchored_at(last)));
     }
     match reach(&stored_ranges, next) {
@@ -116,9 +116,9 @@ pub(crate) enum SpoolDecision {
 /// Like [`Comparison::decide_spooled`], for a single file.
 #[cfg(test)]
 pub(crate) fn decide_spooled(
-    file: &SegmentHead,
+    file: &SegmentHeader,
     own: &Trail,
-    stored: &[SegmentHead],
+    stored: &[SegmentHeader],
     follows_conflict: bool,
 ) -> SpoolDecision {
     Comparison::new(own, stored).decide_spooled(file, own, stored, follows_conflict)
@@ -135,7 +135,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    pub(super) fn new(own: &Trail, stored: &[SegmentHead]) -> Self {
+    pub(super) fn new(own: &Trail, stored: &[SegmentHeader]) -> Self {
         let mut heads: Vec<_> = stored.iter().collect();
         heads.sort_by_key(|head| head.first);
 
@@ -167,8 +167,8 @@ impl Comparison {
         }
 
         // The writer's own upload may have arrived late, next to the segments that readers use.
-        let is_outranked = |head: &SegmentHead| {
-            let is_matching = |other: &SegmentHead| {
+        let is_outranked = |head: &SegmentHeader| {
+            let is_matching = |other: &SegmentHeader| {
                 matching.iter().any(|(first, it)| *first <= other.first && it.last == other.last)
             };
             heads.iter().any(|other| outranks(other, head) && !is_matching(other))
@@ -187,9 +187,9 @@ impl Comparison {
     /// if `file` continues a conflicting segment.
     pub(super) fn decide_spooled(
         &self,
-        file: &SegmentHead,
+        file: &SegmentHeader,
         own: &Trail,
-        stored: &[SegmentHead],
+        stored: &[SegmentHeader],
         follows_conflict: bool,
     ) -> SpoolDecision {
         if reach(&self.equal, file.first) >= Some(file.last) {
@@ -212,7 +212,7 @@ impl Comparison {
 impl SpoolDecision {
     /// Returns the decision for a `file` whose header should not change. It keeps the key of a
     /// short segment, unless a stored one starts within it, so that readers could overlook it.
-    pub(super) fn keeping_header(self, file: &SegmentHead, stored: &[SegmentHead]) -> Self {
+    pub(super) fn keeping_header(self, file: &SegmentHeader, stored: &[SegmentHeader]) -> Self {
         let is_hidden = stored.iter().any(|head| (file.first..=file.last).contains(&head.first));
         match self {
             Self::Upload(_) if !is_hidden => Self::Upload(SegmentKind::Live),
@@ -327,7 +327,7 @@ mod tests {
             (West, 20, SpoolDecision::Unproved { needs_more: true }),
         ];
         for (side, last, expected) in cases {
-            let merged = SegmentHead { kind: Pack, ..head((side, Some(1), 8, last)) };
+            let merged = SegmentHeader { kind: Pack, ..head((side, Some(1), 8, last)) };
             let actual = decide_spooled(&file, &own, &[merged, file.clone()], false);
             assert_eq!(actual, expected, "{side:?} {last}");
         }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use etcdr_repository::{Error as RepositoryError, Repository};
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ const ALL_SEGMENTS_CHECK_INTERVAL: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug)]
 pub(super) struct ArchivePresenceCheck {
     cluster: ClusterName,
-    timeline: HistoryId,
+    timeline: TimelineId,
     base_snapshot: SnapshotId,
     /// The first revision of the newest stored live segment, and whether it is encrypted.
     newest_segment: Option<(Revision, bool)>,
@@ -53,7 +53,7 @@ enum ArchiveState {
 }
 
 impl ArchivePresenceCheck {
-    pub(super) fn new(cluster: ClusterName, history: HistoryId, base: SnapshotId) -> Self {
+    pub(super) fn new(cluster: ClusterName, history: TimelineId, base: SnapshotId) -> Self {
         let now = Instant::now();
         Self {
             cluster,

@@ -7,8 +7,8 @@ use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status};
 use etcdr_repository::{Error as RepositoryError, Repository, SealedSegment};
 use etcdr_schemas::stream::{
-    AccountsState, HistoryBeginning, HistoryId, Position, RowSum, STREAM_FORMAT, SegmentBody,
-    SegmentHead, SegmentKind, StreamHash,
+    AccountsState, Position, RowSum, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind,
+    StreamHash, TimelineBeginning, TimelineId,
 };
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
@@ -54,9 +54,9 @@ pub(super) struct ArchiveWriter {
     keys: SegmentKeys,
     client: Client,
     member_status: Status,
-    timeline: HistoryId,
+    timeline: TimelineId,
     /// The base snapshot and predecessor from the timeline record, copied into each segment header.
-    timeline_beginning: Option<HistoryBeginning>,
+    timeline_beginning: Option<TimelineBeginning>,
     /// The records that have not been written yet.
     pending_records: MvccRecordBuffer,
     /// The time since which no agent has written any of the pending records.
@@ -69,7 +69,7 @@ pub(super) struct ArchiveWriter {
     merges: mpsc::Sender<Merge>,
     standby: StandbyState,
     /// The header of a stored segment that is compared once all of its records have been received.
-    header_to_compare: Option<SegmentHead>,
+    header_to_compare: Option<SegmentHeader>,
     /// Whether this agent wrote the last segment. If not, other agents may have written more
     /// segments.
     wrote_last_segment: bool,
@@ -143,7 +143,7 @@ impl ArchiveWriter {
             member_status: status,
             timeline: history,
             timeline_beginning: resolved.map(|ResolvedTimelineRecord { record, .. }| {
-                HistoryBeginning { base: record.base, after: record.after }
+                TimelineBeginning { base: record.base, after: record.after }
             }),
             pending_records: MvccRecordBuffer::default(),
             pending_since: None,
@@ -605,7 +605,7 @@ impl ArchiveWriter {
         Ok(())
     }
 
-    fn record_stored_segment(&mut self, archiver: &Archiver<'_>, head: &SegmentHead) {
+    fn record_stored_segment(&mut self, archiver: &Archiver<'_>, head: &SegmentHeader) {
         if !self.skips_store() {
             self.stored_end.confirm((archiver.clock)());
         }
@@ -706,15 +706,15 @@ impl ArchiveWriter {
     async fn read_segment_header(
         &self,
         first: Revision,
-    ) -> Result<Option<SegmentHead>, RepositoryError> {
+    ) -> Result<Option<SegmentHeader>, RepositoryError> {
         let is_encrypted = self.keys.recipients.is_some();
-        self.repository.live_segment_head(&self.cluster, self.timeline, first, is_encrypted).await
+        self.repository.live_segment_header(&self.cluster, self.timeline, first, is_encrypted).await
     }
 
     /// Like [`Self::confirm_timeline_is_newest`], but lists the timelines only if the one with the
     /// next number exists.
     async fn look_for_next_timeline(&self) -> Result<(), Error> {
-        let next = HistoryId { number: self.timeline.number.saturating_add(1), ..self.timeline };
+        let next = TimelineId { number: self.timeline.number.saturating_add(1), ..self.timeline };
         let lookup = self.repository.has_history(&self.cluster, next);
         if self.attempts().request(0, lookup).await? == Some(true) {
             self.confirm_timeline_is_newest().await?;
@@ -731,7 +731,7 @@ impl ArchiveWriter {
     async fn confirm_timeline_is_newest(&self) -> Result<bool, Error> {
         let Self { repository, cluster, timeline, .. } = self;
         let find_newest = async {
-            let recorded = repository.recorded_histories(cluster).await?;
+            let recorded = repository.recorded_timelines(cluster).await?;
             newest_timeline(repository, cluster, recorded, timeline.cluster_id).await
         };
         match self.attempts().request(0, Box::pin(find_newest)).await? {
@@ -798,7 +798,7 @@ impl ArchiveWriter {
         start: Position,
         records: &MvccRecordBuffer,
     ) -> bool {
-        let read = self.attempts().request(0, self.repository.stored_segment_head(own)).await;
+        let read = self.attempts().request(0, self.repository.stored_segment_header(own)).await;
         let Ok(Some(stored)) = read else { return false };
         let mut trail = Trail::new(start);
         trail.extend(records.revision_sums());
@@ -828,15 +828,15 @@ impl ArchiveWriter {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
-        let mut head = SegmentHead { kind, until, hash_kv, ..self.next_header(archiver) };
+        let mut head = SegmentHeader { kind, until, hash_kv, ..self.next_header(archiver) };
         head.set_start_position(start);
         let recipients = self.keys.recipients.clone();
         rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
     }
 
     /// Returns the header of the next segment, without its position and its records.
-    pub(super) fn next_header(&self, archiver: &Archiver<'_>) -> SegmentHead {
-        SegmentHead {
+    pub(super) fn next_header(&self, archiver: &Archiver<'_>) -> SegmentHeader {
+        SegmentHeader {
             format: STREAM_FORMAT,
             kind: SegmentKind::Live,
             cluster: self.cluster.clone(),

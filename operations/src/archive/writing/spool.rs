@@ -14,7 +14,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Repository, SealedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::file_watch::{self, Access};
-use etcdr_schemas::stream::{HistoryId, Position, RowSum, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind, TimelineId};
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
@@ -52,13 +52,13 @@ struct SpooledFile {
     /// The size of the segment and of its checksums, in bytes.
     size: u64,
     /// The header, once a comparison has read it.
-    head: Option<Box<SegmentHead>>,
+    head: Option<Box<SegmentHeader>>,
 }
 
 /// The changes after the newest spooled segment that an agent has read and not written yet.
 #[derive(Debug)]
 pub(super) struct LaterChanges {
-    pub(super) history: HistoryId,
+    pub(super) history: TimelineId,
     pub(super) after: Revision,
     pub(super) sums: RevisionSums,
 }
@@ -90,9 +90,9 @@ pub(super) struct SegmentSpool {
     is_read_only: bool,
     /// The timeline and last revision of the newest file that is in the repository, and is not
     /// known to conflict with that timeline.
-    pub(super) last_stored: Option<(HistoryId, Revision)>,
+    pub(super) last_stored: Option<(TimelineId, Revision)>,
     /// The last timeline that a file conflicted with, and the first revision of such a file.
-    pub(super) last_conflict: Option<(HistoryId, Revision)>,
+    pub(super) last_conflict: Option<(TimelineId, Revision)>,
     /// The kinds of segments under whose key the oldest file could not be stored.
     taken_keys: Vec<SegmentKind>,
     /// The number of uploads that have waited since a file was last found to be in its timeline.
@@ -192,7 +192,7 @@ impl SegmentSpool {
 
     /// Returns the header of the newest spooled segment, or `None` if there is none or it is
     /// unreadable.
-    pub(super) fn newest_segment_header(&self) -> Option<SegmentHead> {
+    pub(super) fn newest_segment_header(&self) -> Option<SegmentHeader> {
         let newest = self.files.back()?;
         Some(self.read_segment(newest).ok()?.head().clone())
     }
@@ -203,7 +203,7 @@ impl SegmentSpool {
 
     /// Returns the checksums of a file up to each revision. Without a valid file of checksums, only
     /// the last one is known, from the header.
-    fn read_sums(&self, name: &str, head: &SegmentHead) -> RevisionSums {
+    fn read_sums(&self, name: &str, head: &SegmentHeader) -> RevisionSums {
         let path = sums_path(self.dir.as_deref().unwrap_or_else(|| "".as_ref()), name);
         let bytes = state::access_file(Access::Read, &path, read_limited);
         let sums = bytes.ok().and_then(|bytes| decode_sums(&bytes, head));
@@ -379,7 +379,7 @@ impl SegmentSpool {
     }
 
     /// Returns the positions of the oldest file and of those that continue it, and their number.
-    async fn read_trail(&mut self, oldest: &SegmentHead) -> (Trail, usize) {
+    async fn read_trail(&mut self, oldest: &SegmentHeader) -> (Trail, usize) {
         let before = Revision(oldest.first.0.saturating_sub(1));
         let mut trail =
             Trail::new(oldest.start_position().unwrap_or(Position::anchored_at(before)));
@@ -420,7 +420,7 @@ impl SegmentSpool {
         (repository, forks): (&Repository, &mut ForkWriter<'_>),
         now: DateTime<Utc>,
     ) -> Result<NextStep, Error> {
-        let SegmentHead { history, first, last, .. } = *segment.head();
+        let SegmentHeader { history, first, last, .. } = *segment.head();
         let size = segment.bytes().len() as u64;
         let differs = decision == SpoolDecision::Conflict;
         if differs && self.last_conflict.is_none_or(|(earlier, _)| earlier != history) {
@@ -515,7 +515,7 @@ impl SegmentSpool {
 /// same timeline ID can name other changes there.
 pub(super) fn foreign_repository_id<'a>(
     repository: &Repository,
-    head: &'a SegmentHead,
+    head: &'a SegmentHeader,
 ) -> Option<&'a str> {
     let own_ids = [repository.id(), &repository.info().repository_id];
     head.repository_id.as_deref().filter(|id| !own_ids.contains(id))
@@ -537,7 +537,7 @@ fn encode_sums(sums: &RevisionSums) -> Vec<u8> {
 
 /// Decodes the checksums of the segment `head`. Returns `None` if they are corrupt, which would
 /// look like a conflict, or belong to another segment.
-fn decode_sums(bytes: &[u8], head: &SegmentHead) -> Option<RevisionSums> {
+fn decode_sums(bytes: &[u8], head: &SegmentHeader) -> Option<RevisionSums> {
     let (entries, checksum) = bytes.split_last_chunk()?;
     let decode = |(revision, entry): (i64, &[u8])| {
         let (crc32c, length) = entry.split_first_chunk()?;
@@ -581,7 +581,7 @@ mod tests {
         let mut start = Trail::new(Position::anchored_at(Revision(9)));
         let earlier = MvccRecordBuffer::from_leased_puts(10..=*revisions.start() - 1, side);
         start.extend(earlier.revision_sums());
-        let mut head = SegmentHead { kind, ..head((Side::East, None, 1, 1)) };
+        let mut head = SegmentHeader { kind, ..head((Side::East, None, 1, 1)) };
         head.set_start_position(start.end());
 
         let rows = MvccRecordBuffer::from_leased_puts(revisions, side);
@@ -592,7 +592,7 @@ mod tests {
     /// Returns the first revisions of the segments of the timeline, and of each fork with whether
     /// it differs.
     async fn list(repository: &Repository) -> (Vec<i64>, Vec<(bool, Vec<i64>)>) {
-        let SegmentHead { cluster, history, .. } = head((Side::East, None, 1, 1));
+        let SegmentHeader { cluster, history, .. } = head((Side::East, None, 1, 1));
         let starts = async |id| {
             let listed = repository.segments(&cluster, id).await.unwrap();
             listed.iter().map(|segment| segment.first.0).collect::<Vec<_>>()
@@ -721,7 +721,7 @@ mod tests {
         assert!(open(dir.path()).push(&segment, &sums));
         open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
 
-        let SegmentHead { cluster, history, .. } = segment.head();
+        let SegmentHeader { cluster, history, .. } = segment.head();
         let packs = repository.segments_of(cluster, *history, Pack).await.unwrap();
         let (timeline, pack) = ((cluster, *history), (&packs[0], Revision(13)));
         delete_merged_segments(&repository, timeline, pack, &BTreeMap::new()).await.unwrap();
@@ -739,9 +739,9 @@ mod tests {
             assert!(open(dir.path()).push(&segment, &sums));
             open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
 
-            let SegmentHead { cluster, history, .. } = segment.head();
+            let SegmentHeader { cluster, history, .. } = segment.head();
             let listed = repository.segments(cluster, *history).await.unwrap();
-            let stored = repository.segment_head(&listed[1]).await.unwrap();
+            let stored = repository.segment_header(&listed[1]).await.unwrap();
             assert_eq!((stored.kind, stored == *segment.head()), (kind, key.is_some()));
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::config::StreamConfig;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 
 use super::placement::Trail;
@@ -64,9 +64,9 @@ impl StoredEnd {
 pub(super) async fn read_headers_around(
     repository: &Repository,
     cluster: &ClusterName,
-    history: HistoryId,
+    history: TimelineId,
     own: &Trail,
-) -> Result<Vec<SegmentHead>, RepositoryError> {
+) -> Result<Vec<SegmentHeader>, RepositoryError> {
     let before = own.start().revision;
     let after = Revision(own.end().revision.0.saturating_add(1));
     let heads = BackupCacheLoader::decide(repository, cluster, |cache| {

@@ -8,7 +8,7 @@ use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::stream::{HistoryId, SegmentHead};
+use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use tokio::time::timeout;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition};
@@ -31,18 +31,18 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Default)]
 pub(super) struct JoinHistory {
     /// The timeline that was last joined or started.
-    last_timeline: Option<HistoryId>,
+    last_timeline: Option<TimelineId>,
     /// The timeline whose writer did not keep up. Waiting for it again would put off this agent's
     /// turn to start a new one.
-    given_up: Option<HistoryId>,
+    given_up: Option<TimelineId>,
     /// A timeline and its last revision, if they were too far behind the cluster to be continued.
     /// The distance only grows, so etcd is not probed again.
-    unreachable_end: Option<(HistoryId, Revision)>,
+    unreachable_end: Option<(TimelineId, Revision)>,
 }
 
 impl JoinHistory {
     /// Records that the archiver has joined or started `timeline`.
-    pub(super) const fn record_joined(&mut self, timeline: HistoryId) {
+    pub(super) const fn record_joined(&mut self, timeline: TimelineId) {
         (self.last_timeline, self.given_up) = (Some(timeline), None);
     }
 }
@@ -154,7 +154,7 @@ impl<'a> Archiver<'a> {
     pub(super) async fn resume_newest_timeline(
         &self,
         session: &ArchiveSession,
-        newest: Option<HistoryId>,
+        newest: Option<TimelineId>,
         offline: &mut Option<StorageOutageReader<'a>>,
         joins: &mut JoinHistory,
     ) -> Result<ActiveTimeline<'a>, Error> {
@@ -327,7 +327,7 @@ async fn compare_earlier_segments(
     session: &ArchiveSession,
     gate: &mut WatchGate<'_>,
     segments: &[ListedSegment],
-    newest: &SegmentHead,
+    newest: &SegmentHeader,
     compacted: Revision,
 ) -> Result<(), Error> {
     let ArchiveSession { repository, member_status, .. } = session;

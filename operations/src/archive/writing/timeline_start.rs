@@ -3,7 +3,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::Repository;
 use etcdr_schemas::stream::{
-    HistoryAfter, HistoryId, HistoryRecord, STREAM_FORMAT, SegmentKind, StreamHash,
+    STREAM_FORMAT, SegmentKind, StreamHash, TimelineAfter, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{ClusterId, Revision};
 use futures_util::future::join;
@@ -12,7 +12,7 @@ use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline}
 use super::changes::WatchReader;
 use crate::Error;
 use crate::archive::graph::ends::follows_break;
-use crate::archive::graph::recovery_point::{FoundMoment, MomentName};
+use crate::archive::graph::recovery_point::{FoundPoint, PointName};
 use crate::archive::graph::search::find_by_timeline_id;
 use crate::archive::graph::separate_cache_misses;
 use crate::archive::graph::staleness::last_change_of_timeline;
@@ -50,14 +50,14 @@ impl<'a> Archiver<'a> {
     async fn last_agreed_revision(
         &self,
         repository: &Repository,
-        history: HistoryId,
+        history: TimelineId,
     ) -> Result<Revision, Error> {
         let cluster = &self.settings.config.cluster;
         let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
         let last =
             BackupCacheLoader::decide(repository, cluster, |it| it.last_segments(history)).await?;
         for segment in merge_listings([&packs[..], &last]).iter().rev().take(MAX_SEARCHED_HEADERS) {
-            let head = match repository.segment_head(segment).await {
+            let head = match repository.segment_header(segment).await {
                 Err(error) if is_corruption(&error) || is_unavailable(&error) => continue,
                 head => head?,
             };
@@ -81,21 +81,21 @@ impl<'a> Archiver<'a> {
     pub(super) async fn find_restorable_end(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        history: HistoryId,
-    ) -> Result<FoundMoment, Error> {
+        history: TimelineId,
+    ) -> Result<FoundPoint, Error> {
         let (repository, cluster) = (loader.source.repository, loader.source.cluster);
         if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
             loader.load_until_decided(|cache| read_or_rebuild_record(cache, history)).await?
             && (self.rank)() == 0
         {
             tracing::warn!(%history, why, "rewriting the timeline record");
-            repository.repair_history(&record).await?;
+            repository.repair_timeline(&record).await?;
         }
 
         let mut why = "no snapshot remains that the archived changes can be replayed on";
         while loader.cache.damaged_snapshots.len() < MAX_LOST_BASE_SNAPSHOTS {
             let find = loader.load_until_decided(|cache| {
-                separate_cache_misses(find_by_timeline_id(cache, history, MomentName::Now))
+                separate_cache_misses(find_by_timeline_id(cache, history, PointName::Now))
             });
             let point = match find.await? {
                 Err(Error::NotCovered { before, .. }) => {
@@ -148,7 +148,7 @@ impl<'a> Archiver<'a> {
     pub(super) async fn start_timeline(
         &self,
         session: &ArchiveSession,
-        ended: Option<HistoryId>,
+        ended: Option<TimelineId>,
         reason: &Error,
     ) -> Result<Option<ActiveTimeline<'a>>, Error> {
         // A standby whose member differs must not replace the timeline of a healthy writer.
@@ -173,7 +173,7 @@ impl<'a> Archiver<'a> {
     async fn create_timeline(
         &self,
         session: &ArchiveSession,
-        primary_newest: Option<HistoryId>,
+        primary_newest: Option<TimelineId>,
         reason: &Error,
     ) -> Result<ActiveTimeline<'a>, Error> {
         let ArchiveSession { repository, client, member_status } = session;
@@ -242,13 +242,13 @@ impl<'a> Archiver<'a> {
         }
 
         tracing::info!(why, snapshot = %base, "starting a new timeline from a new snapshot");
-        let record = HistoryRecord {
+        let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: self.settings.config.cluster.clone(),
             history,
             begun_at: (self.clock)(),
             base,
-            after: previous.map(|history| HistoryAfter { history, why, apart, agreed_until }),
+            after: previous.map(|history| TimelineAfter { history, why, apart, agreed_until }),
             by: self.agent.to_owned(),
         };
         let position = self.write_timeline_record(repository, &record).await?;
@@ -260,12 +260,12 @@ impl<'a> Archiver<'a> {
     async fn write_timeline_record(
         &self,
         repository: &Repository,
-        record: &HistoryRecord,
+        record: &TimelineRecord,
     ) -> Result<ResumePosition, Error> {
-        if !repository.begin_history(record).await? {
+        if !repository.begin_timeline(record).await? {
             return Err(Error::NoBase { why: ALREADY_STARTED.to_owned() });
         }
-        let HistoryRecord { cluster, base, .. } = record;
+        let TimelineRecord { cluster, base, .. } = record;
         let retention =
             ArchiveRetentionWindow::new(self.settings.config.stream.keep.span(), (self.clock)());
         if let Err(error) = retention.hold_snapshot(repository, cluster, *base, self.agent).await {
@@ -282,19 +282,22 @@ impl<'a> Archiver<'a> {
 }
 
 /// Returns the ID of the timeline after `newest`.
-fn next_timeline_id(cluster_id: ClusterId, newest: Option<HistoryId>) -> Result<HistoryId, Error> {
-    let Some(newest) = newest else { return Ok(HistoryId { cluster_id, number: 0 }) };
+fn next_timeline_id(
+    cluster_id: ClusterId,
+    newest: Option<TimelineId>,
+) -> Result<TimelineId, Error> {
+    let Some(newest) = newest else { return Ok(TimelineId { cluster_id, number: 0 }) };
     let number = newest.number.checked_add(1).ok_or_else(|| Error::NoBase {
         why: format!("timeline {newest} has the highest possible number; use another cluster name"),
     })?;
-    Ok(HistoryId { cluster_id, number })
+    Ok(TimelineId { cluster_id, number })
 }
 
 /// Returns the last archived revision of a timeline, ignoring segments that are unreadable or lack
 /// a required signature.
 async fn last_archived_revision(
     mut loader: BackupCacheLoader<'_>,
-    history: Option<HistoryId>,
+    history: Option<TimelineId>,
 ) -> Result<Revision, Error> {
     let Some(history) = history else { return Ok(Revision::default()) };
     let last = loader.search(|cache| last_change_of_timeline(cache, history)).await?;
@@ -307,7 +310,7 @@ async fn newest_timeline_in_replicas(
     settings: &Settings,
     cluster_id: ClusterId,
     now: DateTime<Utc>,
-) -> Option<(HistoryId, Revision)> {
+) -> Option<(TimelineId, Revision)> {
     let cluster = &settings.config.cluster;
     let lookups = query_secondaries_in_background(settings, |replica| async move {
         let histories = replica.histories(cluster).await?;

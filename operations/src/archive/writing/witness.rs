@@ -7,7 +7,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{RowSum, SegmentHead};
+use etcdr_schemas::stream::{RowSum, SegmentHeader};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +62,7 @@ impl SegmentCrossChecker {
     }
 
     /// Queues a written segment for comparison, without waiting for the result.
-    pub(super) fn queue_segment(&self, SegmentHead { first, last, sum, .. }: &SegmentHead) {
+    pub(super) fn queue_segment(&self, SegmentHeader { first, last, sum, .. }: &SegmentHeader) {
         let _ = self.segments.try_send(SegmentSummary {
             first_revision: *first,
             last_revision: *last,

@@ -23,8 +23,8 @@ use crate::install::store::report_checks;
 use crate::install::trusted_keys::report_distrusted;
 use crate::install::units::AGENT_UNIT;
 use crate::platform::host_role::{find_member, is_in_use};
-use crate::support::wait::Event;
 use crate::setup::settings::Settings;
+use crate::support::wait::Event;
 
 /// The directories that the sandbox of the units hides.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];

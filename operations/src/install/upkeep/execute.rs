@@ -16,9 +16,9 @@ use crate::install::error::failure_with;
 use crate::install::store::keep_local_state;
 use crate::platform::program::run_program;
 use crate::platform::systemd::units::RUNTIME_UNITS_DIR;
-use crate::support::wait::Event;
 use crate::reports::upkeep::UpkeepReader;
 use crate::setup::settings::Settings;
+use crate::support::wait::Event;
 
 const RETRY_ADVICE: &str = "Fix the cause, and run the same command again.";
 const MAX_SHOWN_LINES: &str = "--lines=16";

@@ -8,13 +8,11 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use etcdr_schemas::address::socket_of;
 use etcdr_node::{ConnectOptions, ProcessFilter};
+use etcdr_schemas::address::socket_of;
 use etcdr_schemas::manifest::Member;
 
-use crate::platform::peer_urls::{
-    format_initial_cluster, parse_initial_cluster,
-};
+use crate::platform::peer_urls::{format_initial_cluster, parse_initial_cluster};
 use crate::platform::pki::is_shared_across_hosts;
 
 mod static_pod;
@@ -196,10 +194,7 @@ impl Host {
         ProcessFilter {
             program: "etcd".to_owned(),
             open_file: Some(self.data_dir.join("member/snap/db")),
-            listen_addresses: urls
-                .flat_map(|list| list.split(','))
-                .filter_map(socket_of)
-                .collect(),
+            listen_addresses: urls.flat_map(|list| list.split(',')).filter_map(socket_of).collect(),
             arguments: arguments_to_match(&self.etcd),
         }
     }

@@ -11,7 +11,7 @@ use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use crate::Error;
-use crate::archive::BuiltMoment;
+use crate::archive::BuiltPoint;
 use crate::error::recover::RecoverError;
 use crate::lookup::{BuildOptions, Reference, Source};
 use crate::platform::member::LocalMember;
@@ -29,7 +29,7 @@ pub(crate) async fn restore_in_place(
     context: &Context<'_>,
     host: &LocalMember,
     journal: &Journal,
-    built: Option<Source<BuiltMoment>>,
+    built: Option<Source<BuiltPoint>>,
 ) -> Result<RestoreReceipt, Error> {
     let targets = vec![host.restore_target()?];
 

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use etcdr_schemas::address::is_loopback_url;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
+use etcdr_schemas::address::is_loopback_url;
 use etcdr_schemas::{ClusterId, Revision};
 
 use crate::error::recover::RecoverError;

@@ -17,7 +17,7 @@ use super::live_copy::copy_running_member;
 use super::server_token::find_token;
 use crate::Error;
 use crate::archive::writing::accounts::stale_accounts_warning;
-use crate::archive::{BuiltMoment, Finder, FoundMoment, MakeFile, MomentName};
+use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
 use crate::lookup::key_reader::KeySource;
@@ -49,7 +49,7 @@ pub(crate) struct CheckedSource {
     pub(crate) source: RestoreSource,
     pub(crate) impact: ClientImpact,
     /// The verified database of a point in time, if it was built for a data directory.
-    pub(crate) built: Option<lookup::Source<BuiltMoment>>,
+    pub(crate) built: Option<lookup::Source<BuiltPoint>>,
     /// The reason why a time may not have the users and roles of that time.
     pub(crate) accounts_warning: Option<String>,
     /// The server token that the data needs.
@@ -440,7 +440,7 @@ async fn verify_source(
 /// Opens the keys of the verified source `built`, to which `reference` refers.
 async fn open_keys(
     resolver: &Resolver<'_>,
-    built: &lookup::Source<BuiltMoment>,
+    built: &lookup::Source<BuiltPoint>,
     reference: &Reference,
     new_file: &MakeFile<'_>,
 ) -> Result<KeySource, Error> {
@@ -467,7 +467,7 @@ fn to_reference(source: &RestoreSource, replayed: Option<&OpenedSource>) -> Refe
 async fn verify_records(
     context: &Context<'_>,
     source: &RestoreSource,
-    built: &lookup::Source<BuiltMoment>,
+    built: &lookup::Source<BuiltPoint>,
     new_file: &MakeFile<'_>,
 ) -> Result<VerifyReport, Error> {
     let resolver = context.resolver(context.settings);
@@ -491,9 +491,9 @@ async fn verify_records(
 }
 
 /// Returns the warning about the accounts at a time. The pinned revision would not repeat it.
-fn accounts_warning(source: &lookup::Source<BuiltMoment>) -> Result<Option<String>, Error> {
+fn accounts_warning(source: &lookup::Source<BuiltPoint>) -> Result<Option<String>, Error> {
     match source {
-        lookup::Source::PointInTime(_, built) if matches!(built.found.name, MomentName::At(_)) => {
+        lookup::Source::PointInTime(_, built) if matches!(built.found.name, PointName::At(_)) => {
             Ok(stale_accounts_warning(&built.found, &built.written)?)
         }
         _ => Ok(None),
@@ -535,7 +535,7 @@ fn finding_message(report: &VerifyReport, kind: FindingKind) -> Option<String> {
 /// if the source should keep its original name.
 fn pinned_name<P>(
     source: &lookup::Source<P>,
-    to_point: impl Fn(&P) -> &FoundMoment,
+    to_point: impl Fn(&P) -> &FoundPoint,
 ) -> Option<SnapshotName> {
     match source {
         lookup::Source::PointInTime(_, point) => to_point(point).pinned_name().parse().ok(),

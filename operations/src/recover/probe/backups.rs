@@ -11,14 +11,14 @@ use etcdr_repository::{
 use etcdr_repository::{HostDirectory, HostFile};
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
-use etcdr_schemas::report::{RecoverMoment, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::report::{RecoverPoint, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 use futures_util::{StreamExt as _, stream};
 
 use super::search::member_search;
 use crate::Error;
 use crate::archive::{
-    Finder, LastChange, MassDeletion, MomentName, Position, SearchScope, Seen, deletion_history,
+    Finder, LastChange, MassDeletion, PointName, Position, SearchScope, Seen, deletion_history,
     forked_changes, last_mass_deletion, read_losses_before,
 };
 use crate::list::timeline::{self, Backups};
@@ -63,9 +63,9 @@ const MAX_CONCURRENT_READS: usize = 16;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AvailableBackups {
     /// The last recovery point before `loss`, if there is one, and then the newest recovery point.
-    pub(crate) recovery_points: Vec<RecoverMoment>,
+    pub(crate) recovery_points: Vec<RecoverPoint>,
     /// The last recovery points before the other losses whose alarms are active.
-    pub(crate) other_lost_ends: Vec<RecoverMoment>,
+    pub(crate) other_lost_ends: Vec<RecoverPoint>,
     /// The backups whose date and revision disagree about whether they are newer than the newest.
     pub(crate) disputed: BTreeSet<String>,
     /// The reason to suspect a forgery of the requested backup, or of the first recovery point.
@@ -162,7 +162,7 @@ impl AvailableBackups {
     }
 
     /// Returns the recovery points under their pinned names.
-    pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverMoment> {
+    pub(crate) fn pinned_recovery_points(&self) -> Vec<RecoverPoint> {
         let mut points = self.recovery_points.clone();
         if let Some(newest) = points.last_mut()
             && let Some(name) = &self.pinned_newest
@@ -176,12 +176,12 @@ impl AvailableBackups {
     pub(crate) fn name_before(&self, deletion: &MassDeletion) -> String {
         match &self.pinned_before_deletion {
             Some(pinned) => pinned.clone(),
-            None => MomentName::Revision(deletion.before).to_string(),
+            None => PointName::Revision(deletion.before).to_string(),
         }
     }
 
     /// Returns all recovery points to offer, including the one before a mass deletion.
-    pub(crate) fn offered_recovery_points(&self) -> Vec<RecoverMoment> {
+    pub(crate) fn offered_recovery_points(&self) -> Vec<RecoverPoint> {
         let live: Vec<_> =
             self.live_clusters.iter().map(|cluster| cluster.last_point.clone()).collect();
         let mut points = self.pinned_recovery_points();
@@ -190,7 +190,7 @@ impl AvailableBackups {
         points.extend_from_slice(&self.other_lost_ends);
 
         if let Some(deletion) = &self.recent_mass_deletion {
-            points.push(RecoverMoment {
+            points.push(RecoverPoint {
                 name: self.name_before(deletion),
                 at: deletion.at,
                 revision: Some(deletion.before),
@@ -219,7 +219,7 @@ impl AvailableBackups {
 
         let opened = open_fetched(&file, false).await?;
         let source = opened.source();
-        self.recovery_points = vec![RecoverMoment {
+        self.recovery_points = vec![RecoverPoint {
             name: source.label.clone(),
             at: file.file.facts.id.time(),
             revision: Some(source.facts.revision),
@@ -265,9 +265,9 @@ impl AvailableBackups {
             }
         };
 
-        let mut seen = Seen::new(MomentName::Now, None);
+        let mut seen = Seen::new(PointName::Now, None);
         if archived.is_none() || !self.skipped.is_empty() {
-            finder.add_snapshots(&mut seen, &listing, (MomentName::Now, snapshot_id)).await?;
+            finder.add_snapshots(&mut seen, &listing, (PointName::Now, snapshot_id)).await?;
             self.skipped.append(&mut seen.skipped);
             self.add_disputed(&seen.alternatives);
         }
@@ -351,7 +351,7 @@ impl AvailableBackups {
         finder: &Finder<'_>,
         cluster_id: Option<ClusterId>,
     ) -> Option<Position> {
-        let search = finder.find_in_scope(MomentName::Now, SearchScope::Cluster(cluster_id));
+        let search = finder.find_in_scope(PointName::Now, SearchScope::Cluster(cluster_id));
         let (result, seen) = Box::pin(search).await.into_parts();
         let position = match &result {
             Ok(Some(found)) => Some(Position::from(found)),
@@ -372,7 +372,7 @@ impl AvailableBackups {
             // The skipped objects explain the error.
             Err(_) if !self.skipped.is_empty() => {}
             Err(error) if is_store_fault(&error) => {
-                self.skipped.push(SkippedData::from_error(MomentName::Now, &error));
+                self.skipped.push(SkippedData::from_error(PointName::Now, &error));
             }
             // Several clusters share the name. The caller asks for one of them.
             Err(Error::Repository(RepositoryError::TwoClusters { .. })) => {}
@@ -384,7 +384,7 @@ impl AvailableBackups {
     /// Offers `position` as the newest recovery point, under the relative `name`.
     fn set_newest_point(&mut self, name: &SnapshotName, position: Position, now: DateTime<Utc>) {
         self.pinned_newest = Some(position.pinned_name().to_string());
-        self.recovery_points = vec![RecoverMoment {
+        self.recovery_points = vec![RecoverPoint {
             name: name.to_string(),
             at: position.at,
             revision: Some(position.revision),
@@ -582,7 +582,7 @@ impl AvailableBackups {
         for fork in forks {
             self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
             if fork.is_alarm_active(finder.now) {
-                self.other_lost_ends.push(RecoverMoment {
+                self.other_lost_ends.push(RecoverPoint {
                     name: fork.name.to_string(),
                     at: fork.at,
                     revision: Some(fork.last),
@@ -691,8 +691,8 @@ pub(crate) fn describe_deleted_objects(deletion: &MassDeletion) -> String {
     }
 }
 
-fn last_point_before(loss: &Loss) -> RecoverMoment {
-    RecoverMoment {
+fn last_point_before(loss: &Loss) -> RecoverPoint {
+    RecoverPoint {
         name: loss.pinned_name(),
         at: loss.time(),
         revision: Some(loss.revision()),

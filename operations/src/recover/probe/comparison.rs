@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::lineage::State;
-use etcdr_schemas::report::RecoverMoment;
+use etcdr_schemas::report::RecoverPoint;
 use futures_util::TryStreamExt as _;
 use tokio::sync::OnceCell;
 
@@ -109,7 +109,7 @@ impl<'a> RecordReader<'a> {
     async fn read_compared_data(
         &self,
         facts: &RecoveryFacts,
-        points: &[RecoverMoment],
+        points: &[RecoverPoint],
     ) -> Vec<ComparedData> {
         let mut compared = Vec::new();
         let is_own_apart = is_apart(facts, &facts.own_member_state);
@@ -181,7 +181,7 @@ impl<'a> RecordReader<'a> {
         self.read_backup(points.first()?).await
     }
 
-    async fn read_backup(&self, point: &RecoverMoment) -> SharedRecords {
+    async fn read_backup(&self, point: &RecoverPoint) -> SharedRecords {
         let keys = self.context.open_backup(&point.name).await?;
         RecordSummary::read(keys).await.ok().map(Arc::new)
     }
@@ -215,7 +215,7 @@ fn is_apart(facts: &RecoveryFacts, member: &MemberState) -> bool {
     facts.break_from_backups(member).is_some()
 }
 
-fn backup_holder(point: &RecoverMoment) -> Holder {
+fn backup_holder(point: &RecoverPoint) -> Holder {
     Holder::Backup(point.name.clone(), point.at)
 }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use etcdr_schemas::address::host_of;
 use etcdr_repository::HostFile;
+use etcdr_schemas::address::host_of;
 use etcdr_schemas::message::quote;
 use etcdr_schemas::{Revision, SnapshotId};
 

@@ -1,7 +1,7 @@
 //! Finds the members of the cluster, and tells the current ones from the former ones.
 
-use etcdr_schemas::address::port_of;
 use etcdr_node::ConnectOptions;
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
 
 use super::declarations::StopDeclarations;

@@ -109,7 +109,7 @@ fn one_of_two_live_clusters_is_restored_unasked_only_on_its_own_hosts() {
         let mut facts = facts_with(&[DOWN, PEERS_DOWN, NO_DATA]);
         for (name, has_this_host) in ["now@a", "now@b"].into_iter().zip(memberships) {
             let last_point =
-                RecoverMoment { name: name.into(), ..facts.backups.recovery_points[0].clone() };
+                RecoverPoint { name: name.into(), ..facts.backups.recovery_points[0].clone() };
             facts.backups.live_clusters.push(LiveCluster { last_point, has_this_host });
         }
         let plan = plan_recovery(&request(Action::Recover), &facts).unwrap();

@@ -34,7 +34,7 @@ pub(super) fn split_from_cp3(facts: &mut RecoveryFacts, changes: [u64; 2]) {
 pub(super) fn split_from_backups(facts: &mut RecoveryFacts, other: Holder, changes: [u64; 2]) {
     let pinned = etcdr_repository::SnapshotName::in_timeline(
         Revision(90),
-        etcdr_schemas::stream::HistoryId { cluster_id: OLD_CLUSTER_ID, number: 1 },
+        etcdr_schemas::stream::TimelineId { cluster_id: OLD_CLUSTER_ID, number: 1 },
     );
     let backup = Holder::Backup(pinned.to_string(), DateTime::UNIX_EPOCH);
     facts.backups.pinned_newest = Some(pinned.to_string());
@@ -136,7 +136,7 @@ fn several_lost_ends_are_all_offered_and_need_a_choice() {
     const OTHER: &str = "@r21@0000000000000001-0000";
     let lost_twice: FactsChange = |f| {
         let point = f.backups.recovery_points[0].clone();
-        f.backups.other_lost_ends = vec![RecoverMoment { name: OTHER.to_owned(), ..point }];
+        f.backups.other_lost_ends = vec![RecoverPoint { name: OTHER.to_owned(), ..point }];
     };
     for (own_changes, reason) in
         [(0, SourceChoiceReason::SeveralLostEnds), (5, SourceChoiceReason::Split)]

@@ -13,8 +13,8 @@ use crate::platform::status::ProcessState;
 use crate::support::skipped::SkippedData;
 
 /// `Ok(false)` means that the property says nothing about the case.
-type Verdict = Result<bool, String>;
-type Property = fn(&Run) -> Verdict;
+type Judgment = Result<bool, String>;
+type Property = fn(&Run) -> Judgment;
 
 const PROPERTIES: [(&str, Property); 5] = [
     ("each printed command is accepted", commands_are_accepted),
@@ -101,7 +101,7 @@ impl Progress {
         }
     }
 
-    fn type_here(&mut self, command: &str) -> Verdict {
+    fn type_here(&mut self, command: &str) -> Judgment {
         let Some(order) = parse(command) else {
             self.world = self.world.repaired();
             return Ok(false);
@@ -125,7 +125,7 @@ impl Progress {
 
 /// Each printed `etcdr` command is accepted, once the steps printed before it are done. The facts
 /// are those of one host, so a command for another host only takes effect.
-fn commands_are_accepted(run: &Run) -> Verdict {
+fn commands_are_accepted(run: &Run) -> Judgment {
     let mut progress = Progress {
         world: run.world.clone(),
         stopped_peers: Vec::new(),
@@ -153,7 +153,7 @@ fn is_destructive(command: &str) -> bool {
 
 /// If the data is intact, and a start could bring the cluster back, the first step destroys
 /// nothing.
-fn first_step_spares_intact_data(run: &Run) -> Verdict {
+fn first_step_spares_intact_data(run: &Run) -> Judgment {
     let facts = &run.facts;
     let is_intact = facts
         .database
@@ -178,7 +178,7 @@ fn first_step_spares_intact_data(run: &Run) -> Verdict {
 }
 
 /// No step names a unit, container, path, host or component that is not among the facts.
-fn steps_name_only_facts(run: &Run) -> Verdict {
+fn steps_name_only_facts(run: &Run) -> Judgment {
     let Run { world, request, facts, outcome } = run;
     let text = text_of(outcome);
     let has_api_server = matches!(world.platform, Platform::Kubeadm | Platform::K3s)
@@ -216,7 +216,7 @@ fn steps_name_only_facts(run: &Run) -> Verdict {
 
 /// If the old cluster may be alive, no step that stops it or redirects its clients comes before
 /// that finding and the choice that it needs.
-fn live_cluster_comes_first(run: &Run) -> Verdict {
+fn live_cluster_comes_first(run: &Run) -> Judgment {
     const FENCE: &str = "Keep the old machine powered off";
     let Run { request, facts, outcome, .. } = run;
     if !facts.is_archive_advancing {
@@ -312,7 +312,7 @@ fn restores_unconfirmed(run: &Run) -> bool {
 
 /// Turning a known fact into an unknown one never leads to a more destructive step without a
 /// confirmation.
-fn ignorance_does_no_harm(run: &Run) -> Verdict {
+fn ignorance_does_no_harm(run: &Run) -> Judgment {
     let Run { world, facts: truth, .. } = run;
     if !run.is_plain_diagnosis() || does_harm(world, truth, truth) {
         return Ok(false);

@@ -4,17 +4,17 @@ use etcdr_schemas::units::{Size, Span};
 
 use super::*;
 
-fn capture_config(bytes_per_second: Option<u64>, max_hold_ms: u64) -> CaptureConfig {
-    CaptureConfig {
+fn save_config(bytes_per_second: Option<u64>, max_hold_ms: u64) -> SaveConfig {
+    SaveConfig {
         rate_limit: bytes_per_second.map(Size),
         max_hold: Span(Duration::from_millis(max_hold_ms)),
-        ..CaptureConfig::default()
+        ..SaveConfig::default()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
-    let pace = Pace::new(&capture_config(Some(1000), 60_000), None);
+    let pace = Pace::new(&save_config(Some(1000), 60_000), None);
     pace.start_stream_timer();
     pace.set_total_bytes(5000);
 
@@ -39,7 +39,7 @@ async fn rate_limit_delays_the_stream_and_its_duration_is_recorded() {
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
-    let pace = Pace::new(&capture_config(None, 2000), None);
+    let pace = Pace::new(&save_config(None, 2000), None);
     pace.start_stream_timer();
     pace.set_total_bytes(100);
 
@@ -52,7 +52,7 @@ async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
     assert_eq!(started.elapsed().as_secs(), 2);
     assert!(matches!(error, Error::HeldTooLong { taken: 99, total: 100, .. }), "{error}");
 
-    let pace = Pace::new(&capture_config(None, 2000), None);
+    let pace = Pace::new(&save_config(None, 2000), None);
     pace.start_stream_timer();
     pace.set_total_bytes(100);
 
@@ -67,7 +67,7 @@ async fn max_hold_aborts_a_stalled_stream_but_not_a_slow_upload() {
 
 #[tokio::test(start_paused = true)]
 async fn pause_blocks_the_stream_and_can_end_early() {
-    let pace = Pace::new(&capture_config(None, 60_000), None);
+    let pace = Pace::new(&save_config(None, 60_000), None);
     pace.start_stream_timer();
     pace.set_total_bytes(u64::MAX);
     assert!(pace.lock().pauses.pause_if_slow(true, Duration::ZERO));

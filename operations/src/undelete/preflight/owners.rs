@@ -5,7 +5,7 @@
 
 use etcdr_restore_engine::kubernetes::facts::{Details, Owner, Reference};
 use etcdr_schemas::escape::shortened;
-use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
+use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::candidate::ObjectContent;
@@ -42,7 +42,7 @@ pub(super) fn are_all_owners_skipped(preflight: &UndeletePreflight<'_>, index: u
     let is_skipped = |owner: &Owner| {
         let keys =
             subject.registry_root.owner_keys(subject.name.namespace, owner, &preflight.live.kinds);
-        keys.iter().any(|key| preflight.has_verdict(key, Verdict::Skipped))
+        keys.iter().any(|key| preflight.has_verdict(key, UndeleteVerdict::Skipped))
             && matches!(owner_state(preflight, subject, owner), OwnerState::Gone(_))
     };
     let owners = subject.content.owners();

@@ -1,6 +1,6 @@
 //! Preflight rules for keys that already exist in the live cluster.
 
-use etcdr_schemas::report::undelete::{Reason, ReasonCode, Verdict};
+use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::InclusionReason;
@@ -20,17 +20,17 @@ pub(super) fn verdict_if_live_object_kept(
     candidate: &UndeleteCandidate<'_>,
     live: &LiveObject,
     options: Options,
-) -> Option<(Verdict, Option<Reason>)> {
+) -> Option<(UndeleteVerdict, Option<Reason>)> {
     let origin = candidate.object.inclusion_reason;
     if origin == InclusionReason::Dependency {
-        return Some((Verdict::Present, None));
+        return Some((UndeleteVerdict::Present, None));
     }
     if live.content.is_terminating() && !options.replace {
         let reason = Reason::warning(ReasonCode::Terminating, TERMINATING_MESSAGE);
-        return Some((Verdict::Blocked, Some(reason)));
+        return Some((UndeleteVerdict::Blocked, Some(reason)));
     }
     if live.content.checksum == candidate.content.checksum {
-        return Some((Verdict::Present, None));
+        return Some((UndeleteVerdict::Present, None));
     }
 
     let is_recreated = !live.content.has_same_uid(&candidate.content);
@@ -51,7 +51,7 @@ pub(super) fn verdict_if_live_object_kept(
     };
     let reason =
         Reason { code, warning: origin == InclusionReason::RequestedName, text: text.to_owned() };
-    Some((Verdict::Present, Some(reason)))
+    Some((UndeleteVerdict::Present, Some(reason)))
 }
 
 /// Checks that it is safe to replace the live object. Controllers treat a changed UID as a deletion

@@ -5,7 +5,7 @@
 //! claim's volume refers back to the claim.
 
 use etcdr_restore_engine::kubernetes::facts::{Details, Reference, Volume};
-use etcdr_schemas::report::undelete::{ReasonCode, Verdict};
+use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::candidate::ObjectContent;
@@ -59,7 +59,7 @@ fn check_persistent_volume(
         problem =
             pvc_binding_problem(preflight.content_after_writes(&key), claim, subject.name.name)
                 .map(|problem| format!("its claim {} {problem}", describe_key(&key)));
-        if problem.is_some() && preflight.has_verdict(&key, Verdict::Blocked) {
+        if problem.is_some() && preflight.has_verdict(&key, UndeleteVerdict::Blocked) {
             return findings.block_for_dependency(&key);
         }
     }
@@ -133,7 +133,7 @@ fn check_pvc(
     else {
         return;
     };
-    if preflight.has_verdict(&key, Verdict::Blocked) {
+    if preflight.has_verdict(&key, UndeleteVerdict::Blocked) {
         return findings.block_for_dependency(&key);
     }
     findings.warn(ReasonCode::ClaimLost, format!("its volume {} {problem}", describe_key(&key)));

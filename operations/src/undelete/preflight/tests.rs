@@ -263,7 +263,7 @@ fn claim_is_written_or_blocked_together_with_its_owners_and_volume() {
     let backup =
         [volume("Delete", "Bound", "c"), owned.clone(), set.clone(), custom_resource("v1"), other];
     let (decisions, _) = run_preflight(NO_FLAGS, &backup, &[]);
-    assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
+    assert!(decisions.iter().all(|decision| decision.verdict == UndeleteVerdict::Create));
     assert_eq!(
         decisions.iter().map(|decision| decision.transaction_number).collect::<Vec<_>>(),
         [0, 0, 0, 0, 4]
@@ -510,7 +510,7 @@ fn objects_are_written_after_their_dependencies() {
         object("serviceaccounts/shop/default", "default"),
     ];
     let (decisions, stages) = run_preflight(NO_FLAGS, &backup, &[]);
-    assert!(decisions.iter().all(|decision| decision.verdict == Verdict::Create));
+    assert!(decisions.iter().all(|decision| decision.verdict == UndeleteVerdict::Create));
     // The namespace moves to the stage of its `default` ServiceAccount, which delays its contents.
     assert_eq!(stages, [1, 2, 3, 4, 4, 4, 5, 2, 1]);
     assert_eq!(decisions[8].transaction_number, decisions[0].transaction_number);

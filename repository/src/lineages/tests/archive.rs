@@ -7,8 +7,8 @@ use super::*;
 
 const BUMPED: i64 = 1_000_000_100;
 
-fn timeline_id(cluster: u64, number: u16) -> HistoryId {
-    HistoryId { cluster_id: ClusterId(cluster), number }
+fn timeline_id(cluster: u64, number: u16) -> TimelineId {
+    TimelineId { cluster_id: ClusterId(cluster), number }
 }
 
 impl Snapshots {

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path as FsPath, PathBuf};
 
-use etcdr_schemas::stream::MAX_HEAD_BYTES;
+use etcdr_schemas::stream::MAX_HEADER_BYTES;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
@@ -25,7 +25,7 @@ const MAX_DEPTH: usize = 32;
 const MAX_BATCH_LEN: usize = 1024;
 /// The size that is listed if the real one is unknown. It lets a reader request a segment's header,
 /// whereas an empty object counts as corrupt without being read.
-const ESTIMATED_SIZE: u64 = MAX_HEAD_BYTES as u64;
+const ESTIMATED_SIZE: u64 = MAX_HEADER_BYTES as u64;
 /// The extensions that identify a file if the file system does not report the type of an entry.
 const OBJECT_EXTENSIONS: [&str; 7] = ["age", "db", "json", "minisig", "part", "sha256", "zst"];
 

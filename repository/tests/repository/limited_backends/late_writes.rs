@@ -8,7 +8,7 @@ use etcdr_repository::holds::holders::{
 };
 use etcdr_repository::{HoldState, PackedBlocks, Repository, SealedSegment};
 use etcdr_schemas::hold::Hold;
-use etcdr_schemas::stream::{HistoryId, HistoryRecord, RowSum};
+use etcdr_schemas::stream::{RowSum, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest};
 use futures_util::future::join_all;
 use object_store::path::Path;
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::{ConditionalCreate, LimitedStore, init, limited_store};
 use crate::support::{AgeKeys, id_at_hour, list_object_keys, test_hold, time_at_hour};
 
-const TIMELINE: HistoryId = HistoryId { cluster_id: ClusterId(1), number: 0 };
+const TIMELINE: TimelineId = TimelineId { cluster_id: ClusterId(1), number: 0 };
 
 /// Holds back one upload at a time, which fails for its sender.
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ impl Object {
     async fn create(self, repository: &Repository, agent: u8) -> etcdr_repository::Result<bool> {
         let (name, time) = (agent.to_string(), time_at_hour(0));
         let Self::Segment(kind) = self else {
-            let record = HistoryRecord {
+            let record = TimelineRecord {
                 format: 1,
                 cluster: ClusterName::default(),
                 history: TIMELINE,
@@ -105,7 +105,7 @@ impl Object {
                 after: None,
                 by: name,
             };
-            return repository.begin_history(&record).await;
+            return repository.begin_timeline(&record).await;
         };
 
         let head = json!({
@@ -126,7 +126,7 @@ impl Object {
             repository.history(&cluster, TIMELINE).await.unwrap().0.by
         } else {
             let listed = repository.segments(&cluster, TIMELINE).await.unwrap();
-            repository.checked_segment_head(&listed[0]).await.unwrap().writer.agent
+            repository.checked_segment_header(&listed[0]).await.unwrap().writer.agent
         };
         name.parse().unwrap()
     }

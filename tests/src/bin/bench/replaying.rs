@@ -16,7 +16,7 @@ use anyhow::Context as _;
 use chrono::Utc;
 use etcdr_node::{Client, ConnectOptions, EtcdBinary};
 use etcdr_operations::archive::Finder;
-use etcdr_operations::archive::MomentName;
+use etcdr_operations::archive::PointName;
 use etcdr_repository::{Identities, Repository, StoreOptions};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ClusterName;
@@ -119,9 +119,9 @@ pub(crate) async fn replay(dir: &Path, name: &str, history: &str) -> anyhow::Res
     let finder = Finder::new(&repository, &cluster, &identities, now);
 
     let mut recovery_point =
-        finder.find(MomentName::Now, None).await?.context("nothing is archived")?;
+        finder.find(PointName::Now, None).await?.context("nothing is archived")?;
     if name == "base" {
-        let base = MomentName::Revision(recovery_point.base.revision());
+        let base = PointName::Revision(recovery_point.base.revision());
         recovery_point = finder.find(base, None).await?.context("nothing is archived")?;
     }
 

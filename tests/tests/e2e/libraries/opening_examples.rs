@@ -112,7 +112,7 @@ mod node {
 
 mod operations {
     use etcdr_operations::restore;
-        use etcdr_repository::Identities;
+    use etcdr_repository::Identities;
     use etcdr_restore_engine::membership::InitialCluster;
     use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
 

@@ -101,7 +101,11 @@ impl RepositoryFixture {
         saved.unwrap().manifest
     }
 
-    async fn export(&self, destination: Destination, stop: &StopFlag) -> Result<(), etcdr_operations::Error> {
+    async fn export(
+        &self,
+        destination: Destination,
+        stop: &StopFlag,
+    ) -> Result<(), etcdr_operations::Error> {
         let Self { repository, identities, cluster, latest } = self;
         let id = repository.resolve(cluster, latest, now()).await.unwrap();
         let progress = no_progress();

@@ -16,7 +16,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_operations::save::host_files::FileSelection;
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest};
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
-use etcdr_schemas::config::{AgreementConfig, BackOff, CaptureConfig, DefragmentConfig};
+use etcdr_schemas::config::{AgreementConfig, BackOff, DefragmentConfig, SaveConfig};
 use etcdr_schemas::units::{Size, Span};
 use etcdr_schemas::{ClusterName, Diagnose as _, NoProgress, Progress};
 use etcdr_tests::backup::BackupFixture;
@@ -71,9 +71,9 @@ async fn save(
 }
 
 /// Returns the default capture settings with back-off disabled.
-fn capture_config() -> CaptureConfig {
+fn save_config() -> SaveConfig {
     let back_off = BackOff { enabled: false, ..BackOff::default() };
-    CaptureConfig { back_off, ..CaptureConfig::default() }
+    SaveConfig { back_off, ..SaveConfig::default() }
 }
 
 /// The bucket accepts no data until the test unblocks it, so the outcome does not depend on the
@@ -96,7 +96,7 @@ fn spool_ends_read_transaction_before_slow_upload_finishes() {
     // The maximum size of the spool, if there is one, and whether the snapshot fits in it.
     for (max_size, fits) in [(None, false), (Some(256 << 20), true), (Some(1 << 20), false)] {
         let spool = max_size.map(|max_size| Spool { directory: directory.clone(), max_size });
-        let pace = Pace::new(&capture_config(), None);
+        let pace = Pace::new(&save_config(), None);
         let sent_before = cluster.snapshots_sent();
         let etcd_is_done = || cluster.snapshots_sent() > sent_before;
         s3.quirks.blocked_images.store(0, Ordering::Relaxed);
@@ -185,7 +185,7 @@ fn defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members() {
     cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
 
     let members = Members::new(ConnectOptions::new(cluster.endpoint()));
-    let forced = RoundConditions { is_mine: true, capturing: false, force: true };
+    let forced = RoundConditions { is_mine: true, saving: false, force: true };
     let (messages, events) = defragment(&members, RoundConditions { force: false, ..forced });
     assert!(
         events.is_empty() && messages == [wording("defragment.not-needed")],
@@ -222,7 +222,7 @@ fn defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members() {
 fn save_succeeds_with_unusable_spool_directory() {
     let mut backup = BackupFixture::new();
     let cluster = start_member_with_bulk_data(&mut backup, 2);
-    let pace = Pace::new(&capture_config(), None);
+    let pace = Pace::new(&save_config(), None);
     let spool = Spool { directory: Path::new("/proc/none").to_owned(), max_size: 1 << 20 };
     let runtime = Runtime::new().unwrap();
     runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, Some(spool))).unwrap();
@@ -251,11 +251,8 @@ fn save_does_not_exceed_the_rate_limit() {
 fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
     let mut backup = BackupFixture::new();
     let cluster = start_member_with_bulk_data(&mut backup, 16);
-    let slow = CaptureConfig {
-        rate_limit: Some(Size::mib(4)),
-        max_hold: Span::seconds(1),
-        ..capture_config()
-    };
+    let slow =
+        SaveConfig { rate_limit: Some(Size::mib(4)), max_hold: Span::seconds(1), ..save_config() };
     let pace = Pace::new(&slow, None);
 
     let runtime = Runtime::new().unwrap();
@@ -273,7 +270,7 @@ fn save_aborts_and_stores_nothing_if_read_transaction_exceeds_max_hold() {
     assert_eq!(leftovers, Vec::<String>::new());
 
     // The save succeeds with the default limits.
-    let pace = Pace::new(&capture_config(), None);
+    let pace = Pace::new(&save_config(), None);
     runtime.block_on(save(&backup, StoreOptions::default(), &cluster, &pace, None)).unwrap();
     assert_eq!(backup.snapshot_ids().len(), 1);
     assert!(

@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, free_port};
 use etcdr_tests::fleet::{Agent, wait_until};
@@ -100,7 +100,7 @@ pub(super) fn rotate_key(backup: &mut BackupFixture) {
 }
 
 /// Returns the headers of the segments under `dir`, in the order of their keys.
-fn headers_under(dir: &Path) -> Vec<SegmentHead> {
+fn headers_under(dir: &Path) -> Vec<SegmentHeader> {
     let parse = |(_, bytes): (String, Vec<u8>)| {
         serde_json::from_slice(bytes.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap()
     };

@@ -8,7 +8,7 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 
 use super::{Place, Position, Seen};
-use crate::archive::graph::recovery_point::MomentName;
+use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::timelines::Timeline;
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
@@ -61,7 +61,7 @@ impl Seen {
     pub(in crate::archive) fn with_archive(
         mut self,
         cache: &ClusterBackupCache,
-        name: MomentName,
+        name: PointName,
         chosen: Option<Position>,
     ) -> Result<Self, UncachedObjects> {
         for timeline in Timeline::load_all(cache, self.cluster_id).unwrap_or_default() {
@@ -71,17 +71,17 @@ impl Seen {
         let Some(chosen) = chosen else { return Ok(self) };
         cache.manifest(&chosen.base)?.iter().for_each(|it| self.add_base(&it.manifest));
         // A snapshot is dated at its start, so it can have changes from after a given time.
-        if name == MomentName::Now { self.with_snapshots(cache, &chosen) } else { Ok(self) }
+        if name == PointName::Now { self.with_snapshots(cache, &chosen) } else { Ok(self) }
     }
 
     /// Adds the segments of a timeline, as far as they are cached.
-    fn add_timeline(&mut self, cache: &ClusterBackupCache, timeline: &Timeline, name: MomentName) {
+    fn add_timeline(&mut self, cache: &ClusterBackupCache, timeline: &Timeline, name: PointName) {
         if let Ok(Some(start)) = cache.state(&timeline.base_snapshot) {
             self.states.insert(timeline.base_snapshot, start.clone());
         }
         let segments = match name {
             // Other listings may be more recent than the one that determined the end.
-            MomentName::Now => cache.last_segments(timeline.id).unwrap_or_default(),
+            PointName::Now => cache.last_segments(timeline.id).unwrap_or_default(),
             _ => cache.listed_segments(timeline.id),
         };
         let end = cache.final_headers(timeline.id).unwrap_or_default();
@@ -90,7 +90,7 @@ impl Seen {
         for segment in &segments {
             let source = (Place::ChosenRepository, segment.key());
             if let Ok(Ok(head)) = cache.segment_header(segment) {
-                if name != MomentName::Now || end.contains(&head) {
+                if name != PointName::Now || end.contains(&head) {
                     self.add_segment(source, archived, head);
                 }
             } else if cache.unavailable_segment(segment).is_some() {

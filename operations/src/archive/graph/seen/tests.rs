@@ -6,7 +6,7 @@ use super::*;
 use crate::support::skipped::SkipReason;
 
 const CLUSTER: ClusterId = ClusterId(7);
-const OWN: HistoryId = HistoryId { cluster_id: CLUSTER, number: 1 };
+const OWN: TimelineId = TimelineId { cluster_id: CLUSTER, number: 1 };
 
 type Change = fn(&mut Seen);
 
@@ -42,7 +42,8 @@ fn change(seen: &mut Seen, source: (Place, &str), revision: i64) {
 
 /// Adds revision 90 of another timeline, which starts with `base`.
 fn other_timeline(seen: &mut Seen, cluster_id: ClusterId, base: SnapshotId, is_apart: bool) {
-    let timeline = ArchivedTimeline::new(HistoryId { cluster_id, number: 2 }, base, is_apart, None);
+    let timeline =
+        ArchivedTimeline::new(TimelineId { cluster_id, number: 2 }, base, is_apart, None);
     seen.add_change((Place::ChosenRepository, "timeline"), timeline, (Revision(90), base.time()));
 }
 
@@ -51,7 +52,7 @@ fn chosen() -> Position {
     Position { revision: Revision(20), timeline: Some(OWN), ..id(100, 10).into() }
 }
 
-fn left_behind(name: MomentName, changes: &[Change]) -> Vec<SkippedData> {
+fn left_behind(name: PointName, changes: &[Change]) -> Vec<SkippedData> {
     let mut seen = Seen::new(name, None);
     seen.states.insert(chosen().base, saved(chosen().base, 5));
     changes.iter().for_each(|change| change(&mut seen));
@@ -59,7 +60,7 @@ fn left_behind(name: MomentName, changes: &[Change]) -> Vec<SkippedData> {
 }
 
 fn in_replica(seen: &mut Seen, change: Change) {
-    let mut other = Seen::new(MomentName::Now, None);
+    let mut other = Seen::new(PointName::Now, None);
     change(&mut other);
     seen.add_repository("replica", &other, &chosen());
 }
@@ -95,7 +96,7 @@ fn newest_data_of_each_source_counts_within_the_lineage() {
         (&[END, |it| in_replica(it, DENIED_END)], ""),
     ];
     for (row, (changes, expected)) in cases.into_iter().enumerate() {
-        let left = left_behind(MomentName::Now, changes);
+        let left = left_behind(PointName::Now, changes);
         let names: Vec<_> = left.iter().map(|it| it.entry.name.as_str()).collect();
         assert_eq!(names.join(" "), expected, "row {row}");
     }
@@ -104,9 +105,9 @@ fn newest_data_of_each_source_counts_within_the_lineage() {
 #[test]
 fn only_data_that_matches_the_name_counts() {
     for (name, expected) in [
-        (MomentName::At(time(300)), 1),
-        (MomentName::At(time(299)), 0),
-        (MomentName::Revision(Revision(20)), 0),
+        (PointName::At(time(300)), 1),
+        (PointName::At(time(299)), 0),
+        (PointName::Revision(Revision(20)), 0),
     ] {
         assert_eq!(left_behind(name, &[SPOOL]).len(), expected, "{name}");
     }
@@ -114,7 +115,7 @@ fn only_data_that_matches_the_name_counts() {
 
 #[test]
 fn spool_stops_only_a_recovery_from_older_data() {
-    let [spool] = &left_behind(MomentName::Now, &[SPOOL])[..] else { panic!("one entry") };
+    let [spool] = &left_behind(PointName::Now, &[SPOOL])[..] else { panic!("one entry") };
     assert_eq!(spool.reason, SkipReason::Spooled);
     assert!(spool.is_unreadable() && spool.may_be_newer_than(Some(Revision(21))));
     assert!(!spool.may_be_newer_than(Some(Revision(22))));

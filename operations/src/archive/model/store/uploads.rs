@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use etcdr_repository::ballot::{Ballot, Vote};
-use etcdr_schemas::stream::{HistoryId, HistoryRecord};
+use etcdr_schemas::stream::{TimelineId, TimelineRecord};
 use etcdr_schemas::{MemberId, Sha256Digest};
 
 use super::{Segment, SegmentKey, Store};
@@ -16,13 +16,13 @@ pub(in crate::archive::model) struct Stalled;
 #[derive(Clone)]
 pub(in crate::archive::model) enum Object {
     Segment(Box<Segment>),
-    Record(HistoryRecord),
+    Record(TimelineRecord),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Segment(SegmentKey),
-    Record(HistoryId),
+    Record(TimelineId),
 }
 
 impl Object {

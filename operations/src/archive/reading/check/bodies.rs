@@ -3,7 +3,7 @@
 use etcdr_repository::{Error as RepositoryError, ListedSegment, OpenSegment, StoreFault};
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::report::{Finding, Level};
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 
@@ -90,7 +90,7 @@ async fn verify_segment(
 
 /// Decodes the records of a segment, and describes how they differ from its header, if they do.
 fn find_record_defect(
-    head: &SegmentHead,
+    head: &SegmentHeader,
     mut opened: OpenSegment,
 ) -> Result<Option<String>, RepositoryError> {
     let mut decoder = Decoder::default();

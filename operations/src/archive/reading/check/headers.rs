@@ -7,28 +7,28 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
-use etcdr_schemas::stream::HistoryId;
+use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::{UNCHECKED, damaged_header_finding, header_findings};
 use crate::archive::graph::forks;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
-use crate::archive::reading::survey::{SurveyedHistory, SurveyedSegment, with_headers};
+use crate::archive::reading::survey::{SurveyedSegment, SurveyedTimeline, with_headers};
 use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 
 /// The timelines of a cluster, as far as their records and segment headers can be read.
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveHeaders {
     /// The timelines, oldest first. Each segment without a header is damaged.
-    pub(crate) histories: Vec<SurveyedHistory>,
+    pub(crate) histories: Vec<SurveyedTimeline>,
     /// The segments of the forks.
-    forked: Vec<(HistoryId, SurveyedSegment)>,
+    forked: Vec<(TimelineId, SurveyedSegment)>,
     /// The segments that cannot be read at present, as in cold storage, in order.
-    pub(crate) unavailable: BTreeMap<HistoryId, Vec<ListedSegment>>,
+    pub(crate) unavailable: BTreeMap<TimelineId, Vec<ListedSegment>>,
     /// The findings about these segments, and about records that cannot be read.
     unchecked: Vec<Finding>,
     /// The timelines whose record nothing signed confirms.
-    pub(super) unverified: Vec<HistoryId>,
+    pub(super) unverified: Vec<TimelineId>,
 }
 
 impl ArchiveHeaders {
@@ -64,7 +64,7 @@ impl ArchiveHeaders {
     }
 
     /// Returns the segments of all timelines and forks, except for the unavailable ones.
-    pub(crate) fn segments(&self) -> impl Iterator<Item = (HistoryId, &SurveyedSegment)> {
+    pub(crate) fn segments(&self) -> impl Iterator<Item = (TimelineId, &SurveyedSegment)> {
         let in_timelines = self.histories.iter().flat_map(|history| {
             history.segments.iter().map(|segment| (history.record.history, segment))
         });
@@ -83,7 +83,7 @@ impl ArchiveHeaders {
     fn set_aside_unavailable(
         &mut self,
         cache: &ClusterBackupCache,
-        id: HistoryId,
+        id: TimelineId,
         segments: &mut Vec<SurveyedSegment>,
     ) {
         let error_of = |segment: &SurveyedSegment| cache.unavailable_segment(&segment.listed);

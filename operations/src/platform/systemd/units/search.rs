@@ -4,8 +4,8 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
-use etcdr_schemas::address::port_of;
 use etcdr_node::ProcessFilter;
+use etcdr_schemas::address::port_of;
 use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;

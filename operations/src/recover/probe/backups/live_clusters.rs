@@ -2,7 +2,7 @@
 
 use etcdr_schemas::ClusterId;
 use etcdr_schemas::manifest::{Manifest, Member};
-use etcdr_schemas::report::RecoverMoment;
+use etcdr_schemas::report::RecoverPoint;
 
 use super::AvailableBackups;
 use crate::archive::Finder;
@@ -12,7 +12,7 @@ use crate::support::peer_addresses::PeerAddresses;
 #[derive(Debug, Clone)]
 pub(crate) struct LiveCluster {
     /// The last recovery point, under its pinned name.
-    pub(crate) last_point: RecoverMoment,
+    pub(crate) last_point: RecoverPoint,
     pub(crate) has_this_host: bool,
 }
 
@@ -38,7 +38,7 @@ impl LiveCluster {
             let peers = PeerAddresses::of(&snapshot.members);
             let what = format!("the newest backup of etcd cluster {id} at {peers}");
             let has_this_host = snapshot.members.iter().any(&is_own);
-            clusters.push(Self { last_point: RecoverMoment { what, ..point }, has_this_host });
+            clusters.push(Self { last_point: RecoverPoint { what, ..point }, has_this_host });
         }
         clusters
     }

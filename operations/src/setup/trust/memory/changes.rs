@@ -8,7 +8,7 @@ use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error, Ledger, ListedSegment, Listing, Repository};
-use etcdr_schemas::stream::{HistoryId, SegmentHead, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
 };
@@ -21,7 +21,7 @@ use crate::setup::state::{SeenChanges, StateFolder};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissingChanges {
     /// The timeline that the changes belong to.
-    pub history: HistoryId,
+    pub history: TimelineId,
     /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
     /// The first missing revision.
@@ -112,7 +112,7 @@ fn find_revision_gap(
 
 /// A timeline that exists in the repository.
 struct Timeline {
-    timeline_id: HistoryId,
+    timeline_id: TimelineId,
     /// The snapshot that the timeline starts from.
     base_snapshot: SnapshotId,
     first_segments: Vec<ListedSegment>,
@@ -121,7 +121,7 @@ struct Timeline {
 /// A change that must exist in the archive, with the revisions of the segments around it.
 struct ExpectedArchivedChange {
     /// The timeline ID and the base snapshot.
-    timeline: (HistoryId, SnapshotId),
+    timeline: (TimelineId, SnapshotId),
     change: ArchivedChange,
     adjacent_segment_ranges: Vec<RevisionRange>,
 }
@@ -451,12 +451,12 @@ fn timelines_to_check(
 fn usable_segment_header<'a>(
     cache: &'a ClusterBackupCache,
     segment: &ListedSegment,
-) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
+) -> Result<Option<&'a SegmentHeader>, UncachedObjects> {
     Ok(cache.segment_header(segment)?.as_ref().ok())
 }
 
 impl Timeline {
-    const fn id_and_base_snapshot(&self) -> (HistoryId, SnapshotId) {
+    const fn id_and_base_snapshot(&self) -> (TimelineId, SnapshotId) {
         (self.timeline_id, self.base_snapshot)
     }
 
@@ -498,7 +498,7 @@ impl Timeline {
     fn latest_segment_header<'a>(
         &self,
         cache: &'a ClusterBackupCache,
-    ) -> Result<Option<&'a SegmentHead>, UncachedObjects> {
+    ) -> Result<Option<&'a SegmentHeader>, UncachedObjects> {
         Ok(cache
             .final_headers(self.timeline_id)?
             .into_iter()

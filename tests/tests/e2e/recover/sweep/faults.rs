@@ -141,7 +141,7 @@ fn plan_listing_ends(scene: &Scene) -> Vec<(Target, Fault)> {
 impl Target {
     fn new(scene: &Scene, path: String) -> Self {
         let snapshot = scene.snapshots.iter().copied().find(|id| path.contains(&stem(id)));
-        let head = path.contains(".seg").then(|| scene.segment_head(&path));
+        let head = path.contains(".seg").then(|| scene.segment_header(&path));
         let newest = scene.newest_snapshot();
         let role = match path.split('/').collect::<Vec<_>>()[..] {
             ["etcd", "member", "wal", ..] => Role::Wal,

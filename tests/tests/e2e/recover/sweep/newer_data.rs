@@ -65,7 +65,7 @@ fn changes_before_a_gap_are_offered(scene: &mut Scene) {
     RECOVERY.prepare(scene);
     let keys = segment_keys(&scene.host.backup, "live");
     let [.., missing, last] = &keys[..] else { panic!("{keys:?}") };
-    let before_gap = scene.segment_head(&format!("repository/{missing}")).first.0 - 1;
+    let before_gap = scene.segment_header(&format!("repository/{missing}")).first.0 - 1;
     scene.shell(&format!("rm repository/{missing}"));
 
     let (run, commands) = refusal(scene, &RECOVERY, last);

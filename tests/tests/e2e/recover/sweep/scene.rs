@@ -11,7 +11,7 @@ use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_schemas::SnapshotId;
-use etcdr_schemas::stream::SegmentHead;
+use etcdr_schemas::stream::SegmentHeader;
 use etcdr_tests::backup::files_under;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
@@ -250,7 +250,7 @@ impl Scene {
         self.host.backup.dir().join(name)
     }
 
-    pub(super) fn segment_head(&self, path: &str) -> SegmentHead {
+    pub(super) fn segment_header(&self, path: &str) -> SegmentHeader {
         let bytes = fs::read(self.path("pristine").join(path)).unwrap();
         serde_json::from_slice(bytes.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap()
     }

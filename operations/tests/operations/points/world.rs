@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{Finder, FoundMoment, MomentName};
 use etcdr_operations::Error;
+use etcdr_operations::archive::{Finder, FoundPoint, PointName};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{
@@ -21,8 +21,8 @@ use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
 use etcdr_schemas::manifest::{Manifest, Source};
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::stream::{
-    HistoryAfter, HistoryId, HistoryRecord, Position, STREAM_FORMAT, SegmentBody, SegmentHead,
-    SegmentKind, SegmentWriter,
+    Position, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind, SegmentWriter, TimelineAfter,
+    TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{
     ClusterId, ClusterName, MemberId, RaftIndex, Revision, RunningSha256, Sha256Digest, SnapshotId,
@@ -208,8 +208,8 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    const fn history(self, number: u16) -> HistoryId {
-        HistoryId { cluster_id: ClusterId(self.id), number }
+    const fn history(self, number: u16) -> TimelineId {
+        TimelineId { cluster_id: ClusterId(self.id), number }
     }
 
     /// Returns the MVCC record for a revision. The writes cycle through three keys.
@@ -285,7 +285,7 @@ impl Segment {
     }
 }
 
-/// The timeline that precedes a new timeline. The fields mirror [`HistoryAfter`].
+/// The timeline that precedes a new timeline. The fields mirror [`TimelineAfter`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Predecessor {
     pub(crate) cluster: u64,
@@ -478,13 +478,13 @@ impl TestRepository {
 
     async fn begin_timeline(&self, etcd: TestCluster, number: u16, after: Option<Predecessor>) {
         let base = self.last_snapshot.unwrap();
-        let after = after.map(|after| HistoryAfter {
-            history: HistoryId { cluster_id: ClusterId(after.cluster), number: after.number },
+        let after = after.map(|after| TimelineAfter {
+            history: TimelineId { cluster_id: ClusterId(after.cluster), number: after.number },
             why: "a test".to_owned(),
             apart: after.apart,
             agreed_until: after.agreed_until.map(Revision),
         });
-        let record = HistoryRecord {
+        let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: self.cluster.clone(),
             history: etcd.history(number),
@@ -493,7 +493,7 @@ impl TestRepository {
             after,
             by: "a".to_owned(),
         };
-        assert!(self.repository.begin_history(&record).await.unwrap());
+        assert!(self.repository.begin_timeline(&record).await.unwrap());
     }
 
     async fn archive(&self, segment: &Segment) {
@@ -512,7 +512,7 @@ impl TestRepository {
         }
         let encoded = encoder.finish(&times, b"");
 
-        let mut head = SegmentHead {
+        let mut head = SegmentHeader {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
@@ -601,12 +601,12 @@ impl TestRepository {
 
     /// Resolves a name: `now`, `r50` for revision 50, or `t50` for second 50. A suffix such as `@7`
     /// selects an etcd cluster.
-    pub(crate) async fn find(&self, query: &str) -> Result<Option<FoundMoment>, Error> {
+    pub(crate) async fn find(&self, query: &str) -> Result<Option<FoundPoint>, Error> {
         let (name, cluster_id) = query.split_once('@').unwrap_or((query, ""));
         let name = match name.split_at(1) {
-            ("r", revision) => MomentName::Revision(revision.parse().unwrap()),
-            ("t", second) => MomentName::At(at_second(second.parse().unwrap())),
-            _ => MomentName::Now,
+            ("r", revision) => PointName::Revision(revision.parse().unwrap()),
+            ("t", second) => PointName::At(at_second(second.parse().unwrap())),
+            _ => PointName::Now,
         };
 
         let identities = Identities::none();

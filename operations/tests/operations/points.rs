@@ -14,8 +14,8 @@ mod retained;
 mod world;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Finder, FoundMoment, Gaps, HistoryQuestion};
 use etcdr_operations::Error;
+use etcdr_operations::archive::{self, Finder, FoundPoint, Gaps, HistoryQuestion};
 use etcdr_operations::lookup::{Query, Stored};
 use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningKey, sign};
 use etcdr_restore_engine::kubernetes::Selector;
@@ -54,7 +54,7 @@ struct Case {
 }
 
 /// Summarizes the result of a lookup in one line.
-fn summarize(result: Result<Option<FoundMoment>, Error>) -> String {
+fn summarize(result: Result<Option<FoundPoint>, Error>) -> String {
     let to_seconds = |time: DateTime<Utc>| (time - at_second(0)).num_seconds();
     let format_revision =
         |before: Option<Revision>| before.map_or_else(String::new, |before| before.to_string());
@@ -838,7 +838,7 @@ async fn expired_timeline_is_neither_listed_nor_offered() {
         }
 
         let histories = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
-        let parts = histories.iter().flat_map(archive::SurveyedHistory::parts);
+        let parts = histories.iter().flat_map(archive::SurveyedTimeline::parts);
         assert_eq!(parts.map(|part| part.last.0).collect::<Vec<_>>(), ends);
         let Gaps { missing, restored } = Gaps::of_revisions(&histories);
         assert_eq!(missing.len() + restored.len(), interruptions, "{ends:?}");

@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use etcdr_schemas::Sha256Digest;
-use etcdr_schemas::manifest::{Image, PieceList};
+use etcdr_schemas::manifest::{ChunkList, Image};
 
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
@@ -37,8 +37,8 @@ pub(crate) struct ChunkLayout {
 
 impl ChunkLayout {
     /// Returns the chunk layout that a manifest specifies, after validating it.
-    pub(crate) fn from_manifest(image: &Image, list: &PieceList) -> Result<Self> {
-        let &PieceList { header_size, piece_size, .. } = list;
+    pub(crate) fn from_manifest(image: &Image, list: &ChunkList) -> Result<Self> {
+        let &ChunkList { header_size, piece_size, .. } = list;
         let division = Self {
             age_header_size: header_size,
             chunk_size: piece_size,
@@ -149,7 +149,7 @@ pub(crate) struct ChunkChecksumList {
 
 impl ChunkChecksumList {
     /// Verifies the checksum list `text` against the manifest, and parses it.
-    pub(crate) fn parse(image: &Image, list: &PieceList, text: &[u8]) -> Result<Self> {
+    pub(crate) fn parse(image: &Image, list: &ChunkList, text: &[u8]) -> Result<Self> {
         let layout = ChunkLayout::from_manifest(image, list)?;
         let found = Sha256Digest::of(text);
         if found != list.sha256 {
@@ -196,8 +196,8 @@ impl ChunkChecksumList {
     }
 
     /// Returns the manifest's reference to the checksum list `text`, which is stored at `key`.
-    pub(crate) fn to_manifest_reference(&self, key: String, text: &[u8]) -> PieceList {
-        PieceList {
+    pub(crate) fn to_manifest_reference(&self, key: String, text: &[u8]) -> ChunkList {
+        ChunkList {
             key,
             size: text.len() as u64,
             sha256: Sha256Digest::of(text),
@@ -388,7 +388,7 @@ mod tests {
         let valid_list = pieces.to_manifest_reference("l".into(), &text);
         let image = manifest_image(&stored, true);
 
-        let corruptions: [fn(&mut PieceList); 9] = [
+        let corruptions: [fn(&mut ChunkList); 9] = [
             |list| list.size += 1,
             |list| list.size = u64::MAX,
             |list| list.header_size = 0,
@@ -418,7 +418,7 @@ mod tests {
             );
             // Outside the checksums, a change is detected even if the manifest's hash matches.
             let matching_list =
-                PieceList { sha256: Sha256Digest::of(&corrupt), ..valid_list.clone() };
+                ChunkList { sha256: Sha256Digest::of(&corrupt), ..valid_list.clone() };
             // The first line is for the header, and is shorter than the others.
             let is_in_checksum = offset.checked_sub(73).map_or(offset, |offset| offset % 80) < 64;
             assert!(

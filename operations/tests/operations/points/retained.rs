@@ -6,7 +6,7 @@ use etcdr_operations::archive::{self, KnownSnapshots};
 use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
-use etcdr_schemas::stream::{HistoryId, TimelineAnswer, TimelineCheck};
+use etcdr_schemas::stream::{TimelineAnswer, TimelineCheck, TimelineId};
 use etcdr_schemas::units::Span;
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
@@ -21,7 +21,7 @@ type Answer = (i64, TimelineAnswer, i64);
 
 /// Builds a timeline from revision 20 to 40, with segments that start at 21, 26 and 31, and applies
 /// `steps`. Returns the repository and the ID of that timeline.
-async fn build(steps: &[Step], answers: &[Answer]) -> (TestRepository, HistoryId) {
+async fn build(steps: &[Step], answers: &[Answer]) -> (TestRepository, TimelineId) {
     let world = TestRepository::build(&[one_timeline(), steps.to_vec()].concat()).await;
     let history = world.repository.histories(&world.cluster).await.unwrap()[0];
 
@@ -42,7 +42,7 @@ async fn build(steps: &[Step], answers: &[Answer]) -> (TestRepository, HistoryId
 
 /// Prunes what is 1,000 s older than the last snapshot. Returns the first revisions of the segments
 /// that remain in `history`, and the revisions of the required snapshots.
-async fn prune(world: &TestRepository, history: HistoryId) -> (Vec<i64>, Vec<i64>) {
+async fn prune(world: &TestRepository, history: TimelineId) -> (Vec<i64>, Vec<i64>) {
     let TestRepository { repository, cluster, .. } = world;
     let mut inventory = repository.inventory(cluster).await.unwrap();
     inventory.objects.stored_at.iter_mut().for_each(|(id, stored_at)| *stored_at = id.time());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_repository::{SigningKey, layout, sign};
 use etcdr_schemas::config::Retention;
-use etcdr_schemas::hold::{HeldMoments, StreamHold};
+use etcdr_schemas::hold::{HeldPoints, StreamHold};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Hold, Revision};
 use object_store::ObjectStoreExt as _;
@@ -47,7 +47,7 @@ async fn build(case: &Case, signer: &str) -> TestRepository {
         let id = *ids.iter().find(|id| id.revision().0 == *revision).unwrap();
         if let Event::Held(_) = event {
             let history = repository.histories(cluster).await.unwrap()[0];
-            let moments = Some(HeldMoments { history, last: Revision(30) });
+            let moments = Some(HeldPoints { history, last: Revision(30) });
             let stream = Some(StreamHold { moments, needed_until: None });
             repository.hold(cluster, &Hold { snapshot: id, stream, ..test_hold(0) }).await.unwrap();
             continue;

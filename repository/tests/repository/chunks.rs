@@ -7,7 +7,7 @@ use crate::support::{
     AgeKeys, id_at_hour, incompressible_bytes, init_test_repository, read_image_to_end, save,
 };
 use etcdr_repository::{Error, Repository, SealOptions, layout};
-use etcdr_schemas::manifest::{Image, PieceList};
+use etcdr_schemas::manifest::{ChunkList, Image};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoProgress, ReadAt, Sha256Digest};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
@@ -180,7 +180,7 @@ async fn manifest_with_tampered_chunk_fields_is_rejected() {
     let (image, _) = fixture.save(0, true).await;
     let (other, _) = fixture.save(1, true).await;
 
-    let changes: [fn(&mut PieceList); 6] = [
+    let changes: [fn(&mut ChunkList); 6] = [
         |list| list.header_size += 1,
         |list| list.header_size = 0,
         |list| list.header_size = u64::MAX,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::archive::{self, Finder, HistoryQuestion, MomentName};
+use etcdr_operations::archive::{self, Finder, HistoryQuestion, PointName};
 use etcdr_operations::list::timeline::read_backups;
 use etcdr_operations::lookup::Query;
 use etcdr_operations::setup::settings::Settings;
@@ -68,8 +68,7 @@ async fn count_segment_reads(world: &TestRepository) -> Vec<usize> {
     assert_eq!((report.missing, report.restored), (vec![], vec![]));
     reads.push(take_segment_reads(world));
 
-    for name in
-        ["latest".to_owned(), "now".to_owned(), MomentName::At(at_second(-2000)).to_string()]
+    for name in ["latest".to_owned(), "now".to_owned(), PointName::At(at_second(-2000)).to_string()]
     {
         Query::new(&name.parse().unwrap(), false).find(&finder, &mut Vec::new()).await.unwrap();
         reads.push(take_segment_reads(world));
@@ -104,7 +103,7 @@ async fn few_requests_wait_for_one_another() {
     let (repository, identities) = (repository.unwrap(), Identities::none());
     let finder = Finder::new(&repository, &world.cluster, &identities, now());
 
-    let time = MomentName::At(at_second(2000)).to_string();
+    let time = PointName::At(at_second(2000)).to_string();
     let mut sequences = Vec::new();
     for name in ["latest", "now", &time] {
         let start = Instant::now();
@@ -121,7 +120,7 @@ async fn replay_does_not_read_small_segments_again() {
     let identities = Identities::none();
     let finder = Finder::new(&world.repository, &world.cluster, &identities, now());
 
-    let point = finder.find(MomentName::Now, None).await.unwrap().unwrap();
+    let point = finder.find(PointName::Now, None).await.unwrap().unwrap();
     finder.verify_hash(&point, Arc::new(NoProgress)).await.unwrap();
 
     let mut reads = world.store.take_requests();

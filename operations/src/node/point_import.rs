@@ -12,7 +12,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{Notice, Progress, SnapshotId};
 
-use crate::archive::{BuiltMoment, Finder};
+use crate::archive::{BuiltPoint, Finder};
 use crate::lookup::{BuildOptions, Query, Stored};
 use crate::save::import::{self, ImportRequest};
 use crate::setup::settings::Settings;
@@ -56,7 +56,7 @@ impl PointInTimeImport<'_> {
             file: &create_file,
             progress: &self.progress,
         };
-        let BuiltMoment { found: point, written: mut database, .. } =
+        let BuiltPoint { found: point, written: mut database, .. } =
             match query.build(finder, options, notices).await? {
                 Stored::Snapshot(snapshot) => return Ok(snapshot.id),
                 Stored::PointInTime(built) => built,

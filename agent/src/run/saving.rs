@@ -12,7 +12,7 @@ use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::report::{Level, Verdict};
+use etcdr_schemas::report::{Level, VerifyVerdict};
 use etcdr_schemas::{
     Diagnose as _, HasNotices as _, NoProgress, NoticeLevel, Progress, SnapshotId,
 };
@@ -26,9 +26,9 @@ use super::{
     SharedState, ShutdownPhase, heartbeat, monitor, pauses, snapshot_source, takeover, trust,
 };
 use crate::claims::{self, HeldRunLock, LockAcquisition};
-use crate::event::{CapturedSnapshot, ClaimOutcome, Event, FailureCause};
-use etcdr_operations::support::schedule::Schedule;
+use crate::event::{ClaimOutcome, Event, FailureCause, SavedSnapshot};
 use crate::{Error, interlock};
+use etcdr_operations::support::schedule::Schedule;
 
 /// The delay after which a scheduled run counts as overdue.
 const RUN_OVERDUE_AFTER: TimeDelta = TimeDelta::minutes(1);
@@ -47,7 +47,7 @@ async fn run_scheduled_snapshot(
             match save_to_secondary(shared, &secondary.name, schedule, tick).await {
                 Ok(()) => return true,
                 Err(Error::Stopping) => return false,
-                Err(error) => shared.emit_event(&Event::CaptureFailed {
+                Err(error) => shared.emit_event(&Event::SaveFailed {
                     schedule: Some(schedule.name().to_owned()),
                     error: format!(
                         "cannot save to secondary repository {}: {error}",
@@ -250,7 +250,7 @@ async fn save_under_lock(
             ShutdownPhase::Draining,
         );
         wait.await.map_err(|error| report_aborted_snapshot(shared, schedule, error))?;
-        let _capture_guard = shared.snapshot_defragment_mutex.lock().await;
+        let _save_guard = shared.snapshot_defragment_mutex.lock().await;
         if let Some(id) = find_covering_snapshot(shared, held.slot(), tick) {
             tracing::info!(
                 schedule,
@@ -328,7 +328,7 @@ async fn wait_for_defragmentation(
         has_waited = true;
         let schedule = schedule.map(str::to_owned);
         let holder = record.agent.clone();
-        shared.emit_event(&Event::CaptureWaits { schedule, holder });
+        shared.emit_event(&Event::SaveWaits { schedule, holder });
         progress.begin(interlock::DEFRAGMENTATION_WAIT_STAGE, None);
     };
 
@@ -474,9 +474,9 @@ async fn save_snapshot(
     gate: &impl Gate<Error: Into<Error>>,
 ) -> Result<Vec<SaveOutcome>, Error> {
     let settings = shared.settings();
-    let _active_capture = SnapshotInProgressGuard::new(&shared.snapshots_in_progress);
+    let _active_save = SnapshotInProgressGuard::new(&shared.snapshots_in_progress);
     let schedule = trigger.schedule.clone();
-    shared.emit_event(&Event::CaptureBegan { schedule: schedule.clone() });
+    shared.emit_event(&Event::SaveBegan { schedule: schedule.clone() });
 
     let SnapshotDestination { repository, secondary_name } = destination;
     let (recipients, warning) = if secondary_name.is_some() {
@@ -529,7 +529,7 @@ fn emit_snapshot_saved(
         shared.emit_event(&Event::Dissent { members, revision });
     }
 
-    let captured = CapturedSnapshot {
+    let captured = SavedSnapshot {
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
@@ -538,7 +538,7 @@ fn emit_snapshot_saved(
         without_quorum: saved.without_quorum,
         failed_over,
     };
-    shared.emit_event(&Event::Captured(Box::new(captured)));
+    shared.emit_event(&Event::Saved(Box::new(captured)));
 }
 
 /// Verifies new snapshots at the configured level. Sends the heartbeat (a dead man's switch) only
@@ -556,11 +556,11 @@ async fn verify_and_send_heartbeat(
         let id = snapshot.manifest.id;
         // The save has read the object back, which verifies the snapshot at level `object`.
         let verdict = match level {
-            Level::Manifest | Level::Object => Verdict::Good,
+            Level::Manifest | Level::Object => VerifyVerdict::Good,
             _ => verify_snapshot(shared, repository, id, level).await.0,
         };
         // If the deeper check could not run, the snapshot is still verified at level `object`.
-        is_healthy &= !matches!(verdict, Verdict::Damaged(_));
+        is_healthy &= !matches!(verdict, VerifyVerdict::Damaged(_));
         shared.emit_event(&Event::Verified { id, level: level.max(Level::Object), verdict });
     }
 
@@ -575,7 +575,7 @@ pub(super) async fn verify_snapshot(
     repository: &Repository,
     id: SnapshotId,
     level: Level,
-) -> (Verdict, Option<Error>) {
+) -> (VerifyVerdict, Option<Error>) {
     let settings = shared.settings();
     let now = (shared.clock)();
     let verification = async {
@@ -755,7 +755,7 @@ async fn take_unscheduled_snapshot(
     let work = async {
         let schedule = trigger.schedule.as_deref();
         wait_for_defragmentation(shared, repository, schedule, progress, abort_phase).await?;
-        let _capture_guard = shared.snapshot_defragment_mutex.lock().await;
+        let _save_guard = shared.snapshot_defragment_mutex.lock().await;
         let destination = SnapshotDestination { repository, secondary_name: None };
         save_snapshot(shared, destination, (trigger, initiator), progress, &AlwaysCommit).await
     };

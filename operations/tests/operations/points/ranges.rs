@@ -6,7 +6,7 @@ use std::slice;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Finder, MomentName};
+use etcdr_operations::archive::{self, Finder, PointName};
 use etcdr_operations::list::timeline::read_backups;
 use etcdr_operations::lookup::{BuildOptions, Query};
 use etcdr_operations::setup::settings::Settings;
@@ -86,21 +86,21 @@ async fn every_listed_point_has_a_plan() {
         let identities = Identities::none();
         let finder = Finder::new(&world.repository, &world.cluster, &identities, now());
         let history = world.repository.histories(&world.cluster).await.unwrap()[0];
-        let select = async |point: MomentName| {
+        let select = async |point: PointName| {
             let found = finder.find_in_timeline(history, point).await;
             found.unwrap_or_else(|error| panic!("{name}: {point}: {error}")).revision.0
         };
         for &(first, last, from, to) in expected {
             for revision in first..=last {
                 assert_eq!(
-                    select(MomentName::Revision(Revision(revision))).await,
+                    select(PointName::Revision(Revision(revision))).await,
                     revision,
                     "{name}"
                 );
             }
             let mut selected = Vec::new();
             for second in from..=to {
-                selected.push(select(MomentName::At(at_second(second))).await);
+                selected.push(select(PointName::At(at_second(second))).await);
             }
             assert!(selected.is_sorted(), "{name}: {selected:?}");
             assert_eq!((selected[0], selected[selected.len() - 1]), (first, last), "{name}");
