@@ -11,6 +11,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::admin_server::{AdminServer, SERVICE_NAME};
 use etcdr_operations::Clock;
 use etcdr_schemas::pb::ADMIN_DESCRIPTOR;
 use etcdr_schemas::pb::admin::SaveProgress;
@@ -22,7 +23,6 @@ use tonic::transport::Server;
 use crate::command::Command;
 use crate::interlock;
 use crate::status::AgentStatus;
-use api::admin_server::{AdminServer, SERVICE_NAME};
 
 #[allow(clippy::all, unreachable_pub, unused_qualifications, reason = "generated code in it")]
 mod api;

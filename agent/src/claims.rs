@@ -506,10 +506,10 @@ pub(crate) fn agent_rank(
 
 #[cfg(test)]
 mod order_tests {
+    use etcdr_operations::maintenance::ProbeError;
     use etcdr_schemas::Revision;
 
     use super::*;
-    use etcdr_operations::maintenance::ProbeError;
 
     fn member(id: u64, change: impl FnOnce(&mut MemberState)) -> ObservedMember {
         let mut state = MemberState {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
+pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
 use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_operations::save::Stages;
 use etcdr_operations::setup::key_pairs::KeyFault;
@@ -22,8 +23,6 @@ use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, VerifyVerdict
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, MemberId, Message, Notice, Quorum, Revision, SnapshotId};
-
-pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
 /// An event emitted by the agent's main loop or one of its tasks.
 #[derive(Debug, Clone)]
@@ -428,7 +427,7 @@ pub enum ArchiveUpdate {
 
 /// Returns the etcd cluster ID reported by the local member, or else by any other reachable member.
 #[must_use]
-pub fn cluster_of(members: &[ObservedMember]) -> Option<ClusterId> {
+pub(crate) fn cluster_of(members: &[ObservedMember]) -> Option<ClusterId> {
     let find_cluster_id = |is_local| {
         let mut matching = members.iter().filter(move |member| member.own == is_local);
         matching.find_map(|member| Some(member.state.as_ref().ok()?.cluster_id))

@@ -45,7 +45,7 @@ pub fn seconds(seconds: f64) -> String {
 /// Formats a number with a no-break space between groups of three digits, which is unambiguous in
 /// every locale.
 #[must_use]
-pub fn grouped(number: u64) -> String {
+pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {

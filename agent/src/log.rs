@@ -5,10 +5,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcdr_repository::StoreWait;
-use etcdr_schemas::Notice;
 use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, VerifyVerdict};
-use etcdr_schemas::{MemberId, Revision, SnapshotId};
+use etcdr_schemas::{MemberId, Notice, Revision, SnapshotId};
 use tracing::{debug, error, info, warn};
 
 use crate::event::{
@@ -326,7 +325,7 @@ fn log_snapshot(captured: &SavedSnapshot) {
     match &captured.lineage {
         Some(notice) if notice.is_warning() => warnings.push(&notice.text),
         Some(Notice { text: note, .. }) => {
-            info!(id = %manifest.id, note, "note on the etcd cluster")
+            info!(id = %manifest.id, note, "note on the etcd cluster");
         }
         None => {}
     }

@@ -2,13 +2,12 @@
 
 use etcdr_node::Client;
 use etcdr_operations::maintenance::{self, RoundEvent};
-use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
-
-use crate::event::Event;
-
 pub use etcdr_operations::maintenance::{
     MAX_LAG, Members, Probe, Refusal, Round, RoundConditions, plan, quorum_of,
 };
+use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
+
+use crate::event::Event;
 
 /// Runs [`maintenance::defragment`] and emits an event for each step.
 pub async fn defragment(

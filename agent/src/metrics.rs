@@ -8,14 +8,14 @@ use std::fs::File;
 use std::io::Read as _;
 use std::sync::{Mutex, PoisonError};
 
+use counters::EventMetrics;
 use etcdr_schemas::report::{AuditOutcome, Level, StatusReport};
+use gauges::StatusGauges;
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::registry::{Metric, Registry};
+use upkeep::UpkeepGauges;
 
 use crate::event::{ClaimOutcome, Event};
-use counters::EventMetrics;
-use gauges::StatusGauges;
-use upkeep::UpkeepGauges;
 
 mod clusters;
 mod counters;
@@ -103,7 +103,7 @@ fn register_default<M: Metric + Clone + Default>(registry: &mut Registry, name: 
 
 /// Returns the resident memory of this process (VmRSS) in bytes, or `None` if it is unavailable.
 #[must_use]
-pub fn resident_memory() -> Option<u64> {
+pub(crate) fn resident_memory() -> Option<u64> {
     let mut text = String::new();
     File::open("/proc/self/status").ok()?.take(16 << 10).read_to_string(&mut text).ok()?;
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::status::{self, Sizes, Survey};
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
@@ -25,7 +26,6 @@ use crate::Error;
 use crate::pages::{self, ClusterPages};
 use crate::run::drilling::{SANDBOX_TEARDOWN_TIMEOUT, check_drill_exit};
 use crate::serve::{AgentEnvironment, Notice, bind_tcp_listener};
-use etcdr_operations::support::schedule::Schedule;
 
 /// The drill schedule that applies if `drills.cron` is not set.
 const DEFAULT_DRILL_CRON: &str = "15 5 * * *";

@@ -21,10 +21,9 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use chrono::{DateTime, Utc};
 use etcdr_operations::Clock;
-use etcdr_schemas::Subcommand;
-use etcdr_schemas::escape;
 use etcdr_schemas::report::Named as _;
 use etcdr_schemas::secrets::hide_in_json;
+use etcdr_schemas::{Subcommand, escape};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
@@ -42,10 +41,11 @@ mod headline;
 mod html;
 mod page;
 
-pub use crate::format;
 pub(crate) use clusters::ClusterPages;
 pub use drill::render_drill;
 pub use page::render;
+
+pub use crate::format;
 
 /// The shared state from which the HTTP endpoints are served.
 #[derive(Clone)]

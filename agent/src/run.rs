@@ -20,6 +20,7 @@ use etcdr_schemas::pause::{SharedPause, find_pause};
 use etcdr_schemas::{ClusterId, SnapshotId};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use tasks::BackgroundTasks;
 use tokio::sync::{mpsc, watch as channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -30,7 +31,6 @@ use crate::command::Command;
 use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
 use crate::interlock::{self, LockLivenessTracker};
 use crate::status::KnownUpkeep;
-use tasks::BackgroundTasks;
 
 mod archive_monitor;
 mod archiving;

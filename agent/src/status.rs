@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
+use conditions::{BACKUP_BAD, DRILL_INCOMPLETE, DRILL_OVERDUE};
 use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};
 use etcdr_schemas::units::Span;
+use state::ObservedState;
 
 use crate::event::Event;
-use conditions::{BACKUP_BAD, DRILL_INCOMPLETE, DRILL_OVERDUE};
-use state::ObservedState;
 
 mod conditions;
 mod health;
@@ -132,12 +132,12 @@ impl AgentStatus {
     }
 
     /// Replaces the thresholds after a configuration reload.
-    pub fn set_limits(&self, limits: Limits) {
+    pub(crate) fn set_limits(&self, limits: Limits) {
         self.state().limits = limits;
     }
 
     /// Records that the main loop is still running.
-    pub fn mark_alive(&self) {
+    pub(crate) fn mark_alive(&self) {
         *self.main_loop_active_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
@@ -150,7 +150,7 @@ impl AgentStatus {
 
     /// Returns `true` if the local member responded to the last poll and reported a leader.
     #[must_use]
-    pub fn is_local_member_serving(&self) -> bool {
+    pub(crate) fn is_local_member_serving(&self) -> bool {
         let state = self.state();
         let local = state.members.iter().find(|member| member.own);
         local.is_some_and(|member| member.state.as_ref().is_ok_and(|state| state.knows_leader))
@@ -158,7 +158,7 @@ impl AgentStatus {
 
     /// Returns the reason why the agent must be restarted, or `None` if it is alive.
     #[must_use]
-    pub fn liveness_failure(&self) -> Option<String> {
+    pub(crate) fn liveness_failure(&self) -> Option<String> {
         self.liveness_failure_at(Instant::now())
     }
 

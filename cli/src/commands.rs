@@ -40,6 +40,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, Parser, Subcommand};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
+pub(crate) use suggestions::suggest_command;
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -47,8 +48,6 @@ use crate::help::HelpDetail;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
 use crate::{context, environment, help as shape, times};
-
-pub(crate) use suggestions::suggest_command;
 
 const EXIT_CODES_HELP: &str = "Exit codes:
     0  Success

@@ -2,9 +2,8 @@
 //! numbers and booleans.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::file_watch;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use etcdr_operations::Error;
 use etcdr_operations::lookup::files::{ClusterFiles, Fetcher, FileRepository, MAX_FILES};
 use etcdr_schemas::report::Level;
-use etcdr_schemas::{ClusterName, HasNotices as _, Progress};
+use etcdr_schemas::{ClusterName, Progress};
 
 use crate::failure::Result;
 use crate::options::Global;

@@ -36,10 +36,9 @@ mod text_wrap;
 mod times;
 mod typed_flags;
 
-use std::fmt;
 use std::io::IsTerminal as _;
-use std::process;
 use std::time::Duration;
+use std::{fmt, process};
 
 use clap::FromArgMatches as _;
 use etcdr_operations::support::stop::{Interrupted, StopFlag};

@@ -1,12 +1,11 @@
 //! Runs the resolver for a command, and prints its warnings and notes.
 
-use etcdr_operations::lookup::Purpose;
 use std::path::Path;
 
 use etcdr_operations::archive::{BuiltPoint, Finder, FoundPoint, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{
-    self, BuildOptions, DATABASE, Locate, Lookup, Reference, Resolution, Resolver, Scope,
+    self, BuildOptions, DATABASE, Locate, Lookup, Purpose, Reference, Resolution, Resolver, Scope,
     Selection, Source,
 };
 use etcdr_operations::setup::trust::memory::Memory;

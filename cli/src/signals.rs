@@ -4,10 +4,9 @@
 //! A signal that was ignored at the start, as under `nohup`, gets no handler. Child processes then
 //! ignore it too.
 
-use std::io;
 use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use etcdr_operations::support::stop::StopFlag;
 use tokio::runtime::Runtime;

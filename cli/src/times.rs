@@ -5,9 +5,9 @@
 //! two differ.
 
 use chrono::{
-    DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc,
+    DateTime, Datelike as _, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime,
+    SecondsFormat, SubsecRound as _, TimeDelta, TimeZone, Utc,
 };
-use chrono::{Datelike as _, SecondsFormat, SubsecRound as _};
 use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
 use etcdr_repository::{Error, SnapshotName, names};

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_restore_engine::wal::Segment;
-use etcdr_restore_engine::wal::{FrameLength, LENGTH_FIELD_BYTES};
+use etcdr_restore_engine::wal::{FrameLength, LENGTH_FIELD_BYTES, Segment};
 use etcdr_schemas::pb::disk::WalRecord;
 use prost::Message;
 

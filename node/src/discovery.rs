@@ -3,8 +3,9 @@
 mod message;
 mod resolver;
 
-use crate::error::Error;
 use resolver::DnsResolver;
+
+use crate::error::Error;
 
 /// The SRV records that list a cluster's endpoints: `_etcd-client-ssl._tcp.DOMAIN` for those with
 /// TLS, and `_etcd-client._tcp.DOMAIN` for the others.

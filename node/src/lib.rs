@@ -76,10 +76,10 @@ mod procfs;
 pub mod error;
 
 pub use certificate::{CertificateScope, certificate_expires};
-pub use client::Client;
-pub use client::{HashKvReply, Status};
-pub use cluster::free_urls;
-pub use cluster::{ClusterOptions, LocalCluster, MemberSpec, ServerTls, socket_peer_url};
+pub use client::{Client, HashKvReply, Status};
+pub use cluster::{
+    ClusterOptions, LocalCluster, MemberSpec, ServerTls, free_urls, socket_peer_url,
+};
 pub use detached::{
     DataDirHolder, DetachedMember, DetachedMemberSpec, MemberStarter, become_member,
 };
@@ -91,9 +91,9 @@ pub use http::{read_v2_root, read_versions};
 pub use locate::{EtcdBinary, Tool};
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;
-pub use process::HelperProcess;
-pub use process::{ChildStarter, become_child};
-pub use process::{ShellOutput, SpawnOptions, ToolOutput, shell};
+pub use process::{
+    ChildStarter, HelperProcess, ShellOutput, SpawnOptions, ToolOutput, become_child, shell,
+};
 pub use procfs::{databases_in_use, end_processes_in};
 pub use snapshot::SnapshotStream;
 pub use tls::{
@@ -102,7 +102,4 @@ pub use tls::{
 };
 pub use trust::client_cert_verifier;
 pub use watch::{Change, Changes, Watch, WatchEvent};
-pub use writer::GuardedChange;
-pub use writer::Maintenance;
-pub use writer::Membership;
-pub use writer::Writer;
+pub use writer::{GuardedChange, Maintenance, Membership, Writer};

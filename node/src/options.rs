@@ -45,11 +45,11 @@ pub struct ConnectOptions {
 impl ConnectOptions {
     /// The default dial timeout. It exceeds etcdctl's 2 seconds to allow for a busy host, a slow
     /// name server and the TLS handshake.
-    pub const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The default command timeout, which is long enough for a leader election to finish.
     pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
     /// The default keepalive interval, which is twice the minimum that etcd allows by default.
-    pub const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
+    pub(crate) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 
     /// Creates options with the default timeouts, no TLS files and no user.
     #[must_use]

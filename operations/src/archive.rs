@@ -25,7 +25,6 @@ pub mod reading;
 mod retention;
 pub mod writing;
 
-use crate::Error;
 pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
@@ -67,3 +66,5 @@ pub use writing::archiver::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 pub use writing::backlog::Backlog;
 pub use writing::deadline::{SeenRevisions, due_by_snapshots, is_archived};
 pub use writing::spool_upload::upload_spool;
+
+use crate::Error;

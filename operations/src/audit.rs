@@ -18,17 +18,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration as StdDuration;
 
+use baseline::PreparedAudit;
+use checkpoints::AuditCheckpointWriter;
+pub use checkpoints::Destination;
+pub use choose::{Budget, Selection};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{AuditReportName, Error as RepositoryError, Identities, Repository, layout};
 use etcdr_schemas::report::{
     AuditReport, AuditSettings, AuditState, AuditVerdict, Finding, FindingKind, Level,
 };
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
+pub use files::run_on_files;
 use futures_util::Stream;
+use segments::SegmentVerifier;
+pub use sequence::Limits;
+use sharing::Reverification;
 use tokio::sync::watch;
+use turns::{Turn, Turns};
+use verifier::AuditVerifier;
 
-use crate::Clock;
-use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::replicas::SecondarySnapshots;
 use crate::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};
@@ -36,17 +44,7 @@ use crate::reports::{self, ReportReadError};
 use crate::setup::trust::TrustedRecipients;
 use crate::setup::trust::memory::Memory;
 use crate::support::fan_out::fan_out;
-use baseline::PreparedAudit;
-use checkpoints::AuditCheckpointWriter;
-use segments::SegmentVerifier;
-use sharing::Reverification;
-use turns::{Turn, Turns};
-use verifier::AuditVerifier;
-
-pub use checkpoints::Destination;
-pub use choose::{Budget, Selection};
-pub use files::run_on_files;
-pub use sequence::Limits;
+use crate::{Clock, Error};
 
 mod baseline;
 mod checkpoints;

@@ -24,8 +24,7 @@ mod bodies;
 mod reader;
 mod segments;
 
-pub(crate) use bodies::NextChange;
-pub(crate) use bodies::{ChangeReceiveTimes, RawMvccRecord, digest_each_revision};
+pub(crate) use bodies::{ChangeReceiveTimes, NextChange, RawMvccRecord, digest_each_revision};
 pub(crate) use reader::BackupCacheLoader;
 pub(crate) use segments::{ALL_REVISIONS, SegmentQuery, merge as merge_listings};
 

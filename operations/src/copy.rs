@@ -12,7 +12,9 @@ mod changes;
 mod files;
 mod survey;
 
+pub use changes::{CopiedUntil, CopyChanges};
 use chrono::{DateTime, Utc};
+pub use etcdr_repository::TransferThrottle;
 use etcdr_repository::holds::holders::is_archive_hold;
 use etcdr_repository::{
     Error as RepositoryError, HoldState, Origin, Repository, StoreFault, TransferError,
@@ -23,15 +25,11 @@ use etcdr_schemas::{
     ClusterName, Diagnose as _, ExitCode, HasNotices as _, Hold, Notice, NoticeKind, Progress,
     SnapshotId,
 };
-
-pub use changes::{CopiedUntil, CopyChanges};
-pub use etcdr_repository::TransferThrottle;
 pub use files::CopyFiles;
 pub use survey::{Survey, Wanted};
 
-use crate::Clock;
-use crate::Error;
 use crate::archive::copy_hold_if_stronger;
+use crate::{Clock, Error};
 
 /// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {

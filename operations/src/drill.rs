@@ -49,20 +49,19 @@ mod steps;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use defects::DefectFacts;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillOutcome, DrillReport, DrillRun, DrillVerdict, PlantedDefect,
 };
-use etcdr_schemas::{DrillId, ExitCode, HasNotices as _, Message, MessagePart, Notice};
+use etcdr_schemas::{DrillId, ExitCode, Message, Notice};
+use outcome::ScenarioOutcome;
+pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
+pub use sandbox::clean;
+use scenario::DrillContext;
 
 use crate::Error;
 use crate::lookup::files::FileRepository;
 use crate::setup::settings::Settings;
-use defects::DefectFacts;
-use outcome::ScenarioOutcome;
-use scenario::DrillContext;
-
-pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
-pub use sandbox::clean;
 
 /// The time that an interrupted drill has to stop its members and remove its sandbox.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);

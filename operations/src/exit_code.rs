@@ -7,8 +7,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
 use crate::audit::kinds;
-use crate::prune;
-use crate::verify;
+use crate::{prune, verify};
 
 /// Returns the exit code of an operation that succeeded with these notices.
 ///

@@ -10,13 +10,12 @@ use etcdr_repository::{Identities, Repository, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest, SnapshotId};
+pub use live::{LiveRequest, SavedLive, live};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::lookup::files::FetchedFile;
 use crate::support::stop::StopFlag;
-
-pub use live::{LiveRequest, SavedLive, live};
 
 mod live;
 

@@ -11,7 +11,6 @@ use etcdr_schemas::{
     ClusterId, Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
 
-use crate::Error;
 use crate::archive::{FoundPoint, MakeFile};
 use crate::backup_cache::is_unreadable_object;
 use crate::lookup::depth::{Locate, Verify};
@@ -21,7 +20,7 @@ use crate::lookup::local::{PlainDatabaseFile, database_path, wal_notices};
 use crate::lookup::query::describe_point_in_time;
 use crate::lookup::{Reference, Resolution, Resolver, Source};
 use crate::support::file_stamp::FileStamp;
-use crate::verify;
+use crate::{Error, verify};
 
 /// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {

@@ -3,9 +3,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error, HoldState, Repository};
 use etcdr_schemas::hold::StreamHold;
-use etcdr_schemas::{
-    ClusterName, HasNotices as _, Hold, NoticeKind, SnapshotId, Subcommand, message,
-};
+use etcdr_schemas::{ClusterName, Hold, NoticeKind, SnapshotId, Subcommand, message};
 
 use crate::archive::{self, FoundPoint, HoldEntry};
 use crate::save::SaveOutcome;

@@ -13,6 +13,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 
+pub use change::KeyChange;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Error as RepositoryError, Identities, Inventory, ListingScope, Repository, SnapshotName,
@@ -20,13 +21,11 @@ use etcdr_repository::{
 use etcdr_schemas::manifest::{Encryption, Image};
 use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
+pub use rotate::{RotateRequest, Rotated};
+pub use signing::{drop_earlier_key, replace_signing_key};
+pub use warnings::change_warning;
 
 use crate::Error;
-pub use signing::{drop_earlier_key, replace_signing_key};
-
-pub use change::KeyChange;
-pub use rotate::{RotateRequest, Rotated};
-pub use warnings::change_warning;
 
 /// Counts the snapshots that are encrypted to each recipient, across all clusters. `current`
 /// contains the recipients of new snapshots.

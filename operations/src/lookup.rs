@@ -15,7 +15,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Repository, SnapshotName, temporary_key, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::temporary::TemporaryKey;
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_schemas::{Notice, NoticeKind, Progress, SnapshotId};
 
 use crate::Error;
 use crate::archive::Finder;
@@ -38,8 +38,6 @@ pub mod replicas;
 mod selection;
 mod signatures;
 
-pub use crate::platform::layout::DATABASE;
-pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 pub use checked::{LeftBehind, Lookup};
 use depth::Depth;
 pub use depth::{BuildOptions, Locate, Purpose};
@@ -49,6 +47,9 @@ pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
 pub(crate) use selection::select_repository;
 pub use signatures::Unverified;
+
+pub use crate::platform::layout::DATABASE;
+pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 /// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]

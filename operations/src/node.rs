@@ -23,7 +23,8 @@ pub mod recover;
 mod startup_blocker;
 pub mod survivor;
 
-pub use crate::platform::member_record::{MemberRecord, NodeFolder, Order};
 pub use etcd_settings::{EtcdSettings, StartMode};
 pub use examine::{Condition, Examination};
 pub use startup_blocker::find_startup_blocker;
+
+pub use crate::platform::member_record::{MemberRecord, NodeFolder, Order};

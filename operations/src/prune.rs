@@ -21,7 +21,10 @@ mod rules;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use changes::delete_expired_changes;
 use chrono::{DateTime, Duration, Utc};
+pub(crate) use earlier::find_kept_on_purpose;
+pub use etcd_cluster::{delete_etcd_cluster, snapshots_of_etcd_cluster};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::retention::{self, Policy, RetentionVerdict};
 use etcdr_repository::sweep::SweepOptions;
@@ -40,20 +43,15 @@ use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId, Subcommand, message,
 };
 use futures_util::{StreamExt, stream};
-
-use crate::Error;
-use crate::archive::required_snapshots;
-use crate::archive::{KnownSnapshots, prune as prune_changes};
-use crate::reports::audits;
-use crate::setup::trust::memory::Memory;
 use hosts::HostHistory;
-
-pub use changes::delete_expired_changes;
-pub(crate) use earlier::find_kept_on_purpose;
-pub use etcd_cluster::{delete_etcd_cluster, snapshots_of_etcd_cluster};
 pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
 pub use record::record_policy;
+
+use crate::Error;
+use crate::archive::{KnownSnapshots, prune as prune_changes, required_snapshots};
+use crate::reports::audits;
+use crate::setup::trust::memory::Memory;
 
 /// The maximum number of manifests that are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 4;
@@ -375,7 +373,7 @@ async fn read_prune_input(
     let mut hosts = HostHistory::default();
     let mut inventory =
         Inventory::read(repository, cluster, ListingScope::WithoutArchive, |_, read| {
-            hosts.add(read)
+            hosts.add(read);
         })
         .await?;
     inventory.add_unlisted(repository, cluster, |_, read| hosts.add(read)).await?;

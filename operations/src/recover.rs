@@ -48,17 +48,16 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+use assessment::assess;
 pub use briefing::{Briefing, BriefingSection};
 pub use context::{AgentFailure, Context, NewFile, SaveWithAgent};
-pub use host::local::database_in;
-pub use probe::backups::skip_unresponsive_primary;
-pub use request::{Action, JoinOptions, LeaseChoice, Mode, Request};
-
-use assessment::assess;
 use decision::{Case, Decision, OLD_CLUSTER_RUNS, Refusal, decide};
 use execute::RecoveryRun;
+pub use host::local::database_in;
 use plan::{RecoveryPlan, RecoveryTask, plan_recovery};
 use preflight::{Checks, run_preflight_checks};
+pub use probe::backups::skip_unresponsive_primary;
+pub use request::{Action, JoinOptions, LeaseChoice, Mode, Request};
 
 /// The result of one run of `etcdr recover`.
 #[derive(Debug)]

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use choice::{Ambiguity, Choice};
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
@@ -31,10 +32,14 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
+pub use export::export_with_bumped_revision;
+pub use file::{open_fetched, open_file};
+pub use nested::check_no_nested_data;
+pub use replay::open_with_replay;
+pub use revision::{check_fixed_bump, highest_in_receipts, low_revision_warning};
+pub use source::{Fallback, Restorable, open, open_source};
 use tokio::task::spawn_blocking;
 
-use crate::Clock;
-use crate::Error;
 use crate::archive::writing::accounts::stale_accounts_warning;
 use crate::archive::{Finder, FoundPoint, LastChange, WrittenPoint};
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
@@ -45,14 +50,7 @@ use crate::support::download_cache::with_short_cache;
 use crate::support::file_stamp::FileStamp;
 use crate::support::response_timeout::response_timeout;
 use crate::support::stop::{StopFlag, StoppableProgress};
-
-pub use choice::{Ambiguity, Choice};
-pub use export::export_with_bumped_revision;
-pub use file::{open_fetched, open_file};
-pub use nested::check_no_nested_data;
-pub use replay::open_with_replay;
-pub use revision::{check_fixed_bump, highest_in_receipts, low_revision_warning};
-pub use source::{Fallback, Restorable, open, open_source};
+use crate::{Clock, Error};
 
 mod choice;
 mod export;
@@ -214,7 +212,7 @@ fn untrusted_revisions_notice(highest: &HighestRevision) -> Option<Notice> {
 ///
 /// # Errors
 /// Fails if the repository cannot be read.
-pub async fn previous_snapshot(
+pub(crate) async fn previous_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
     damaged: &SnapshotId,

@@ -9,16 +9,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base_selection::ReplayBaseSelection;
 use etcdr_schemas::report::{
     FindingKind, InspectReport, RejectedBase, Salvage, SalvageAdvice, Severity, WalPosition,
 };
 use etcdr_schemas::{Notice, Progress, Revision};
+use member_dir::MemberDir;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::lookup::Resolver;
-use base_selection::ReplayBaseSelection;
-use member_dir::MemberDir;
 
 mod advice;
 pub(crate) mod backups;

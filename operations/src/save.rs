@@ -6,7 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
+pub use attempt::{may_retry, unsigned_warning};
 use chrono::{DateTime, Utc};
+use comparison::{HashComparison, PreviousHashComparison};
 use etcdr_node::ConnectOptions;
 use etcdr_repository::{
     Committed, Predecessors, ProvenImage, Recipients, Repository, SealOptions, SigningKey,
@@ -22,10 +25,20 @@ use etcdr_schemas::config::SaveConfig;
 use etcdr_schemas::ids::ordered_nonce;
 use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as ManifestSource};
 use etcdr_schemas::{
-    ClusterName, HasNotices as _, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId,
-    Subcommand, message,
+    ClusterName, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId, Subcommand, message,
 };
 use futures_util::future::BoxFuture;
+pub(crate) use hash_requests::caches_compaction_hashes;
+pub use hash_requests::hash_at;
+use health::ClusterHealth;
+pub use health::{ReachError, connect_to_member, parse_alarm, reported_alarms};
+use ingest::{SnapshotUploadTarget, UploadedSnapshot};
+pub use pace::Pace;
+pub use policy::AgreementPolicy;
+pub use query::ETCD_QUERY_TIMEOUT;
+use query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
+use source::SourceMember;
+use timelines::ObservedTimelines;
 use tokio::time::Instant;
 
 use crate::save::ancestor::AncestorCheck;
@@ -33,21 +46,6 @@ use crate::save::host_files::FileSelection;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};
-use comparison::{HashComparison, PreviousHashComparison};
-use health::ClusterHealth;
-use ingest::{SnapshotUploadTarget, UploadedSnapshot};
-use query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
-use source::SourceMember;
-use timelines::ObservedTimelines;
-
-pub(crate) use agreement::{HashResponse, MemberHash, compare_hashes};
-pub use attempt::{may_retry, unsigned_warning};
-pub(crate) use hash_requests::caches_compaction_hashes;
-pub use hash_requests::hash_at;
-pub use health::{ReachError, connect_to_member, parse_alarm, reported_alarms};
-pub use pace::Pace;
-pub use policy::AgreementPolicy;
-pub use query::ETCD_QUERY_TIMEOUT;
 
 mod agreement;
 pub mod ancestor;

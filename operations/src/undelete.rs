@@ -68,7 +68,7 @@ impl Objects {
     /// Returns `true` if any object was requested by name, rather than by kind, namespace or
     /// prefix.
     #[must_use]
-    pub fn has_individual_names(&self) -> bool {
+    pub(crate) fn has_individual_names(&self) -> bool {
         self.all.iter().any(|object| object.inclusion_reason == InclusionReason::RequestedName)
     }
 }

@@ -23,13 +23,12 @@ use etcdr_schemas::{
     ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, Sha256Digest,
     SnapshotId, Subcommand, message,
 };
+pub use local_results::{remember, verified_snapshots};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::BuiltPoint;
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
-
-pub use local_results::{remember, verified_snapshots};
 
 mod local_results;
 pub(crate) mod source;
@@ -87,19 +86,19 @@ const fn corruption_finding_kind(code: &'static str) -> FindingKind {
 }
 
 /// The manifest is unreadable or has an invalid signature.
-pub const MANIFEST_DAMAGED: FindingKind = changed_object_finding_kind("manifest.damaged");
+pub(crate) const MANIFEST_DAMAGED: FindingKind = changed_object_finding_kind("manifest.damaged");
 /// The stored object is missing or does not match the manifest.
-pub const OBJECT_DAMAGED: FindingKind = changed_object_finding_kind("object.damaged");
+pub(crate) const OBJECT_DAMAGED: FindingKind = changed_object_finding_kind("object.damaged");
 /// The snapshot data cannot be decrypted or decompressed, or does not match its checksum.
 pub const CONTENT_DAMAGED: FindingKind = corruption_finding_kind("content.damaged");
 /// The database in the snapshot cannot be read.
-pub const STRUCTURE_DAMAGED: FindingKind = corruption_finding_kind("structure.damaged");
+pub(crate) const STRUCTURE_DAMAGED: FindingKind = corruption_finding_kind("structure.damaged");
 /// The findings whose advice is [`advice_for_damage`].
 pub const DAMAGED_KINDS: [FindingKind; 4] =
     [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
 /// The previous manifest in the chain is missing or was replaced. The snapshot itself may still be
 /// intact.
-pub const CHAIN_BROKEN: FindingKind = FindingKind {
+pub(crate) const CHAIN_BROKEN: FindingKind = FindingKind {
     code: "manifest.chain.broken",
     severity: Severity::Warning,
     advice: "Find out who deleted or modified the previous manifest. This snapshot can still be \
@@ -119,7 +118,7 @@ pub const SUSPECT: FindingKind = FindingKind {
 };
 /// The snapshot follows a rollback, reset or fork, or has a lower revision than the previous one.
 /// In an audit, it becomes a notice when the alarm has cleared.
-pub const REVISION_BACK: FindingKind = FindingKind {
+pub(crate) const REVISION_BACK: FindingKind = FindingKind {
     code: "snapshot.revision.back",
     severity: Severity::Warning,
     advice: "Check whether the cluster was rolled back between the two snapshots, or whether two \
@@ -139,7 +138,7 @@ pub(crate) const REVISION_MISMATCH: FindingKind = FindingKind {
 };
 
 /// The chunk checksums are missing or were modified. The snapshot can still be restored.
-pub const PIECES_UNUSABLE: FindingKind = FindingKind {
+pub(crate) const PIECES_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
     advice: "Find out who modified or deleted the chunk list. The snapshot can still be restored. \
@@ -150,7 +149,7 @@ pub const PIECES_UNUSABLE: FindingKind = FindingKind {
 
 /// The host files are missing or were modified (checked from level `object`). etcd can still be
 /// restored.
-pub const FILES_UNUSABLE: FindingKind = FindingKind {
+pub(crate) const FILES_UNUSABLE: FindingKind = FindingKind {
     code: "files.unusable",
     severity: Severity::Warning,
     advice: "Take a new snapshot now. This snapshot can still restore etcd, but rebuilding a host \
@@ -161,7 +160,7 @@ pub const FILES_UNUSABLE: FindingKind = FindingKind {
 
 /// A deletion log page is ignored because it is corrupt, has a newer format, exceeds the page limit
 /// or, with `--public-key`, is unsigned.
-pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
+pub(crate) const LEDGER_UNREADABLE: FindingKind = FindingKind {
     code: "ledger.unreadable",
     severity: Severity::Warning,
     advice: "If a newer version of etcdr wrote this page of the deletion log, upgrade etcdr. If \

@@ -459,7 +459,7 @@ impl<'a> RecentSnapshots<'a> {
 
     /// Returns `true` if the snapshot has been loaded and failed verification with the public key.
     #[must_use]
-    pub fn is_distrusted(&self, id: &SnapshotId) -> bool {
+    pub(crate) fn is_distrusted(&self, id: &SnapshotId) -> bool {
         self.loaded_snapshots
             .iter()
             .any(|snapshot| snapshot.candidate.id == *id && snapshot.distrusted)

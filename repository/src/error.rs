@@ -12,7 +12,6 @@ use etcdr_schemas::{
     ClusterId, ClusterName, Diagnose, Diagnosis, ExitCode, Message, Sha256Digest, SnapshotId,
     Subcommand, message,
 };
-
 use response::StoreErrorResponse;
 
 mod fault;

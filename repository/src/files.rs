@@ -7,10 +7,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use chrono::{DateTime, Utc};
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::key_text;
-
-use chrono::{DateTime, Utc};
 
 use crate::error::{Error, Result};
 

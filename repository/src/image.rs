@@ -10,6 +10,14 @@ use bytes::Bytes;
 use etcdr_schemas::manifest::{ChunkList, Codec, Compression, Encryption, Image};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use object_store::path::Path;
+use opened::{OpenedSnapshotData, StoredSnapshotObject};
+use random::RandomImage;
+use seal::{
+    EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput,
+    StoredObjectChecksums, Tap,
+};
+use seek_table::FRAME_SIZE;
+use spool::{Spool, UploadRoute};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -20,14 +28,6 @@ use crate::keys::{Identities, Recipients};
 use crate::store::Store;
 use crate::store::retry::RetryPolicy;
 use crate::store::upload::{self, UploadPartReceiver, UploadPartWriter};
-use opened::{OpenedSnapshotData, StoredSnapshotObject};
-use random::RandomImage;
-use seal::{
-    EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput,
-    StoredObjectChecksums, Tap,
-};
-use seek_table::FRAME_SIZE;
-use spool::{Spool, UploadRoute};
 
 pub(crate) mod age_file;
 mod chunk_cache;
@@ -44,7 +44,7 @@ pub(crate) mod sequential;
 pub(crate) mod spool;
 
 /// The default zstd level, which keeps up with etcd's snapshot stream on two cores.
-pub const DEFAULT_LEVEL: i32 = 3;
+pub(crate) const DEFAULT_LEVEL: i32 = 3;
 
 /// Options for compressing and encrypting snapshot data.
 #[derive(Debug, Clone)]

@@ -12,10 +12,10 @@ use age::secrecy::{ExposeSecret, SecretString};
 use age::{Decryptor, EncryptError, Encryptor, Identity, IdentityFile, NoCallbacks};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::key_text;
+use file_key::FileKeyRecorder;
 
 use crate::error::{Error, Result};
 use crate::files;
-use file_key::FileKeyRecorder;
 
 mod file_key;
 mod ssh;
@@ -29,7 +29,7 @@ type AnyIdentity = Box<dyn Identity + Send + Sync>;
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 /// The maximum number of recipients that a snapshot can be encrypted to.
-pub const MAX_RECIPIENTS: usize = 64;
+pub(crate) const MAX_RECIPIENTS: usize = 64;
 
 /// A newly generated age key pair, in text form.
 pub struct AgePair {

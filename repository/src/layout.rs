@@ -77,7 +77,7 @@ pub fn staging(cluster: &ClusterName, started_at: DateTime<Utc>, nonce: u32) -> 
 ///
 /// Deleting this key tests whether the caller has permission to delete the snapshot data.
 #[must_use]
-pub fn delete_probe(staging: &Path) -> Path {
+pub(crate) fn delete_probe(staging: &Path) -> Path {
     Path::from(format!("{staging}.never"))
 }
 
@@ -132,7 +132,7 @@ pub fn tombstone(cluster: &ClusterName, id: &SnapshotId) -> Path {
 
 /// Returns the key under which the signature of a deleted manifest is kept.
 #[must_use]
-pub fn tombstone_signature(cluster: &ClusterName, id: &SnapshotId) -> Path {
+pub(crate) fn tombstone_signature(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/deleted/{id}.json.minisig"))
 }
 
@@ -151,7 +151,7 @@ pub fn ledger_page(cluster: &ClusterName, written_at: DateTime<Utc>, nonce: u32)
 
 /// Returns `true` if `key` is a deletion log page key, as built by [`ledger_page`].
 #[must_use]
-pub fn is_ledger_page(cluster: &ClusterName, key: &Path) -> bool {
+pub(crate) fn is_ledger_page(cluster: &ClusterName, key: &Path) -> bool {
     let rest = key.as_ref().strip_prefix(cluster.as_str());
     let name = rest.and_then(|rest| rest.strip_prefix("/pruned/")?.strip_suffix(".json"));
     name.is_some_and(|name| name.parse::<AuditId>().is_ok())
@@ -160,14 +160,14 @@ pub fn is_ledger_page(cluster: &ClusterName, key: &Path) -> bool {
 /// Returns the key of the deletion log page that `key` signs, or `None` if `key` is not the
 /// signature of a page.
 #[must_use]
-pub fn signed_ledger_page(cluster: &ClusterName, key: &Path) -> Option<Path> {
+pub(crate) fn signed_ledger_page(cluster: &ClusterName, key: &Path) -> Option<Path> {
     let page = Path::from(key.as_ref().strip_suffix(".minisig")?);
     is_ledger_page(cluster, &page).then_some(page)
 }
 
 /// Returns the prefix that contains all of a cluster's lock records.
 #[must_use]
-pub fn all_claims(cluster: &ClusterName) -> Path {
+pub(crate) fn all_claims(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/claims"))
 }
 
@@ -183,7 +183,7 @@ fn schedule_path_component(lineage: &Lineage, schedule: &str) -> String {
 /// Splits a path segment of a lock key into the schedule name and the optional etcd cluster ID.
 /// Schedule names cannot contain dots.
 #[must_use]
-pub fn parse_schedule_segment(segment: &str) -> (&str, Option<ClusterId>) {
+pub(crate) fn parse_schedule_segment(segment: &str) -> (&str, Option<ClusterId>) {
     if let Some((schedule, id_text)) = segment.rsplit_once('.')
         && let Ok(cluster_id) = id_text.parse::<ClusterId>()
         && cluster_id.to_string() == id_text
@@ -195,7 +195,7 @@ pub fn parse_schedule_segment(segment: &str) -> (&str, Option<ClusterId>) {
 
 /// Returns the prefix that contains all lock records of one schedule.
 #[must_use]
-pub fn schedule_claims(lineage: &Lineage, schedule: &str) -> Path {
+pub(crate) fn schedule_claims(lineage: &Lineage, schedule: &str) -> Path {
     Path::from(format!("{}/claims/{}", lineage.name, schedule_path_component(lineage, schedule)))
 }
 
@@ -216,7 +216,7 @@ pub fn claim(lineage: &Lineage, schedule: &str, tick: DateTime<Utc>, number: u32
 
 /// Parses the sequence number from the key of a lock record.
 #[must_use]
-pub fn claim_number(key: &Path) -> Option<u32> {
+pub(crate) fn claim_number(key: &Path) -> Option<u32> {
     let digits = key.filename()?.strip_suffix(".json")?;
     let is_valid = digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit());
     is_valid.then(|| digits.parse().ok()).flatten()
@@ -224,7 +224,7 @@ pub fn claim_number(key: &Path) -> Option<u32> {
 
 /// The reserved schedule name for cluster-wide pauses. Pause records are stored like lock records,
 /// so garbage collection keeps the newest one.
-pub const PAUSE: &str = "_pause";
+pub(crate) const PAUSE: &str = "_pause";
 
 /// Returns the key of a pause record. Pause records are numbered from 0.
 ///
@@ -238,7 +238,7 @@ pub fn pause(lineage: &Lineage, number: u32) -> Path {
 
 /// Parses the sequence number from the key of a pause record.
 #[must_use]
-pub fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
+pub(crate) fn pause_number(cluster: &ClusterName, key: &Path) -> Option<u32> {
     let (segment, tick) = parse_claim(cluster, key)?;
     let is_pause = parse_schedule_segment(segment).0 == PAUSE && claim_number(key) == Some(0);
     is_pause.then(|| u32::try_from(tick.timestamp()).ok()).flatten()
@@ -262,7 +262,7 @@ const KEY_TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Parses the time of a scheduled run from the prefix of its lock records.
 #[must_use]
-pub fn claimed_tick(prefix: &Path) -> Option<DateTime<Utc>> {
+pub(crate) fn claimed_tick(prefix: &Path) -> Option<DateTime<Utc>> {
     NaiveDateTime::parse_from_str(prefix.filename()?, KEY_TIMESTAMP_FORMAT)
         .ok()
         .map(|time| time.and_utc())
@@ -270,7 +270,10 @@ pub fn claimed_tick(prefix: &Path) -> Option<DateTime<Utc>> {
 
 /// Parses the key of a lock record into the schedule's path segment and the time of the run.
 #[must_use]
-pub fn parse_claim<'a>(cluster: &ClusterName, key: &'a Path) -> Option<(&'a str, DateTime<Utc>)> {
+pub(crate) fn parse_claim<'a>(
+    cluster: &ClusterName,
+    key: &'a Path,
+) -> Option<(&'a str, DateTime<Utc>)> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/claims/")?;
     let mut parts = rest.split('/');
     let schedule = parts.next()?;
@@ -288,7 +291,7 @@ pub fn parse_claim<'a>(cluster: &ClusterName, key: &'a Path) -> Option<(&'a str,
 
 /// Parses the snapshot ID from the key of a hold.
 #[must_use]
-pub fn parse_hold(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
+pub(crate) fn parse_hold(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/holds/")?.strip_suffix(".json")?.parse().ok()
 }
@@ -301,7 +304,7 @@ pub fn is_staging(key: &str) -> bool {
 
 /// Parses the time and nonce from a staging key. They have the same format as an [`AuditId`].
 #[must_use]
-pub fn parse_staging_id(key: &str) -> Option<AuditId> {
+pub(crate) fn parse_staging_id(key: &str) -> Option<AuditId> {
     key.strip_suffix(".part")?.rsplit('/').next()?.parse().ok()
 }
 
@@ -316,7 +319,7 @@ pub fn parse_image_id(key: &str) -> Option<SnapshotId> {
 // Keys of objects that accompany snapshots: chunk checksums, signatures, holds and copy records.
 
 /// The key of the signature of `etcdr.json`.
-pub const REPOSITORY_SIGNATURE: &str = "etcdr.json.minisig";
+pub(crate) const REPOSITORY_SIGNATURE: &str = "etcdr.json.minisig";
 
 /// Returns the prefix that contains all of a cluster's holds.
 #[must_use]
@@ -362,7 +365,7 @@ pub fn pieces(cluster: &ClusterName, id: &SnapshotId) -> Path {
 
 /// Parses the snapshot ID from the key of a chunk checksum list.
 #[must_use]
-pub fn parse_chunks(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
+pub(crate) fn parse_chunks(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/pieces/")?.strip_suffix(".sha256")?.parse().ok()
 }
@@ -375,7 +378,7 @@ pub fn host_files(cluster: &ClusterName, id: &SnapshotId) -> Path {
 
 /// Parses the snapshot ID from the key of a host files tarball.
 #[must_use]
-pub fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
+pub(crate) fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<SnapshotId> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?;
     rest.strip_prefix("/files/")?.strip_suffix(".tar.age")?.parse().ok()
 }
@@ -397,7 +400,7 @@ fn is_copy_record_key(cluster: &ClusterName, key: &Path) -> bool {
 
 /// Returns the key of the signature of the object at `key`.
 #[must_use]
-pub fn signature_of(key: &Path) -> Path {
+pub(crate) fn signature_of(key: &Path) -> Path {
     Path::from(format!("{key}.minisig"))
 }
 
@@ -551,7 +554,7 @@ pub fn recovery_plan(cluster: &ClusterName, lost: ClusterId) -> Path {
 /// The member name is hex-encoded, because it can contain any character. Returns `None` if the
 /// name is empty or too long.
 #[must_use]
-pub fn started_marker(cluster: &ClusterName, lost: ClusterId, member: &str) -> Option<Path> {
+pub(crate) fn started_marker(cluster: &ClusterName, lost: ClusterId, member: &str) -> Option<Path> {
     let hex_name: String = member.bytes().map(|byte| format!("{byte:02x}")).collect();
     let has_valid_length = (1..=MAX_MEMBER_NAME_BYTES).contains(&member.len());
     has_valid_length
@@ -650,7 +653,7 @@ pub fn report_signature<N: ReportName>(cluster: &ClusterName, name: N) -> Path {
 
 /// Parses the report name from the key of a report.
 #[must_use]
-pub fn parse_report<N: ReportName>(cluster: &ClusterName, key: &Path) -> Option<N> {
+pub(crate) fn parse_report<N: ReportName>(cluster: &ClusterName, key: &Path) -> Option<N> {
     let rest = key.as_ref().strip_prefix(cluster.as_str())?.strip_prefix("/reports/")?;
     parse_report_path(rest, ".json")
 }
@@ -691,7 +694,7 @@ pub fn history(cluster: &ClusterName, id: TimelineId) -> Path {
 
 /// Parses the timeline ID from the key of a timeline record.
 #[must_use]
-pub fn parse_timeline(key: &Path) -> Option<TimelineId> {
+pub(crate) fn parse_timeline(key: &Path) -> Option<TimelineId> {
     key.filename()?.strip_suffix(".json")?.parse().ok()
 }
 
@@ -699,7 +702,7 @@ pub fn parse_timeline(key: &Path) -> Option<TimelineId> {
 ///
 /// The kind precedes the timeline ID, so that a bucket policy can select the live segments.
 #[must_use]
-pub fn stream_segments(cluster: &ClusterName, id: TimelineId, kind: SegmentKind) -> Path {
+pub(crate) fn stream_segments(cluster: &ClusterName, id: TimelineId, kind: SegmentKind) -> Path {
     let prefix = match kind {
         SegmentKind::Live if id.is_fork() => Path::from(format!("{cluster}/deltas/forked")),
         _ => segments_prefix(cluster, kind),
@@ -722,7 +725,7 @@ pub fn segments_prefix(cluster: &ClusterName, kind: SegmentKind) -> Path {
 /// The file name contains only the first revision. Writers that start at the same revision
 /// therefore use the same key, and the first write wins.
 #[must_use]
-pub fn stream_segment(
+pub(crate) fn stream_segment(
     cluster: &ClusterName,
     id: TimelineId,
     kind: SegmentKind,

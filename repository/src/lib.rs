@@ -146,8 +146,7 @@ mod ownership;
 
 pub use activity::Activity;
 pub use cache::Stamp;
-pub use catalog::RecentSnapshots;
-pub use catalog::{Listing, LoadedManifest, ManifestStamps};
+pub use catalog::{Listing, LoadedManifest, ManifestStamps, RecentSnapshots};
 pub use chain::Chain;
 pub use claims::{Claim, Slot};
 pub use download_cache::DownloadCache;
@@ -156,12 +155,12 @@ pub use files::read_secret_file;
 pub use found_keys::VerifyingRepository;
 pub use holds::HoldState;
 pub use host_files::{FileContent, HostArchive, HostDirectory, HostFile};
-pub use image::PlainChunks;
-pub use image::SealedImage;
 pub use image::random::RandomImage;
 pub use image::seal::Tap;
 pub use image::spool::Spool;
-pub use image::{ImageUpload, ProvenImage, SealOptions, StagedImage, StoredImage};
+pub use image::{
+    ImageUpload, PlainChunks, ProvenImage, SealOptions, SealedImage, StagedImage, StoredImage,
+};
 pub use inventory::{
     ClusterObjects, ExaminedManifest, Grace, ImageBytes, Inventory, ListingScope, StoredObject,
 };
@@ -170,8 +169,9 @@ pub use layout::{AuditReportName, ReportName};
 pub use ledger::{DeletedSnapshot, Ledger, Origin, RecordedDeletions};
 pub use lineages::{Lineages, Loss, Predecessors, SnapshotStates, SplitBrain};
 pub use names::{Resolved, SnapshotName};
-pub use newest::{Candidate, LineagePlace, SnapshotTime, VerificationStatus};
-pub use newest::{Clusters, Lineage, Succession};
+pub use newest::{
+    Candidate, Clusters, Lineage, LineagePlace, SnapshotTime, Succession, VerificationStatus,
+};
 pub use overview::{ArchiveTails, ClusterOverview, Overview};
 pub use ownership::write_as_directory_owner;
 pub use publish::{Committed, Discard};
@@ -182,7 +182,6 @@ pub use sign::{FoundKeys, PublicKey, SigningKey};
 pub use store::location::{Location, StoreOptions};
 pub use store::objects::WriteCondition;
 pub use store::proxy::{bypasses_proxy, set_no_proxy};
-pub use store::retry::RetryPolicy;
-pub use store::retry::{StoreWait, StoreWatch};
+pub use store::retry::{RetryPolicy, StoreWait, StoreWatch};
 pub use sweep::{SweepOptions, SweepSummary};
 pub use transfer::{SourceSnapshot, TransferError, TransferThrottle};

@@ -315,7 +315,7 @@ impl Lineages {
     /// Returns the intact snapshot with the highest revision of each lineage. It may be suspect,
     /// like the last one of a member that has outlived its quorum, and still have the last writes.
     #[must_use]
-    pub fn highest_snapshots(&self) -> BTreeSet<SnapshotId> {
+    pub(crate) fn highest_snapshots(&self) -> BTreeSet<SnapshotId> {
         let mut highest = BTreeSet::new();
         for run in &self.runs {
             let snapshots = run.members.iter().map(|member| member.candidate);
@@ -328,7 +328,7 @@ impl Lineages {
 
     /// Returns the snapshots of each lineage that was backed up at the same time as another one.
     #[must_use]
-    pub fn concurrent_sides(&self) -> Vec<BTreeSet<SnapshotId>> {
+    pub(crate) fn concurrent_sides(&self) -> Vec<BTreeSet<SnapshotId>> {
         let mut sides = Vec::new();
         for (index, run) in self.runs.iter().enumerate() {
             let mut others = self.runs.iter().enumerate().filter(|(other, _)| *other != index);

@@ -11,16 +11,15 @@ use futures_util::future::join;
 use object_store::path::Path;
 use tokio::runtime::Handle;
 
-use crate::bridge;
 use crate::error::{Error, Result, StoreFault};
 use crate::image::SealedImage;
 use crate::image::chunks::{ChunkChecksumList, ChunkHasher, ChunkLayout};
 use crate::image::opened::StoredSnapshotObject;
 use crate::keys::Identities;
-use crate::layout;
 use crate::repository::Repository;
 use crate::store::fetch::RangeReader;
 use crate::store::upload::RangeRequestSize;
+use crate::{bridge, layout};
 
 /// The result of loading a snapshot's chunk checksums.
 enum LoadedChunkChecksums {

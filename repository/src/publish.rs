@@ -9,8 +9,7 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 
 use crate::catalog::RecentSnapshots;
-use crate::error::WRITE_OPERATION;
-use crate::error::{Error, Result, StoreFault};
+use crate::error::{Error, Result, StoreFault, WRITE_OPERATION};
 use crate::image::opened::StoredSnapshotObject;
 use crate::image::seal::Tap;
 use crate::image::{

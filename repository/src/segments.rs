@@ -19,6 +19,7 @@ use etcdr_schemas::{ClusterName, MemberId, Revision};
 use futures_util::future::join3;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
+use sealed::SegmentPreamble;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -32,7 +33,6 @@ use crate::sign::SignatureSubject;
 use crate::store::retry::{with_retries, with_timeout};
 use crate::transfer::TransferError;
 use crate::{bridge, layout};
-use sealed::SegmentPreamble;
 
 mod in_place;
 mod sealed;

@@ -24,6 +24,9 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::secrets::hide_in_answer;
+use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
+use local::{FileModes, LocalStore};
+use location::{BucketPath, Location, StoreKind, StoreOptions};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::HttpConnector as _;
 use object_store::local::LocalFileSystem;
@@ -31,15 +34,12 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
-
-use crate::error::{Error, Result};
-use http::{ChecksumFallbackStore, DeniedToNotFoundStore};
-use local::{FileModes, LocalStore};
-use location::{BucketPath, Location, StoreKind, StoreOptions};
 use retry::RetryPolicy;
 use thread_limit::ThreadLimit;
 use unfinished::IncompleteUploadBackend;
 use url::Url;
+
+use crate::error::{Error, Result};
 
 /// A storage backend whose object keys are relative to the repository's root.
 pub(crate) type Store = Arc<dyn ObjectStore>;

@@ -17,18 +17,17 @@ use etcdr_schemas::report::{PruneOutcome, SweptKind, SweptObject, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::{StreamExt, stream};
 use object_store::path::Path;
+use objects::classify_deletion;
 
 use crate::error::{Result, StoreFault};
 use crate::inventory::{
     Certainty, ClusterObjects, DeletionsByDataKey, Grace, Inventory, OrphanImage, StoredObject,
 };
-use crate::layout;
 use crate::records::none_if_missing;
 use crate::repository::Repository;
-use crate::store;
 use crate::store::retry::with_retries;
 use crate::store::unfinished::IncompleteUpload;
-use objects::classify_deletion;
+use crate::{layout, store};
 
 mod objects;
 mod votes;

@@ -14,17 +14,17 @@ use std::io::{self, BufReader, Chain, Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use entry::{ArchiveEntry, choose_snapshot_entry, list_zip_entries};
 use etcdr_schemas::diagnose::take_wrapped_error;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use layer::{LayerFormat, OutputBudget, OutputBudgetExceeded};
+use tar_listing::list_tar_entries;
 use zip::result::ZipError;
 
 use crate::error::{Error, Result};
 use crate::image::PlainChunks;
 use crate::image::age_file::AgeFileReader;
 use crate::keys::Identities;
-use entry::{ArchiveEntry, choose_snapshot_entry, list_zip_entries};
-use layer::{LayerFormat, OutputBudget, OutputBudgetExceeded};
-use tar_listing::list_tar_entries;
 
 mod entry;
 mod folder;

@@ -8,7 +8,6 @@
 use std::fmt;
 
 use etcdr_schemas::report::EncryptionKey;
-
 use key_rules::kubectl_resource_name;
 
 mod checklist;
@@ -57,7 +56,7 @@ impl<'a> ObjectKey<'a> {
 
     /// Parses a key that starts with `prefix`, which must end with `/`.
     #[must_use]
-    pub fn parse_with_prefix(prefix: &str, key: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse_with_prefix(prefix: &str, key: &'a [u8]) -> Option<Self> {
         let path = std::str::from_utf8(key.strip_prefix(prefix.as_bytes())?).ok()?;
         let (first, rest) = path.split_once('/')?;
         let (group, resource, rest) = match first {

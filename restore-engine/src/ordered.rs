@@ -14,7 +14,9 @@
 use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use etcdr_schemas::diagnose::take_wrapped_error;
 use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision};
+use sorter::{RecordSorter, SortLimits};
 
 use crate::check::structure::Outline;
 use crate::check::summaries::{LeafSummaries, LeafSummarySink};
@@ -34,8 +36,6 @@ use crate::scan::hash::{LeafSummarizer, SummarizedLeaves, check_leaf_errors};
 use crate::scan::rows::{LeafRecordSummary, Row, check_revision_order};
 use crate::stream::intake::{DatabaseLayout, DatabaseSink};
 use crate::{Error, Result};
-use etcdr_schemas::diagnose::take_wrapped_error;
-use sorter::{RecordSorter, SortLimits};
 
 mod sorter;
 #[cfg(test)]

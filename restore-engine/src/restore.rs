@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::report::RestoreReceipt;
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
+use etcdr_schemas::{Notice, NoticeKind, Progress};
+use receipt::RestoreOutcome;
+use staging::{InstallOutcome, RestoreStaging, StagedMemberPaths};
+use targets::{SNAP_DIR, WAL_DIR, examine_targets};
 
 use crate::disk::durable::Disk;
 use crate::disk::local::LocalFile;
@@ -19,9 +22,6 @@ use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::{schema, snap, wal};
 use crate::plan::{Plan, Target, untested_version_warning};
-use receipt::RestoreOutcome;
-use staging::{InstallOutcome, RestoreStaging, StagedMemberPaths};
-use targets::{SNAP_DIR, WAL_DIR, examine_targets};
 
 mod build;
 mod normalize;

@@ -7,13 +7,13 @@
 use std::ops::ControlFlow;
 
 use etcdr_schemas::{ReadAt, Revision};
+use hash::{KeyBucketRange, KeyBucketScan};
+use keys::LiveRecordLimits;
+use rows::for_each_key_record_parallel;
 
 use crate::Result;
 use crate::format::bolt::Db;
 use crate::format::facts::{self, ImageFacts};
-use hash::{KeyBucketRange, KeyBucketScan};
-use keys::LiveRecordLimits;
-use rows::for_each_key_record_parallel;
 
 pub(crate) mod fingerprint;
 pub(crate) mod hash;

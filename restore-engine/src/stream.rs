@@ -7,12 +7,12 @@ use std::io;
 
 use bytes::Bytes;
 use etcdr_schemas::{ReadAt, RunningSha256, Sha256Digest};
+use intake::{DatabaseFileReceiver, DatabaseSink};
+use scanner::ImageFactsSink;
 
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
 use crate::format::facts::{self, FormerMember, ImageFacts, read_alarm_kinds};
-use intake::{DatabaseFileReceiver, DatabaseSink};
-use scanner::ImageFactsSink;
 
 mod contents;
 pub(crate) mod intake;

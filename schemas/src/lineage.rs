@@ -277,7 +277,7 @@ impl RecordRange {
 
     /// Returns `true` if both ranges select the same records of a database.
     #[must_use]
-    pub fn is_comparable_with(&self, other: &Self) -> bool {
+    pub(crate) fn is_comparable_with(&self, other: &Self) -> bool {
         (self.first, self.last, self.deletions) == (other.first, other.last, other.deletions)
     }
 }

@@ -45,7 +45,7 @@ use NodePhase::{Checking, Joining, Recovering, Resting, Running, Stopping, Waiti
 
 /// All phase transitions, as `(from, condition, to)`. In addition, every phase can change to
 /// `Stopping`.
-pub const TRANSITIONS: &[(NodePhase, &str, NodePhase)] = &[
+pub(crate) const TRANSITIONS: &[(NodePhase, &str, NodePhase)] = &[
     (Checking, "the data is intact, or this is the first start", Running),
     (Checking, "an etcd started by a previous supervisor is still using the data", Running),
     (Checking, "a check could not be completed", Waiting),

@@ -1,13 +1,12 @@
 //! Runs child processes, either to completion with a timeout or in the background until dropped.
 
 use std::ffi::OsStr;
-use std::fmt;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use crate::wording::wording;
 

@@ -1,12 +1,11 @@
 //! An in-process S3 server with optional TLS and fault injection, backed by a temporary directory.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Report, StatusReport};
-use etcdr_schemas::{HasNotices, Notice, Progress, SnapshotId};
+use etcdr_schemas::{Notice, Progress, SnapshotId};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::{TcpStream, UnixStream};

@@ -1,8 +1,5 @@
 //! Binds the admin API's Unix or TCP socket, and accepts connections on it.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{
     DirBuilderExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _,
@@ -13,6 +10,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, fs, io};
 
 use etcdr_node::TlsFilesError;
 use etcdr_schemas::config::AdminConfig;

@@ -7,9 +7,8 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::claim::ClaimStage;
 
 use super::*;
-use crate::claims::MAX_LOCK_POLL_INTERVAL;
 use crate::claims::tests::{TAKEOVER, agent, lineage, repository};
-use crate::claims::{self, AgentIdentity, LockParameters};
+use crate::claims::{self, AgentIdentity, LockParameters, MAX_LOCK_POLL_INTERVAL};
 
 /// Returns a unique time within the same second, so that two lock records of one agent differ.
 fn clock() -> DateTime<Utc> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use etcdr_operations::save::Stages;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{AuditOutcome, Level};
 use prometheus_client::metrics::counter::Counter;
@@ -17,7 +18,6 @@ use super::{
     TaskLabels, VerificationLabels, register_default, register_metric, verification_labels,
 };
 use crate::event::{Event, PruneSummary, ScheduleState};
-use etcdr_operations::save::Stages;
 
 /// The maximum number of schedules with their own label. Further schedules share the label `other`.
 const MAX_SCHEDULE_LABELS: usize = 64;

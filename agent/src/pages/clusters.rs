@@ -11,11 +11,11 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::report::{
     ClusterStatus, ClustersReport, Named as _, ProblemKind, Upkeep, UpkeepTask,
 };
+use etcdr_schemas::units::format_bytes;
 
 use super::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use super::html::Html;
 use crate::metrics;
-use etcdr_schemas::units::format_bytes;
 
 /// A callback that returns the current report on all clusters, or `None` before the repositories
 /// have been listed.

@@ -6,13 +6,13 @@ use etcdr_schemas::report::{
     DrillCheck, DrillHistory, DrillOutcome, DrillReport, DrillRun, DrillScenario, DrillStage,
     DrillStep, DrillSummary, DrillVerdict, ProvenRestore,
 };
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{Subcommand, message};
 
 use super::format::{grouped, moment, relative, seconds, span};
 use super::html::{
     CROSS_MARKER, DIAMOND_MARKER, DOT_MARKER, Html, SQUARE_MARKER, round_coordinate, write_message,
 };
-use etcdr_schemas::units::format_bytes;
 
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]

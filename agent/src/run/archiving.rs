@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::Error;
 use etcdr_operations::archive::writing::accounts::Accounts;
 use etcdr_operations::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle};
-use etcdr_operations::prune;
+use etcdr_operations::{Error, prune};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{NoProgress, Progress, SnapshotId};

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_operations::Error as OperationError;
 use etcdr_operations::archive::ArchiveProgress;
 use etcdr_operations::copy::{
-    self, Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey, Wanted,
+    Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey, Wanted,
 };
 use etcdr_operations::lookup::replicas;
 use etcdr_operations::setup::alias;
@@ -30,7 +31,6 @@ use crate::Error;
 use crate::claims::{self, HeldRunLock};
 use crate::event::{ArchiveReplication, CopyFailure, Event, SnapshotReplication};
 use crate::interlock::{self, LockLivenessTracker};
-use etcdr_operations::Error as OperationError;
 
 /// The maximum interval between checks of a replica.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(300);

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::{Repository, Slot, WriteCondition};
 use etcdr_schemas::claim::ClaimStage;
 
@@ -16,8 +18,6 @@ use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
 use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule::Schedule;
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
 /// temporary condition blocks the round.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_node::{HelperProcess, SpawnOptions};
 use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::{Repository, Slot};
 use etcdr_schemas::escape;
 use etcdr_schemas::report::ErrorReport;
@@ -22,7 +23,6 @@ use crate::Error;
 use crate::claims::{self, LockAcquisition, lock_poll_interval};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
-use etcdr_operations::support::schedule::Schedule;
 
 /// The time that a stopped drill is given to remove its sandbox.
 pub(crate) const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(15);

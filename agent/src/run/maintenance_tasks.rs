@@ -10,6 +10,7 @@ use etcdr_operations::Error as OperationError;
 use etcdr_operations::prune::{self, Rules, WhenFull};
 use etcdr_operations::setup::alias;
 use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::config::{Config, CopyConfig, OnStart};
@@ -18,11 +19,9 @@ use tokio::time::sleep;
 
 use super::tasks::{NextScheduledRun, ScheduledRunTracker};
 use super::{SharedState, defragmenting, drilling, monitor};
-use crate::Error;
 use crate::claims::{self, LockAcquisition};
 use crate::event::{Event, PruneSummary};
-use crate::maintenance;
-use etcdr_operations::support::schedule::Schedule;
+use crate::{Error, maintenance};
 
 /// The maximum time to sleep at once, because the system clock or the configuration may change.
 const MAX_SCHEDULER_SLEEP: Duration = Duration::from_secs(1);

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use chrono::DateTime;
 use etcdr_node::{Metrics, certificate_expires, server_certificate_expires};
+use etcdr_operations::maintenance::ProbeError;
 use etcdr_operations::node::NodeFolder;
 use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::Lineage;
 use etcdr_schemas::config::{Config, NodeConfig};
 use etcdr_schemas::report::CertificateStatus;
@@ -21,8 +23,6 @@ use crate::claims::{self, LockParameters};
 use crate::event::{Event, ObservedMember, ScheduleState};
 use crate::maintenance::plan::Forecast;
 use crate::maintenance::{self, Members, Probe};
-use etcdr_operations::maintenance::ProbeError;
-use etcdr_operations::support::schedule::Schedule;
 
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

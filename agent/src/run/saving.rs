@@ -7,15 +7,14 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
 use etcdr_operations::save::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
 use etcdr_operations::setup::settings::Settings;
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_operations::{Error as OperationError, verify};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Level, VerifyVerdict};
-use etcdr_schemas::{
-    Diagnose as _, HasNotices as _, NoProgress, NoticeLevel, Progress, SnapshotId,
-};
+use etcdr_schemas::{Diagnose as _, NoProgress, Progress, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -28,7 +27,6 @@ use super::{
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::{ClaimOutcome, Event, FailureCause, SavedSnapshot};
 use crate::{Error, interlock};
-use etcdr_operations::support::schedule::Schedule;
 
 /// The delay after which a scheduled run counts as overdue.
 const RUN_OVERDUE_AFTER: TimeDelta = TimeDelta::minutes(1);

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::support::schedule::Schedule;
 use etcdr_schemas::config::OnStart;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::SharedState;
-use etcdr_operations::support::schedule::Schedule;
 
 /// The initial delay before a task that panicked is restarted. The delay doubles with each panic.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId};
+use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
@@ -216,10 +216,10 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Oper
 
 #[cfg(test)]
 mod tests {
+    use etcdr_operations::maintenance::ProbeError;
     use etcdr_schemas::MemberId;
 
     use super::*;
-    use etcdr_operations::maintenance::ProbeError;
 
     #[test]
     fn missing_agent_is_reported_only_if_several_members_have_agents() {

@@ -12,12 +12,12 @@ use etcdr_schemas::report::{
     CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, SaveStatus, StoredStatus,
     StreamStatus, VerifyStatus, VerifyVerdict,
 };
-use etcdr_schemas::{
-    ClusterId, HasNotices as _, MemberId, NoticeKind, NoticeLevel, Quorum, Revision, SnapshotId,
-};
+use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
 
 mod etcd;
 mod store;
+
+use store::EncryptionRecipients;
 
 use super::Limits;
 use super::conditions::{self as kinds, ActiveWarnings, WarningCause};
@@ -26,7 +26,6 @@ use crate::event::{
     ArchiveReplication, CatalogSummary, Event, FailureCause, ObservedMember, PruneSummary,
     SavedSnapshot, ScheduleState, SnapshotReplication,
 };
-use store::EncryptionRecipients;
 
 /// The maximum number of entries stored in each list: members, alarms, schedules and so on.
 const MAX_LIST_ENTRIES: usize = 64;

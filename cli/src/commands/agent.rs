@@ -18,13 +18,11 @@ use etcdr_schemas::{ExitCode, file_watch};
 use sd_notify::NotifyState;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use crate::agent_flags;
 use crate::commands::status::AgentFiles;
-use crate::context;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::{Global, LogFormat};
-use crate::{child, config, output};
+use crate::{agent_flags, child, config, context, output};
 
 mod host_tools;
 pub(super) mod install;

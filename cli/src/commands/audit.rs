@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use etcdr_operations::Error;
 use etcdr_operations::audit::{
     self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
 };
-use etcdr_operations::exit_code;
 use etcdr_operations::setup::trust::TrustedRecipients;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::{Interrupted, StopFlag};
+use etcdr_operations::{Error, exit_code};
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Finding, Level,

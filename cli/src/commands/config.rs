@@ -11,12 +11,10 @@ use etcdr_schemas::config::{Config, Problem, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
-use crate::config;
-use crate::context;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::{output, text_wrap};
+use crate::{config, context, output, text_wrap};
 
 /// The subcommands of `etcdr config`.
 #[derive(Debug, clap::Subcommand)]

@@ -5,16 +5,15 @@ use std::path::PathBuf;
 use chrono::{DateTime, TimeDelta, Utc};
 use clap::ArgGroup;
 use etcdr_operations::copy::{
-    self, Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
+    Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
 };
 use etcdr_operations::exit_code;
 use etcdr_operations::setup::alias::{self, Relation};
 use etcdr_operations::setup::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
-use etcdr_schemas::units::Span;
-use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, NoticeLevel, SnapshotId};
+use etcdr_schemas::units::{Span, format_bytes};
+use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, SnapshotId};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};

@@ -12,12 +12,11 @@ use etcdr_node::EtcdBinary;
 use etcdr_restore_engine::quote;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::DemoReport;
+use steps::DemoSetup;
 
-use crate::context;
 use crate::failure::{FailureContext as _, Result};
 use crate::options::Global;
-use crate::output;
-use steps::DemoSetup;
+use crate::{context, output};
 
 /// Back up, destroy and restore a temporary etcd cluster
 ///

@@ -14,7 +14,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::DrillsConfig;
 use etcdr_schemas::report::{DefectOutcome, DrillDefects, DrillScenario};
 use etcdr_schemas::units::{Size, UnitError};
-use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, TargetVersion};
+use etcdr_schemas::{ExitCode, NoProgress, TargetVersion};
 
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};

@@ -11,7 +11,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use clap::{Arg, Command};
-
 use flags::{EtcdctlFlag, FlagTranslation, SnapshotSubcommand};
 pub(super) use values::parse_go_bool;
 

@@ -13,8 +13,7 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
-use crate::scratch;
-use crate::{output, resolve};
+use crate::{output, resolve, scratch};
 
 mod render;
 

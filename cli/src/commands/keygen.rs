@@ -1,10 +1,8 @@
 //! `etcdr keygen`: generates encryption and signing keys, and writes them to a directory.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::time::Duration;
+use std::{fs, io, process};
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::keys::{drop_earlier_key, replace_signing_key};

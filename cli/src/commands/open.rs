@@ -11,15 +11,14 @@ use etcdr_operations::restore::{self, OpenedSource};
 use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_restore_engine::quote;
 use etcdr_schemas::report::OpenReport;
-use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
+use etcdr_schemas::{ExitCode, NoticeKind};
 
 use super::objects;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
-use crate::scratch;
-use crate::{child, context, output, progress, resolve};
+use crate::{child, context, output, progress, resolve, scratch};
 
 /// The time allowed for removing the sandbox after a stop signal.
 const SANDBOX_TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);

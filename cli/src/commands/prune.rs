@@ -11,8 +11,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     PruneAction, PruneOutcome, PruneReport, PruneRule, PruneTotals, PrunedSnapshot,
 };
-use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::units::{Size, Span};
+use etcdr_schemas::units::{Size, Span, format_bytes};
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use super::rerun::require_clear_period;

@@ -3,8 +3,6 @@
 mod login;
 mod render;
 
-use login::LoginFlags;
-
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,8 +18,9 @@ use etcdr_operations::recover::{
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
-use etcdr_schemas::{ExitCode, HasNotices as _, NoProgress, Notice, Revision};
+use etcdr_schemas::{ExitCode, NoProgress, Notice, Revision};
 use futures_util::FutureExt as _;
+use login::LoginFlags;
 
 use super::agent::host_name;
 use super::comparison;

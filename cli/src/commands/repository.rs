@@ -9,7 +9,7 @@ use etcdr_operations::setup::trust::recipients::{Anchor, PinState};
 use etcdr_operations::setup::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
-use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, SnapshotId, Subcommand, message};
+use etcdr_schemas::{ExitCode, HasNotices as _, SnapshotId, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::Result;

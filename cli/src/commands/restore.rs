@@ -8,20 +8,22 @@ mod render;
 mod replay;
 mod targets;
 
-use etcdr_operations::lookup::Purpose;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ArgGroup;
+use content::ContentFlags;
 use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::exit_code;
-use etcdr_operations::lookup::{BuildOptions, Reference, Resolution, Source};
+use etcdr_operations::lookup::{BuildOptions, Purpose, Reference, Resolution, Source};
 use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, FileOwner, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, TargetVersion};
+use replay::ReplayFlags;
+use targets::{RestoreMembership, TargetFlags};
 use tokio::time::Instant;
 
 use super::choice::confirm_choice;
@@ -30,11 +32,7 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
-use crate::scratch;
-use crate::{context, details, output, progress, replicas};
-use content::ContentFlags;
-use replay::ReplayFlags;
-use targets::{RestoreMembership, TargetFlags};
+use crate::{context, details, output, progress, replicas, scratch};
 
 /// Restore a backup into data directories for a new cluster
 ///

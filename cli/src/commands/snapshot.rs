@@ -13,15 +13,13 @@ mod status;
 use clap::Subcommand;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
+pub(super) use import::import_snapshot_file;
+pub(super) use save::{StoringFlags, report_saved_snapshot, try_save_snapshot};
 
 use super::restore::etcdutl_compat;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-
-pub(super) use import::import_snapshot_file;
-pub(super) use save::report_saved_snapshot;
-pub(super) use save::{StoringFlags, try_save_snapshot};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::Error;
 use etcdr_operations::archive::{self, Gaps, PointName, SurveyedTimeline};
-use etcdr_operations::exit_code;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
+use etcdr_operations::{Error, exit_code};
 use etcdr_repository::Identities;
 use etcdr_schemas::report::{StreamPart, StreamReport};
 use etcdr_schemas::{ExitCode, NoticeKind};

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use connection::TargetEtcdConnection;
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::key_reader::EncryptionConfig;
 use etcdr_operations::platform::LocalControlPlane;
@@ -11,7 +12,11 @@ use etcdr_operations::undelete::{self, Options, Outcome, Plan, Planned, Rejectio
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Diagnose as _, ExitCode, message};
+use layout::Layout;
+use receipt::UndeleteReceiptWriter;
+use source::ObjectsToRestore;
 use tokio::sync::OnceCell;
+use transfer::TransferFlags;
 
 use super::objects::{self, ObjectFlags};
 use super::rerun::CommandLine;
@@ -21,11 +26,6 @@ use crate::options::{EtcdFlags, Global};
 use crate::overrides::ConfigOverrides;
 use crate::resolve::PointFlags;
 use crate::{context, output, signals};
-use connection::TargetEtcdConnection;
-use layout::Layout;
-use receipt::UndeleteReceiptWriter;
-use source::ObjectsToRestore;
-use transfer::TransferFlags;
 
 mod connection;
 mod layout;

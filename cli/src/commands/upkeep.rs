@@ -175,23 +175,23 @@ impl InstallArgs {
             |path: Option<PathBuf>| path.as_deref().map(context::absolute_path).transpose();
         let (repository, cluster, store_cacert) = global.repository_flags();
 
-        let mut request = Request::default();
-        request.tasks = self.tasks;
-        request.repository = repository;
-        request.cluster = cluster;
-        request.store_cacert = absolute(store_cacert)?;
-        request.credentials = absolute(self.credentials)?;
-        request.keys = absolute(self.keys)?;
-        request.public_key = absolute(global.typed_public_key())?;
-        request.max_age = self.max_age;
-        request.is_unsigned = self.unsigned;
-        request.heartbeat_url = self.heartbeat_url;
-        request.etcd_bin_dir = absolute(self.etcd_bin_dir)?;
-        request.search_path = std::env::var_os("PATH");
-        request.variables = environment::network_variables();
-        request.is_update = self.update;
-        request.is_confirmed = self.yes;
-        Ok(request)
+        Ok(Request {
+            tasks: self.tasks,
+            repository,
+            cluster,
+            store_cacert: absolute(store_cacert)?,
+            credentials: absolute(self.credentials)?,
+            keys: absolute(self.keys)?,
+            public_key: absolute(global.typed_public_key())?,
+            max_age: self.max_age,
+            is_unsigned: self.unsigned,
+            heartbeat_url: self.heartbeat_url,
+            etcd_bin_dir: absolute(self.etcd_bin_dir)?,
+            search_path: std::env::var_os("PATH"),
+            variables: environment::network_variables(),
+            is_update: self.update,
+            is_confirmed: self.yes,
+        })
     }
 }
 

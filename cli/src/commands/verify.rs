@@ -1,11 +1,10 @@
 //! `etcdr verify`: verifies a backup or a snapshot file, and prints the findings and contents.
 
-use etcdr_operations::lookup::Purpose;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::lookup::{BuildOptions, Query, Reference, Source};
+use etcdr_operations::lookup::{BuildOptions, Purpose, Query, Reference, Source};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{Error, exit_code, verify};
 use etcdr_repository::SnapshotName;

@@ -3,10 +3,9 @@
 use etcdr_schemas::report::{FormatVersions, VersionReport};
 use etcdr_schemas::{ExitCode, TargetVersion, manifest, repository, stream};
 
-use crate::context;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::output;
+use crate::{context, output};
 
 /// Show the version, build details and supported etcd versions
 #[derive(Debug, clap::Args)]

@@ -3,12 +3,10 @@
 //! After an intended change, run `TRYCMD=overwrite cargo test -p etcdr goldens::` to
 //! regenerate the files. Then replace any text that varies between runs with `[..]` again.
 
-use std::env;
-use std::fs;
-use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{env, fs, io};
 
 const ETCDR_BINARY: &str = env!("CARGO_BIN_EXE_etcdr");
 const CRATE_DIR: &str = env!("CARGO_MANIFEST_DIR");

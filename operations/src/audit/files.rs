@@ -18,13 +18,12 @@ use super::checkpoints::AuditCheckpointWriter;
 use super::findings::Findings;
 use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
-use crate::Clock;
 use crate::lookup::files::{
     ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
     MAX_FILES, MAX_RECENT_FILES, configured_target_age,
 };
 use crate::reports::audits::EarlierAudits;
-use crate::verify;
+use crate::{Clock, verify};
 
 /// A file that is still being written.
 const FILE_INCOMPLETE: FindingKind = FindingKind {

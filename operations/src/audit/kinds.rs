@@ -36,17 +36,17 @@ macro_rules! kinds {
 }
 
 /// The manifest cannot be read.
-pub const MANIFEST_UNREADABLE: FindingKind = verify::MANIFEST_DAMAGED;
+pub(crate) const MANIFEST_UNREADABLE: FindingKind = verify::MANIFEST_DAMAGED;
 /// A manifest's predecessor in the chain is missing or was modified.
-pub const CHAIN_BROKEN: FindingKind = verify::CHAIN_BROKEN;
+pub(crate) const CHAIN_BROKEN: FindingKind = verify::CHAIN_BROKEN;
 /// The revision is lower than in an earlier snapshot.
-pub const REVISION_BACK: FindingKind = verify::REVISION_BACK;
+pub(crate) const REVISION_BACK: FindingKind = verify::REVISION_BACK;
 /// The snapshot was marked as suspect when it was saved.
 pub const SUSPECT: FindingKind = verify::SUSPECT;
 /// A page of the deletion log is unusable.
-pub const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
+pub(crate) const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
 /// A snapshot's chunk list is unusable.
-pub const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
+pub(crate) const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
 
 kinds! {
     /// The storage backend does not support conditional writes, so two agents can acquire the same

@@ -275,9 +275,11 @@ impl SegmentQueue {
     /// Returns the archive section of a report, or `None` if nothing is archived. The headers were
     /// read at `listed_at`.
     pub(super) fn summarize(&self, listed_at: DateTime<Utc>) -> Option<ArchiveAudit> {
-        let mut summary = ArchiveAudit::default();
-        summary.damaged = self.damaged_headers.len() as u64;
-        summary.unchecked = self.unavailable.values().map(|segments| segments.len() as u64).sum();
+        let mut summary = ArchiveAudit {
+            damaged: self.damaged_headers.len() as u64,
+            unchecked: self.unavailable.values().map(|segments| segments.len() as u64).sum(),
+            ..ArchiveAudit::default()
+        };
         for entry in &self.entries {
             match entry.status {
                 Status::Valid => summary.valid += 1,

@@ -343,12 +343,12 @@ fn format_duration(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use etcdr_repository::newest::SKEW;
     use etcdr_schemas::ledger::LedgerEntry;
     use etcdr_schemas::{ClusterId, Revision};
     use proptest::prelude::*;
 
     use super::*;
-    use etcdr_repository::newest::SKEW;
 
     /// Returns a chain of `count` snapshots taken one minute apart, newest first.
     fn chain_of(count: u8) -> Vec<AuditedManifest> {

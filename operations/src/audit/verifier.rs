@@ -14,8 +14,7 @@ use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, Snaps
 use super::choose::{self, Budget};
 use super::manifest_facts::{AuditedSnapshots, ManifestState};
 use super::{Stop, kinds};
-use crate::verify;
-use crate::{Clock, Error};
+use crate::{Clock, Error, verify};
 
 /// The maximum number of findings that are retained for one snapshot.
 pub(super) const MAX_FINDINGS_PER_SNAPSHOT: usize = 20;

@@ -12,9 +12,9 @@ use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 
 use super::Error;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
-use crate::archive::read_timeline_record;
 use crate::archive::{
     MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
+    read_timeline_record,
 };
 use crate::backup_cache::{BackupCacheLoader, merge_listings};
 

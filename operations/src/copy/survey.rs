@@ -163,14 +163,14 @@ impl Survey {
 
     /// Returns the number of source snapshots that the destination has.
     #[must_use]
-    pub fn count_in_target(&self) -> u64 {
+    pub(crate) fn count_in_target(&self) -> u64 {
         let in_target = self.ids_in_target();
         self.source_inventory.entries.keys().filter(|id| in_target.contains(id)).count() as u64
     }
 
     /// Returns the IDs of the repositories in which the source's snapshots were originally saved.
     #[must_use]
-    pub fn origin_repository_ids(&self) -> BTreeSet<&str> {
+    pub(crate) fn origin_repository_ids(&self) -> BTreeSet<&str> {
         let trusted = self.source_inventory.entries.values().filter(|entry| entry.trusted);
         trusted.filter_map(|entry| entry.home.as_deref()).collect()
     }

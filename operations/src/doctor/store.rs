@@ -9,11 +9,10 @@ use etcdr_schemas::report::{Checked, UpkeepTask};
 use tokio::time::Instant;
 
 use super::ConfigChecker;
-use crate::Clock;
 use crate::lookup::files::FileRepository;
 use crate::setup::alias::{self, Relation};
 use crate::setup::write_condition::{self, ProbeResult, ProbeWriter};
-use crate::status;
+use crate::{Clock, status};
 
 /// The largest difference between the clocks of this host and the storage backend that causes no
 /// warning.

@@ -11,7 +11,7 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::stream::{FileFormat, RestoreSource};
 use etcdr_schemas::manifest::{Codec, Image, Manifest};
 use etcdr_schemas::report::{DrillScenario, DrillStage, DrilledSnapshot};
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 
 use super::abort::{AbortCause, ScenarioAbort};
 use super::estimate::{HostResources, ResourceEstimate};
@@ -114,8 +114,8 @@ impl ScenarioRunner<'_> {
         is_latest: bool,
     ) {
         self.timer.enter_stage(DrillStage::Checks);
-        let is_conflict = |notice: &Notice| notice.is(NoticeKind::ExternalTimeConflict);
-        let mut notices: Vec<_> = fetched.notices.iter().cloned().filter(is_conflict).collect();
+        let mut notices = fetched.notices.clone();
+        notices.retain(|notice| notice.is(NoticeKind::ExternalTimeConflict));
 
         if is_latest {
             let now = (self.caller.clock)();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_server::ApiServer;
 use etcdr_node::{ClusterOptions, LocalCluster, MemberSpec, socket_peer_url};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::patch::{Patch, apply};
@@ -26,7 +27,6 @@ use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
 use crate::Error;
 use crate::restore::OpenedSource;
-use api_server::ApiServer;
 
 mod api_server;
 mod isolation;

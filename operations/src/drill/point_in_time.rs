@@ -3,7 +3,6 @@
 //! Its database is built in the sandbox, compared with a HashKV recorded from a live member, and
 //! then restored like a snapshot.
 
-use crate::lookup::Purpose;
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -16,10 +15,8 @@ use super::abort::ScenarioAbort;
 use super::runner::{ResolvedPoint, ScenarioRunner};
 use super::{expected, names};
 use crate::Error;
-use crate::archive::Finder;
-use crate::archive::{FoundPoint, WrittenPoint};
-use crate::lookup::BuildOptions;
-use crate::lookup::Query;
+use crate::archive::{Finder, FoundPoint, WrittenPoint};
+use crate::lookup::{BuildOptions, Purpose, Query};
 use crate::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::support::skipped::is_about_skipped_data;

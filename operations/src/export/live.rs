@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etcdr_node::{ConnectOptions, SnapshotStream};
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::diagnose::wrap_in_io_error;
-use etcdr_schemas::{ClusterId, HasNotices as _, MemberId, Notice, NoticeKind, Progress};
+use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Progress};
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;

@@ -20,14 +20,13 @@ use super::paths::{HEADER, STATE_DIR};
 use super::probe::HostFacts;
 use super::trusted_keys::report_distrusted;
 use super::{Context, directory};
-use crate::Error;
-use crate::doctor;
 use crate::restore::revision::was_restored_after_revision;
 use crate::save::ancestor::{AncestorCheck, Initiator, REHEARSAL_GUIDE};
 use crate::setup::settings::{Settings, ignored_key_notes};
 use crate::support::peer_addresses::{Overlap, PeerAddresses};
 use crate::support::wait::Event;
 use crate::support::webhook;
+use crate::{Error, doctor};
 
 /// A cluster whose newest snapshot is older than this is no longer being backed up.
 const MAX_ACTIVE_SNAPSHOT_AGE: TimeDelta = TimeDelta::hours(25);

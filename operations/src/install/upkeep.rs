@@ -8,7 +8,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use etcdr_schemas::report::{UpkeepInstallReport, UpkeepTask};
+use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode};
+use task::Task;
 
 use super::changes::Changes;
 use super::error::{during, failure, refusal};
@@ -17,8 +19,6 @@ use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{Program, unit_path};
 use super::{Context, directory, probe, removal, store, user};
 use crate::Error;
-use etcdr_schemas::units::Span;
-use task::Task;
 
 mod check;
 mod execute;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Progress};
+use etcdr_schemas::{Notice, NoticeKind, Progress};
 use futures_util::future::BoxFuture;
 
 use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName, Search, SearchScope};

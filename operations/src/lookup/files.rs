@@ -16,20 +16,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use dating::DatedFile;
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::unpack::{Content, FailedPath, Folder, FolderListing, Head, ListedFile};
 use etcdr_repository::{SnapshotName, StoreFault};
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
-use etcdr_schemas::{ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind, SnapshotId};
 use futures_util::future::try_join_all;
+use skipped::UnrecognizedFile;
 
 use crate::Error;
 use crate::save::import::TakenAt;
 use crate::setup::settings::Settings;
-use dating::DatedFile;
-use skipped::UnrecognizedFile;
 
 mod by_name;
 mod choice;
@@ -55,7 +55,7 @@ pub(crate) use revisions::DataOrder;
 pub const MAX_FILES: usize = 10_000;
 /// The number of file headers that are read concurrently. This many recent files are also enough to
 /// find the newest complete one.
-pub const MAX_RECENT_FILES: usize = 16;
+pub(crate) const MAX_RECENT_FILES: usize = 16;
 /// The maximum number of cluster names in a message.
 const MAX_LISTED_CLUSTERS: usize = 20;
 

@@ -28,8 +28,9 @@ use crate::support::file_stamp::FileStamp;
 
 mod saved_keys;
 
-pub use crate::support::at_rest::EncryptionConfig;
 pub use saved_keys::find_saved_encryption_configs;
+
+pub use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum number of bytes of keys and values to hold in memory.
 pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;

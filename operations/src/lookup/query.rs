@@ -3,6 +3,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Listing, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ClusterId, Diagnose, ExitCode, Notice, NoticeKind, SnapshotId};
 
 use super::checked::Lookup;
@@ -15,7 +16,6 @@ use crate::archive::{
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 use crate::setup::trust::memory::Missing;
 use crate::support::alternative::{Alternative, PinnedPoint};
-use etcdr_schemas::units::format_bytes;
 
 /// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +77,7 @@ impl<'a> Query<'a> {
 
     /// Restricts the search to the change archive of the given etcd cluster.
     #[must_use]
-    pub const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
+    pub(crate) const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
         Self { cluster_id: Some(cluster_id), ..self }
     }
 

@@ -10,7 +10,6 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::{MemberId, Revision, Subcommand};
 
 use super::{MemberState, ObservedMember};
-
 use crate::save::parse_alarm;
 
 /// The maximum number of revisions by which a member may lag behind the most recent member. A
@@ -115,7 +114,10 @@ impl Refusal {
 ///
 /// # Errors
 /// Returns [`Refusal::Streaming`] if the member is streaming at least one snapshot.
-pub fn require_no_snapshot_stream(member: MemberId, streams: Option<u64>) -> Result<(), Refusal> {
+pub(crate) fn require_no_snapshot_stream(
+    member: MemberId,
+    streams: Option<u64>,
+) -> Result<(), Refusal> {
     match streams {
         None | Some(0) => Ok(()),
         Some(count) => Err(Refusal::Streaming(member, count)),
@@ -201,7 +203,7 @@ fn needs_defragmentation(state: &MemberState, config: &DefragmentConfig) -> bool
 /// Returns the revision to compact to so that the last `keep` revisions remain, or `None` if there
 /// are not enough revisions.
 #[must_use]
-pub fn compaction_revision(current: Revision, keep: u64) -> Option<Revision> {
+pub(crate) fn compaction_revision(current: Revision, keep: u64) -> Option<Revision> {
     let revision = current.0.checked_sub(i64::try_from(keep).ok()?)?;
     (revision > 1).then_some(Revision(revision))
 }
@@ -420,7 +422,7 @@ mod tests {
             (
                 |members| {
                     members[2].state =
-                        Err(crate::maintenance::ProbeError::Unreachable("gone".into()))
+                        Err(crate::maintenance::ProbeError::Unreachable("gone".into()));
                 },
                 Refusal::Unreachable(MemberId(5), "gone".into()),
             ),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_schemas::config::DefragmentConfig;
-use etcdr_schemas::units::Span;
+use etcdr_schemas::units::{Span, format_bytes};
 use etcdr_schemas::{MemberId, Revision};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -22,7 +22,6 @@ use crate::maintenance::{
     self, Members, ObservedMember, Refusal, RoundConditions, RoundEvent, plan,
 };
 use crate::support::stop::StopFlag;
-use etcdr_schemas::units::format_bytes;
 
 mod failure;
 mod usage;

@@ -8,9 +8,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
-use etcdr_restore_engine::{findings, local};
+use etcdr_restore_engine::{Error as EngineError, findings, local};
 use etcdr_schemas::report::{Finding, Severity};
 use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Message, Progress, Subcommand, message};
 

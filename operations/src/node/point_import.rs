@@ -2,7 +2,6 @@
 //! after the newest snapshot into a snapshot of their own, so that all hosts restore the same
 //! bytes.
 
-use crate::lookup::Purpose;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use etcdr_schemas::report::History;
 use etcdr_schemas::{Notice, Progress, SnapshotId};
 
 use crate::archive::{BuiltPoint, Finder};
-use crate::lookup::{BuildOptions, Query, Stored};
+use crate::lookup::{BuildOptions, Purpose, Query, Stored};
 use crate::save::import::{self, ImportRequest};
 use crate::setup::settings::Settings;
 use crate::setup::trust;

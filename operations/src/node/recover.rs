@@ -27,14 +27,13 @@ use futures_util::future::join_all;
 use super::etcd_settings::EtcdSettings;
 use super::point_import::PointInTimeImport;
 use super::survivor::Survivor;
-use crate::Clock;
-use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::{Query, Stored, find_snapshot, select_repository};
 use crate::restore::{self, PlannedRestore, Restorable};
 use crate::setup::trust::memory::Memory;
 use crate::support::skipped::is_about_skipped_data;
 use crate::support::stop::StopFlag;
+use crate::{Clock, Error};
 
 /// A recovery plan that the operator has not confirmed yet.
 #[derive(Debug)]

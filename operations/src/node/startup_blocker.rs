@@ -2,7 +2,7 @@
 //! use. etcd writes its own error message only to its log, which outlives the supervisor.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 
 use etcdr_restore_engine::restore::free_space;
 use etcdr_schemas::address::socket_of;

@@ -1,9 +1,8 @@
 //! Moves a member's data aside, along with a note that describes it. Nothing is deleted.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::durable;

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use etcdr_node::ConnectOptions;
 use etcdr_repository::HostFile;
 
-use super::SavedFiles;
 pub(crate) use super::kubeadm::host::MANIFESTS;
 use super::kubeadm::pods::StaticPods;
 use super::layout::HostLayout;
@@ -15,7 +14,7 @@ use super::saved::HostView;
 use super::systemd::search::{find_unit, saved_unit};
 use super::systemd::units::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 use super::unmanaged::{default_data_dir, guess_server};
-use super::{k3s, kubeadm, observed, systemd};
+use super::{SavedFiles, k3s, kubeadm, observed, systemd};
 use crate::Error;
 use crate::setup::settings::Settings;
 

@@ -161,7 +161,7 @@ const fn quorum_size(voters: usize) -> usize {
 ///
 /// # Errors
 /// Returns the [`Obstacle`] that prevents the next step.
-pub fn next_step(
+pub(crate) fn next_step(
     own: &RejoiningMember,
     cluster: ClusterId,
     members: &[Member],

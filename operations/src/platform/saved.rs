@@ -42,7 +42,7 @@ impl SavedFiles {
     /// Returns the CA files, service account keys and server tokens on this host that differ from
     /// the saved ones. A difference shows that this host was set up as a new cluster.
     #[must_use]
-    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
+    pub(crate) fn mismatched_ca_files(&self) -> Vec<PathBuf> {
         let mut mismatched = Vec::new();
         for file in &self.files {
             let is_token = is_k3s_or_rke2_token(&file.path);

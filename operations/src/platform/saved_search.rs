@@ -9,9 +9,7 @@ use etcdr_repository::{
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
-use super::SavedFiles;
 use super::accounts::{Accounts, translate_owners};
-use super::agent_config;
 use super::detect::saved_member;
 use super::kubeadm::host::{API_SERVER, ETCD, Host};
 use super::kubeadm::{named_files, saved_host};
@@ -23,6 +21,7 @@ use super::readdress::first_address;
 use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use super::systemd::search::saved_unit;
+use super::{SavedFiles, agent_config};
 use crate::platform::this_host;
 
 /// A host that a new machine can take over.

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::address::with_port;
 use etcdr_schemas::message::quote;
 
-use crate::platform::instructions::format_abbreviated_list;
-use crate::platform::instructions::quote_paths;
+use crate::platform::instructions::{format_abbreviated_list, quote_paths};
 
 /// The settings of one server that its commands depend on.
 #[derive(Debug, Clone)]

@@ -28,10 +28,9 @@ use crate::Error;
 use crate::archive::MassDeletion;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
 use crate::lookup::records::RecordEvidence;
-use crate::platform::SavedFiles;
-use crate::platform::kubeadm;
 use crate::platform::kubeadm::host::{Host, MANIFESTS, StaticPod};
 use crate::platform::member::LocalMember;
+use crate::platform::{SavedFiles, kubeadm};
 use crate::restore::members::MemberState::{
     ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
 };

@@ -7,8 +7,7 @@ use etcdr_schemas::{ClusterName, DrillId, Notice, NoticeKind};
 use futures_util::{StreamExt as _, stream};
 
 use crate::Error;
-use crate::reports::notify;
-use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError};
+use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError, notify};
 use crate::setup::settings::Settings;
 
 /// The maximum number of drill reports shown on a page or in a list.

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use etcdr_schemas::report::{DrillEvent, DrillNotice, DrillReport, DrillVerdict, Named as _};
 
-use crate::setup::settings::{self, Settings};
+use crate::setup::settings::Settings;
 use crate::support::webhook;
 
 /// Returns the event to send for `verdict`, given the last verdict that was sent.

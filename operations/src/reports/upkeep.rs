@@ -21,8 +21,7 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, DrillId, Message, Notice, NoticeKind, Subcommand, message};
 
 use crate::Error;
-use crate::reports::drills;
-use crate::reports::{self, ReportReadError};
+use crate::reports::{self, ReportReadError, drills};
 use crate::setup::settings::Settings;
 
 /// The time without a prune or an audit after which it counts as stopped. It allows for a weekly

@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
-use etcdr_restore_engine::plan::{Bump, Target};
+use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, Target};
 use etcdr_restore_engine::restore::{old_member, receipt_paths};
 use etcdr_schemas::report::RestorePlan;
 use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, SuggestedCommand};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName};
 use etcdr_schemas::{
-    Diagnose as _, ExitCode, HasNotices as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
+    Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
 
 use super::{

@@ -22,11 +22,11 @@ use etcdr_schemas::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+use watch::{POLL_INTERVAL, UploadWatch};
 
 use crate::Error;
 use crate::setup::settings::Settings;
 use crate::setup::state::{access_file, read_json, write_json};
-use watch::{POLL_INTERVAL, UploadWatch};
 
 /// The guide to which messages about a restored copy lead.
 pub(crate) const REHEARSAL_GUIDE: &str = "docs/how-to/rehearse.md";

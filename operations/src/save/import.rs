@@ -12,8 +12,7 @@ use etcdr_restore_engine::facts::{ImageFacts, Membership};
 use etcdr_restore_engine::stream::{FileFormat, SnapshotScanner, as_snapshot_file};
 use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
 use etcdr_schemas::{
-    ClusterId, ClusterName, HasNotices as _, Notice, NoticeKind, Progress, SnapshotId, Subcommand,
-    message,
+    ClusterId, ClusterName, Notice, NoticeKind, Progress, SnapshotId, Subcommand, message,
 };
 use futures_util::stream;
 use tokio::sync::mpsc;
@@ -62,7 +61,10 @@ impl TakenAt {
     /// Derives the time from a file's modification time. Returns [`Self::Unknown`] if that time is
     /// missing, implausibly old or too far in the future.
     #[must_use]
-    pub fn from_modification_time(modified: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
+    pub(crate) fn from_modification_time(
+        modified: Option<DateTime<Utc>>,
+        now: DateTime<Utc>,
+    ) -> Self {
         let latest_plausible = now.checked_add_signed(SKEW).unwrap_or(now);
         let is_plausible = |time: &DateTime<Utc>| {
             time.timestamp() >= MIN_PLAUSIBLE_TIMESTAMP && *time <= latest_plausible

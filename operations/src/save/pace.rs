@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etcdr_schemas::config::{BackOff, SaveConfig};
+use limit::{RateLimiter, StreamPauseScheduler};
 use tokio::time::Instant;
 
 use crate::Error;
-use limit::{RateLimiter, StreamPauseScheduler};
 
 /// The maximum time to sleep before checking the limits again, because a pause may end early.
 const MAX_THROTTLE_SLEEP: Duration = Duration::from_millis(50);

@@ -30,7 +30,7 @@ pub struct VoterResponses {
 /// no leader. A member that reports a leader is therefore evidence of quorum, unless the read
 /// failed and no majority of the voters responded.
 #[must_use]
-pub fn evaluate_quorum(read: ReadOutcome, responses: VoterResponses) -> Option<Quorum> {
+pub(crate) fn evaluate_quorum(read: ReadOutcome, responses: VoterResponses) -> Option<Quorum> {
     let VoterResponses { voters, answering, leader } = responses;
     let has_majority = answering.saturating_mul(2) > voters;
     let held = match (read, leader) {

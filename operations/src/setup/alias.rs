@@ -99,7 +99,7 @@ pub async fn open_target(
 
 /// Returns the names of the selected repository and of the secondary repositories that precede
 /// `name` in the configuration.
-pub fn preceding_repositories<'a>(
+pub(crate) fn preceding_repositories<'a>(
     settings: &'a Settings,
     name: &'a str,
 ) -> impl Iterator<Item = &'a str> {

@@ -3,9 +3,7 @@
 
 use etcdr_repository::Recipients;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{
-    Diagnose, ExitCode, Message, MessagePart, Notice, NoticeKind, Subcommand, message,
-};
+use etcdr_schemas::{Diagnose, ExitCode, Message, Notice, NoticeKind, Subcommand, message};
 
 use crate::setup::settings::Settings;
 
@@ -54,7 +52,7 @@ pub async fn faults(settings: &Settings, recipients: Option<&Recipients>) -> Vec
 /// customizes etcd, schedules, the agent, snapshots or the change archive. A configuration that
 /// only restores needs no signing key.
 #[must_use]
-pub fn is_used_for_saving(config: &Config) -> bool {
+pub(crate) fn is_used_for_saving(config: &Config) -> bool {
     let default = Config::default();
     config.etcd != default.etcd
         || config.schedules != default.schedules
@@ -65,7 +63,7 @@ pub fn is_used_for_saving(config: &Config) -> bool {
 
 /// Checks that the signing key matches the public key, and returns the problem if it does not.
 pub fn check_signing_keys(settings: &Settings) -> Option<KeyFault> {
-    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Signing, text: text, next: advice });
+    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Signing, text, next: advice });
     let (signer, public_key) = match (settings.signing_key(), settings.public_key()) {
         (Ok(signer), Ok(public_key)) => (signer, public_key?),
         (Err(error), _) | (_, Err(error)) => {
@@ -104,8 +102,7 @@ async fn check_decryption_keys(
     settings: &Settings,
     recipients: Option<&Recipients>,
 ) -> Option<KeyFault> {
-    let fault =
-        |text, advice| Some(KeyFault { pair: KeyPair::Encryption, text: text, next: advice });
+    let fault = |text, advice| Some(KeyFault { pair: KeyPair::Encryption, text, next: advice });
     let identities = match settings.identities() {
         Ok(identities) => identities,
         Err(error) => {

@@ -4,10 +4,9 @@
 //! take effect.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use chrono::DateTime;
 use etcdr_node::{ConnectOptions, SrvDiscovery};
@@ -491,7 +490,7 @@ impl Settings {
     ///
     /// # Errors
     /// Fails if the file cannot be read or does not contain a signing key.
-    pub fn drill_signing_key(&self) -> Result<Option<SigningKey>, Error> {
+    pub(crate) fn drill_signing_key(&self) -> Result<Option<SigningKey>, Error> {
         match &self.config.drills.signing_key {
             Some(file) => Ok(Some(SigningKey::read(Path::new(file))?)),
             None => self.signing_key(),

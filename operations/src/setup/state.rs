@@ -61,7 +61,7 @@ pub struct Pin {
 impl Pin {
     /// Returns `next`, with this pin's recipient lists recorded as its earlier lists.
     #[must_use]
-    pub fn followed_by(&self, next: Self) -> Self {
+    pub(crate) fn followed_by(&self, next: Self) -> Self {
         let earlier_lists = std::iter::once(&self.recipients).chain(&self.earlier);
         let earlier_lists =
             earlier_lists.filter(|list| **list != next.recipients && !list.is_empty());
@@ -128,7 +128,7 @@ impl SeenChanges {
     /// Returns the timeline ID and the base snapshot. Both are needed to identify a timeline,
     /// because the ID of a deleted timeline can be reused.
     #[must_use]
-    pub const fn timeline_key(&self) -> (TimelineId, SnapshotId) {
+    pub(crate) const fn timeline_key(&self) -> (TimelineId, SnapshotId) {
         (self.history, self.base)
     }
 }
@@ -229,7 +229,7 @@ impl StateFolder {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn write_pin(&self, pin: &Pin) -> io::Result<()> {
+    pub(crate) fn write_pin(&self, pin: &Pin) -> io::Result<()> {
         write_json(&self.pin_file(), pin)
     }
 
@@ -309,7 +309,10 @@ impl StateFolder {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub fn change_seen(&self, update: impl FnOnce(&mut SeenSnapshots) -> bool) -> io::Result<()> {
+    pub(crate) fn change_seen(
+        &self,
+        update: impl FnOnce(&mut SeenSnapshots) -> bool,
+    ) -> io::Result<()> {
         let mut seen = self.seen()?;
         if update(&mut seen) { write_json(&self.seen_snapshots_file(), &seen) } else { Ok(()) }
     }

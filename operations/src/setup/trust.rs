@@ -11,13 +11,13 @@ use std::io;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{InfoSignature, Recipients, Repository, SigningKey};
-use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
+use etcdr_schemas::{Notice, NoticeKind, Subcommand, SuggestedCommand, message};
+use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
+use removed::SeenRecipients;
 
 use crate::Error;
 use crate::setup::settings::Settings;
 use crate::setup::state::{Pin, StateFolder};
-use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
-use removed::SeenRecipients;
 
 mod downgrade;
 mod endorsement;
@@ -107,7 +107,7 @@ pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error
 ///
 /// # Errors
 /// Returns the same errors as [`recipients()`].
-pub async fn preview_recipients(
+pub(crate) async fn preview_recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,

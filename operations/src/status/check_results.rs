@@ -10,8 +10,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::lookup::files::ClusterFiles;
-use crate::reports::{self, ReportReadError};
-use crate::reports::{drills, upkeep};
+use crate::reports::{self, ReportReadError, drills, upkeep};
 use crate::setup::settings::Settings;
 
 /// The maximum number of audit reports that are read to find a valid one.

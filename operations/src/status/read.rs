@@ -12,8 +12,7 @@ use etcdr_repository::{
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
-    ClusterName, Diagnose as _, HasNotices as _, NoProgress, Notice, NoticeKind, Progress,
-    SnapshotId,
+    ClusterName, Diagnose as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
 use futures_util::TryStreamExt as _;
 use futures_util::future::{join, try_join_all};

@@ -9,13 +9,12 @@
 use std::str::FromStr as _;
 use std::time::Duration;
 
+use calendar::CronCalendar;
 use chrono::{DateTime, Datelike as _, TimeDelta, Utc};
 use cron::TimeUnitSpec;
 use etcdr_schemas::config::{AgreementConfig, Config, Problem, ScheduleConfig};
 use etcdr_schemas::units::{Span, UnitError};
 use etcdr_schemas::{ClusterName, Sha256Digest, Zone};
-
-use calendar::CronCalendar;
 
 mod calendar;
 
@@ -227,7 +226,7 @@ fn parse_period_seconds(text: &str) -> Result<i64, ScheduleError> {
 /// Returns `true` if `now` is within the window for full member comparisons, which consists of the
 /// minutes that the window's cron expression matches. A missing or invalid window never matches.
 #[must_use]
-pub fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
+pub(crate) fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
     let window = config.window.as_deref();
     let parse_window =
         |window| Schedule::plain("window", window, &config.time_zone, &ClusterName::default()).ok();

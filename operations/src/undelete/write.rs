@@ -1,7 +1,8 @@
 //! Applies a plan. A transaction succeeds only if its keys are unchanged since the preflight.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_node::{Client, Error, GuardedChange};
 use etcdr_schemas::Revision;

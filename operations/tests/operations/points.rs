@@ -21,7 +21,6 @@ use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningK
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::{Level, PeriodKind};
 use etcdr_schemas::{NoProgress, Revision, SnapshotId};
-
 use world::Step::{
     Archive, BeginTimeline, Delete, FlipBit, Import, Overwrite, RecordLocalState, Save,
 };

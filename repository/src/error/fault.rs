@@ -5,7 +5,6 @@ use std::io;
 use std::time::Duration;
 
 use StoreFault::*;
-
 use etcdr_schemas::{Message, Subcommand, message};
 
 use super::response::StoreErrorResponse;

@@ -13,7 +13,7 @@ const MAX_RECIPIENT_STANZA_BYTES: usize = 2 << 10;
 
 /// The maximum size of an age header that is written or read, in bytes. It fits the maximum number
 /// of recipients and the surrounding lines.
-pub(crate) const MAX_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_RECIPIENT_STANZA_BYTES;
+pub(crate) const MAX_AGE_HEADER_BYTES: usize = (MAX_RECIPIENTS + 1) * MAX_RECIPIENT_STANZA_BYTES;
 
 /// The size of the nonce that follows the header (age-encryption.org/v1, "Payload").
 pub(crate) const NONCE_BYTES: usize = 16;
@@ -24,7 +24,7 @@ const ENCRYPTED_AGE_CHUNK_BYTES: u64 = PLAIN_AGE_CHUNK_BYTES + 16;
 
 /// The error for an age header that is incomplete or too large.
 #[derive(Debug, thiserror::Error)]
-#[error("the age encryption header is incomplete or longer than {MAX_HEADER_BYTES} bytes")]
+#[error("the age encryption header is incomplete or longer than {MAX_AGE_HEADER_BYTES} bytes")]
 pub(crate) struct AgeHeaderError;
 
 /// Returns the length of the age header at the start of `file`, or `None` if it is incomplete.
@@ -67,7 +67,7 @@ impl<R: Read> AgeFileReader<PayloadReader<R>> {
     /// Reads the header of `file`. Fails if the header is incomplete or too large.
     pub(crate) fn open(mut file: R) -> io::Result<Self> {
         let mut header = Vec::new();
-        file.by_ref().take(MAX_HEADER_BYTES as u64).read_to_end(&mut header)?;
+        file.by_ref().take(MAX_AGE_HEADER_BYTES as u64).read_to_end(&mut header)?;
 
         let bad_header = || io::Error::new(io::ErrorKind::InvalidData, AgeHeaderError);
         let payload = header.split_off(age_header_len(&header).ok_or_else(bad_header)?);
@@ -154,7 +154,7 @@ mod tests {
             // The header is followed by a 16-byte nonce, one byte of data and a 16-byte tag.
             let end = file.len() - 16 - 1 - 16;
             assert_eq!(age_header_len(&file), Some(end));
-            assert!(end <= MAX_HEADER_BYTES, "{end}");
+            assert!(end <= MAX_AGE_HEADER_BYTES, "{end}");
             assert_eq!(age_header_len(&file[..end - 1]), None);
             assert_eq!(age_header_len(&file[..end]), Some(end));
         }

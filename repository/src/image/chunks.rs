@@ -12,7 +12,7 @@ use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::{ChunkList, Image};
 
 use crate::error::{Error, Result};
-use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
+use crate::image::age_file::{AgeHeaderError, MAX_AGE_HEADER_BYTES, age_header_len};
 use crate::known_digests::digest_expecting;
 use crate::lanes::ChunkDigests;
 
@@ -52,10 +52,10 @@ impl ChunkLayout {
         {
             return fail("the header size in the manifest is inconsistent with the snapshot data");
         }
-        if header_size > MAX_HEADER_BYTES as u64 {
+        if header_size > MAX_AGE_HEADER_BYTES as u64 {
             return fail(&format!(
                 "the header size ({header_size} bytes) exceeds the limit of \
-                 {MAX_HEADER_BYTES} bytes"
+                 {MAX_AGE_HEADER_BYTES} bytes"
             ));
         }
         if !SUPPORTED_CHUNK_SIZES.contains(&piece_size) || division.chunk_count() > MAX_CHUNKS {
@@ -286,7 +286,7 @@ impl ChunkHasher {
 
         header.extend_from_slice(bytes);
         let end = age_header_len(header);
-        if end.unwrap_or(header.len()) > MAX_HEADER_BYTES {
+        if end.unwrap_or(header.len()) > MAX_AGE_HEADER_BYTES {
             return Err(AgeHeaderError);
         }
         if let Some(end) = end {
@@ -394,7 +394,7 @@ mod tests {
             |list| list.header_size = 0,
             |list| list.header_size += 1,
             |list| list.header_size = u64::MAX,
-            |list| list.header_size = MAX_HEADER_BYTES as u64 + 1,
+            |list| list.header_size = MAX_AGE_HEADER_BYTES as u64 + 1,
             |list| list.piece_size = 0,
             |list| list.piece_size = 1,
             |list| list.piece_size = u32::MAX,
@@ -433,7 +433,7 @@ mod tests {
     fn unterminated_header_is_rejected_with_bounded_memory() {
         let mut hasher = ChunkHasher::new(true);
         let accepted = (0..1000).take_while(|_| hasher.update(&[b'x'; 10_000]).is_ok()).count();
-        assert!(accepted * 10_000 <= MAX_HEADER_BYTES, "{accepted}");
+        assert!(accepted * 10_000 <= MAX_AGE_HEADER_BYTES, "{accepted}");
 
         let mut truncated = ChunkHasher::new(true);
         truncated.update(&HEADER[..HEADER.len() - 1]).unwrap();

@@ -12,7 +12,7 @@ use futures_util::stream::{BoxStream, StreamExt};
 use tokio::runtime::Handle;
 
 use super::age_file::{
-    AgeFileReader, AgeHeaderError, MAX_HEADER_BYTES, NONCE_BYTES, age_header_len,
+    AgeFileReader, AgeHeaderError, MAX_AGE_HEADER_BYTES, NONCE_BYTES, age_header_len,
     copy_leading_bytes, encrypted_range,
 };
 use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
@@ -635,8 +635,8 @@ pub(crate) async fn read_age_header(stored: &StoredSnapshotObject, image: &Image
         return Ok(Bytes::new());
     }
 
-    let (_, bytes) = stored.fetch_range_containing(0, MAX_HEADER_BYTES as u64).await?;
-    let prefix = bytes.get(..MAX_HEADER_BYTES).unwrap_or(&bytes);
+    let (_, bytes) = stored.fetch_range_containing(0, MAX_AGE_HEADER_BYTES as u64).await?;
+    let prefix = bytes.get(..MAX_AGE_HEADER_BYTES).unwrap_or(&bytes);
     let bad_header = || Error::damaged(&image.key, AgeHeaderError.to_string());
     let end = age_header_len(prefix).ok_or_else(bad_header)?;
     // Copy the header, because a slice would keep the whole first chunk in memory.
@@ -687,8 +687,9 @@ pub(crate) fn build_age_header(recipients: &Recipients, key: &AgeFileKey) -> Res
     let writer =
         recipients.encryptor_with_file_key(key)?.wrap_output(Vec::new()).map_err(to_error)?;
     let mut header = writer.finish().map_err(to_error)?;
-    let end =
-        age_header_len(&header).filter(|end| *end <= MAX_HEADER_BYTES).ok_or_else(bad_header)?;
+    let end = age_header_len(&header)
+        .filter(|end| *end <= MAX_AGE_HEADER_BYTES)
+        .ok_or_else(bad_header)?;
     header.truncate(end);
 
     // Replace the MAC with one that is computed from `key`.

@@ -105,7 +105,7 @@ impl RandomImage {
     }
 
     /// Frees the cached frames and chunks. Call this when other work follows a pass.
-    pub fn free_caches(&self) {
+    pub(crate) fn free_caches(&self) {
         let mut cache = self.lock_cache();
         cache.frames.clear();
         cache.idle_readers.clear();

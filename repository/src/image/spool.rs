@@ -318,8 +318,7 @@ mod tests {
     use tokio::runtime::Runtime;
 
     use super::*;
-    use crate::store::upload::UploadPartSize;
-    use crate::store::upload::{UploadPartBody, upload_part_channel};
+    use crate::store::upload::{UploadPartBody, UploadPartSize, upload_part_channel};
 
     const TOTAL_BYTES: usize = 9 << 20;
 

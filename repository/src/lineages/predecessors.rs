@@ -2,13 +2,12 @@
 
 use std::cmp::Reverse;
 
-use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{
     Break, BreakKind, Check, Evidence, Fingerprint, LineageRecord, MAX_CHECKS, RecordRange,
     Relation, RelationVerdict, State, relate,
 };
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::{ClusterId, Revision};
+use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
 /// The last snapshots of the most recent lineages. They must be read before the new snapshot
 /// starts, which orders them before it without relying on a clock.

@@ -12,8 +12,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
 
 use super::Repository;
-use crate::error::WRITE_OPERATION;
-use crate::error::{Error, Result, StoreFault};
+use crate::error::{Error, Result, StoreFault, WRITE_OPERATION};
 use crate::keys::Recipients;
 use crate::layout;
 use crate::sign::{MAX_MINISIGN_FILE_BYTES, PublicKey, SignatureSubject, SigningKey};

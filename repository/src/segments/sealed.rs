@@ -23,7 +23,7 @@ use zstd::zstd_safe::CParameter;
 use super::ListedSegment;
 use super::in_place::decrypt_in_place;
 use crate::error::{Error, Result, StoreFault};
-use crate::image::age_file::{AgeHeaderError, MAX_HEADER_BYTES, age_header_len};
+use crate::image::age_file::{AgeHeaderError, MAX_AGE_HEADER_BYTES, age_header_len};
 use crate::image::opened::{build_age_header, decrypt_file_key};
 use crate::image::seek_table::{SeekTable, SeekTableEntry};
 use crate::keys::{Identities, Recipients};
@@ -530,7 +530,7 @@ impl Repository {
         }
 
         let body = old.slice(body_offset..);
-        let header_prefix = body.get(..MAX_HEADER_BYTES).unwrap_or(&body);
+        let header_prefix = body.get(..MAX_AGE_HEADER_BYTES).unwrap_or(&body);
         let header_error = || Error::damaged(&segment.key, AgeHeaderError.to_string());
         let header_len = age_header_len(header_prefix).ok_or_else(header_error)?;
         let encryption = Encryption::Age { recipients: head.body.recipients };

@@ -18,8 +18,7 @@ mod listing;
 
 use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io::Write as _;
-use std::io::{BufReader, Read as _};
+use std::io::{BufReader, Read as _, Write as _};
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };

@@ -13,8 +13,7 @@ use object_store::{
 };
 use tokio::time::Instant;
 
-use crate::error::WRITE_OPERATION;
-use crate::error::{Error, Result, StoreFault};
+use crate::error::{Error, Result, StoreFault, WRITE_OPERATION};
 use crate::layout;
 use crate::store::retry::{RetryPolicy, catch_panic, with_retries, with_timeout};
 

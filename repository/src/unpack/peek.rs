@@ -45,7 +45,7 @@ pub enum Content {
 impl Head {
     /// Inspects `bytes`, which are the first bytes of a file.
     #[must_use]
-    pub fn from_first_bytes(bytes: &[u8]) -> Self {
+    pub(crate) fn from_first_bytes(bytes: &[u8]) -> Self {
         let mut head = Self::default();
         let mut bytes = bytes.to_vec();
 

@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
-use crate::support::{
-    AgeKeys, id_at_hour, incompressible_bytes, init_test_repository, read_image_to_end, save,
-};
 use etcdr_repository::{Error, Repository, SealOptions, layout};
 use etcdr_schemas::manifest::{ChunkList, Image};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoProgress, ReadAt, Sha256Digest};
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
+
+use crate::support::{
+    AgeKeys, id_at_hour, incompressible_bytes, init_test_repository, read_image_to_end, save,
+};
 
 const MIB: usize = 1 << 20;
 

@@ -4,11 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::support::s3::S3Server;
-use crate::support::{
-    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, read_image_to_end, save,
-    test_hold, test_repository_info, test_seal_options, time_at_hour,
-};
 use etcdr_repository::{
     Chain, Error, HoldState, Identities, Location, PublicKey, Repository, SealOptions, SigningKey,
     SnapshotName, StoreOptions, SweepOptions, SweepSummary, keys, sign,
@@ -23,6 +18,12 @@ use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use proptest::prelude::*;
+
+use crate::support::s3::S3Server;
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, read_image_to_end, save,
+    test_hold, test_repository_info, test_seal_options, time_at_hour,
+};
 
 /// A repository location, together with the server or temporary directory that backs it.
 struct TestStore {

@@ -5,12 +5,6 @@
 
 use std::sync::Arc;
 
-use crate::support::fault::{FailureMode, Fault, FaultStore};
-use crate::support::silent_fault::{SilentFault, SilentFaultStore};
-use crate::support::{
-    AgeKeys, id_at_hour, incompressible_bytes, list_object_keys, read_image_to_end, save,
-    test_repository_info, test_retry_policy, test_seal_options, time_at_hour,
-};
 use etcdr_repository::{
     Error, Location, PublicKey, Repository, Result, SigningKey, StoreFault, TransferError,
 };
@@ -19,6 +13,13 @@ use etcdr_schemas::{ClusterName, NoProgress, SnapshotId};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _};
+
+use crate::support::fault::{FailureMode, Fault, FaultStore};
+use crate::support::silent_fault::{SilentFault, SilentFaultStore};
+use crate::support::{
+    AgeKeys, id_at_hour, incompressible_bytes, list_object_keys, read_image_to_end, save,
+    test_repository_info, test_retry_policy, test_seal_options, time_at_hour,
+};
 
 type Store = Arc<dyn ObjectStore>;
 

@@ -3,11 +3,6 @@
 
 use std::sync::Arc;
 
-use crate::support::fault::{FailureMode, Fault, FaultStore};
-use crate::support::{
-    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, init_test_repository,
-    list_object_keys, read_image_to_end, save, test_manifest, test_seal_options,
-};
 use bytes::Bytes;
 use etcdr_repository::{BoxError, Error, Identities, Repository, SealOptions, Tap, layout};
 use etcdr_schemas::manifest::{Codec, Compression, Image, Manifest};
@@ -15,6 +10,12 @@ use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, ReadAt, Sha256D
 use object_store::ObjectStoreExt;
 use object_store::memory::InMemory;
 use object_store::path::Path;
+
+use crate::support::fault::{FailureMode, Fault, FaultStore};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, incompressible_bytes, init_test_repository,
+    list_object_keys, read_image_to_end, save, test_manifest, test_seal_options,
+};
 
 /// An in-memory repository behind a store that injects faults.
 struct Fixture {

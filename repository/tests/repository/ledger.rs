@@ -8,21 +8,21 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::support::{
-    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
-    time_at_hour,
-};
 use chrono::{DateTime, Duration, Utc};
-use etcdr_repository::SweepOptions;
 use etcdr_repository::inventory::ManifestEntry;
 use etcdr_repository::{
-    Chain, Inventory, Location, RecordedDeletions, Repository, StoreOptions, layout,
+    Chain, Inventory, Location, RecordedDeletions, Repository, StoreOptions, SweepOptions, layout,
 };
 use etcdr_schemas::ledger::{LedgerChanges, LedgerEntry, LedgerPage, MAX_PAGE_BYTES};
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
 use etcdr_schemas::stream::{STREAM_FORMAT, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, ClusterName, Revision, Sha256Digest, SnapshotId};
 use object_store::path::Path;
+
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
+    time_at_hour,
+};
 
 /// A repository on disk with one snapshot for each hour in a range.
 struct Fixture {

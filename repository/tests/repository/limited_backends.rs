@@ -2,13 +2,9 @@
 
 mod late_writes;
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
-use crate::support::{
-    AgeKeys, compressible_bytes, save, test_repository_info, test_retry_policy, test_seal_options,
-};
 use etcdr_repository::{Error, Location, Repository, WriteCondition};
 use etcdr_schemas::{ClusterName, NoProgress};
 use futures_util::stream::BoxStream;
@@ -16,6 +12,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::*;
+
+use crate::support::{
+    AgeKeys, compressible_bytes, save, test_repository_info, test_retry_policy, test_seal_options,
+};
 
 /// The backend's response to a conditional write that must not overwrite an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

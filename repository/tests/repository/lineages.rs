@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use crate::support::{compressible_bytes, test_manifest};
 use bytes::Bytes;
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::{
@@ -18,6 +17,8 @@ use etcdr_schemas::{
 };
 use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
+
+use crate::support::{compressible_bytes, test_manifest};
 
 /// A snapshot to create. The first field is its time in minutes relative to now, and the second is
 /// its etcd cluster ID.

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use crate::support::s3::S3Server;
-use crate::support::{
-    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
-};
 use etcdr_repository::{
     Inventory, ListingScope, Location, PublicKey, Repository, SigningKey, layout, sign,
 };
 use etcdr_schemas::{ClusterName, SnapshotId};
+
+use crate::support::s3::S3Server;
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, save, test_repository_info, test_seal_options,
+};
 
 /// Returns the number of snapshots to create. Set `ETCDR_LIST_SNAPSHOTS=10000` for a larger run.
 fn snapshot_count() -> u32 {

@@ -6,13 +6,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use etcdr_repository::{Location, Repository, StoreOptions};
+use etcdr_schemas::ClusterName;
+use rustix::fs::Mode;
+
 use crate::support::{
     AgeKeys, compressible_bytes, id_at_hour, save, test_hold, test_repository_info,
     test_seal_options, time_at_hour,
 };
-use etcdr_repository::{Location, Repository, StoreOptions};
-use etcdr_schemas::ClusterName;
-use rustix::fs::Mode;
 
 /// Returns the path, the mode and an is-directory flag for `root` and everything under it.
 fn list_modes(root: &Path) -> Vec<(PathBuf, u32, bool)> {

@@ -6,11 +6,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::support::silent_fault::{SilentFault, SilentFaultStore};
-use crate::support::{
-    AgeKeys, compressible_bytes, id_at_hour, list_object_keys, save, test_hold,
-    test_repository_info, test_retry_policy, test_seal_options, time_at_hour,
-};
 use bytes::Bytes;
 use chrono::Duration;
 use etcdr_repository::{
@@ -23,6 +18,12 @@ use etcdr_schemas::report::PruneOutcome;
 use etcdr_schemas::{AuditId, ClusterName, Diagnose, ExitCode, NoProgress};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
+
+use crate::support::silent_fault::{SilentFault, SilentFaultStore};
+use crate::support::{
+    AgeKeys, compressible_bytes, id_at_hour, list_object_keys, save, test_hold,
+    test_repository_info, test_retry_policy, test_seal_options, time_at_hour,
+};
 
 /// The operation that writes the object under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,12 +13,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
+use census::DatabaseStats;
 use etcdr_schemas::report::inspect::{
     DigestState, Form, InspectReport, LogFacts, MetaPage, OtherMeta, RaftSnapshotFacts, Recovery,
     Space,
 };
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
 use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term};
+use keys::{KeyPrefixInterner, LeafStats, LeafStatsVisitor};
 
 use super::data_dir::{self, MembershipChanges, unknown_member_finding};
 use super::error_to_finding;
@@ -31,10 +33,9 @@ use crate::disk::local::LocalFile;
 use crate::error::{Error, Result};
 use crate::format::bolt::{Bucket, Db, Meta, meta};
 use crate::format::snap::SnapFacts;
-use crate::format::wal::{self, survey::Survey};
+use crate::format::wal::survey::Survey;
+use crate::format::wal::{self};
 use crate::{findings, stream};
-use census::DatabaseStats;
-use keys::{KeyPrefixInterner, LeafStats, LeafStatsVisitor};
 
 mod census;
 pub(crate) mod keys;

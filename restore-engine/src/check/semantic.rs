@@ -13,13 +13,19 @@ use std::path::Path;
 
 use bytes::Bytes;
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::plural;
 use etcdr_schemas::report::{
     Breakdown, Contents, Counted, DanglingLease, EncryptionKey, Finding, LeaseSummary, OfflineHash,
     Tally,
 };
 use etcdr_schemas::stream::RowSum;
-use etcdr_schemas::{NoProgress, Progress, ReadAt};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, plural};
+use history::{KeyHistoryCheck, KeyHistoryTally, KeyTallyByNameId, RevisionGapCheck};
+use row::{
+    CheckedLeaf, KeyRecordChecker, KeyRecordFacts, RecordFindings, StatsNameCaches,
+    StatsNameTables, encoding_label,
+};
+use small_buckets::{MetaBucketChecker, SmallBucketSummary};
+use summaries::LeafCheckVisitor;
 
 use super::error_to_finding;
 use super::file::{self, Content};
@@ -39,13 +45,6 @@ use crate::scan::keys::{LastRecordTracker, LiveRecordLimits};
 use crate::scan::rows::ScanRevisionBounds;
 use crate::stream::ExpectedChecksum;
 use crate::{Error, Result, findings};
-use history::{KeyHistoryCheck, KeyHistoryTally, KeyTallyByNameId, RevisionGapCheck};
-use row::{
-    CheckedLeaf, KeyRecordChecker, KeyRecordFacts, RecordFindings, StatsNameCaches,
-    StatsNameTables, encoding_label,
-};
-use small_buckets::{MetaBucketChecker, SmallBucketSummary};
-use summaries::LeafCheckVisitor;
 
 mod history;
 pub mod kinds;

@@ -12,6 +12,11 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::report::{Finding, Severity};
 use etcdr_schemas::{Progress, ReadAt};
+use findings::{FindingCollector, LostKeyRange};
+use page::{
+    BranchChildren, BucketTreeId, PageBitmap, PageCheckResult, PageContent, PendingPageBatch,
+    check_leaf, check_page,
+};
 
 use super::error_to_finding;
 use crate::Result;
@@ -22,11 +27,6 @@ use crate::format::bolt::page_reader::{
 use crate::format::bolt::{Bucket, Db, MAX_BUCKETS, Problem, Root, parse_inline_bucket_page};
 use crate::format::buckets;
 use crate::format::facts::{self, ImageFacts};
-use findings::{FindingCollector, LostKeyRange};
-use page::{
-    BranchChildren, BucketTreeId, PageBitmap, PageCheckResult, PageContent, PendingPageBatch,
-    check_leaf, check_page,
-};
 
 mod findings;
 mod outline;

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-pub use super::cipher::TemporaryKey;
-use super::space::TemporarySpace;
 use etcdr_schemas::diagnose::wrap_in_io_error;
 
+pub use super::cipher::TemporaryKey;
 use super::durable::{MAX_WRITE_CALL_BYTES, open_temporary_file};
+use super::space::TemporarySpace;
 
 /// A file without a name, which disappears however the process exits.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ pub const AUTH: &[u8] = b"auth";
 /// The bucket of users, keyed by name.
 pub const AUTH_USERS: &[u8] = b"authUsers";
 /// The bucket of roles, keyed by name.
-pub const AUTH_ROLES: &[u8] = b"authRoles";
+pub(crate) const AUTH_ROLES: &[u8] = b"authRoles";
 /// The bucket of members, keyed by member ID in unpadded lowercase hex.
 pub const MEMBERS: &[u8] = b"members";
 /// The bucket of members that were removed from the cluster.

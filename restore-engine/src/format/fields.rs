@@ -124,8 +124,9 @@ impl<'a> Iterator for ProtobufFields<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn fields_are_returned_in_order_and_end_at_malformed_data() {

@@ -272,7 +272,7 @@ impl Member {
 
     /// Returns the peer URLs as strings.
     #[must_use]
-    pub fn url_texts(&self) -> Vec<String> {
+    pub(crate) fn url_texts(&self) -> Vec<String> {
         self.peer_urls.iter().map(PeerUrl::to_string).collect()
     }
 
@@ -388,7 +388,7 @@ impl NewCluster {
 
     /// Returns the raft configuration as JSON, in the format of `meta/confState`.
     #[must_use]
-    pub fn conf_state_json(&self) -> Vec<u8> {
+    pub(crate) fn conf_state_json(&self) -> Vec<u8> {
         let ids: Vec<_> = self.members.iter().map(|member| member.id.0.to_string()).collect();
         format!(r#"{{"voters":[{}],"auto_leave":false}}"#, ids.join(",")).into_bytes()
     }

@@ -127,7 +127,7 @@ impl<'a> KeyValue<'a> {
 
     /// Returns `true` if only the key is set, as in the record of a deletion.
     #[must_use]
-    pub fn has_only_key(&self) -> bool {
+    pub(crate) fn has_only_key(&self) -> bool {
         *self == Self { key: self.key, ..Self::default() }
     }
 }

@@ -32,7 +32,7 @@ pub mod survey;
 // record at the start of each segment carries the value over from the previous segment.
 
 /// The `Entry.Type` of a membership change.
-pub const ENTRY_CONF_CHANGE: i32 = 1;
+pub(crate) const ENTRY_CONF_CHANGE: i32 = 1;
 
 /// The size in bytes of the length field that precedes each record.
 pub const LENGTH_FIELD_BYTES: usize = 8;
@@ -60,7 +60,7 @@ pub enum RecordKind {
 impl RecordKind {
     /// Converts a `Record.type` value. Returns `None` if the value is unknown.
     #[must_use]
-    pub const fn from_number(number: i64) -> Option<Self> {
+    pub(crate) const fn from_number(number: i64) -> Option<Self> {
         Some(match number {
             1 => Self::Metadata,
             2 => Self::Entry,
@@ -97,7 +97,7 @@ impl FrameLength {
 
     /// Returns the frame length for a record of `record` bytes, padded to a multiple of 8.
     #[must_use]
-    pub const fn for_record(record: u64) -> Self {
+    pub(crate) const fn for_record(record: u64) -> Self {
         Self { record, padding: (8 - record % 8) % 8 }
     }
 
@@ -465,7 +465,7 @@ impl LogFacts {
     /// etcd writes the snapshot file before the WAL record, so a power failure can leave a file
     /// without a record.
     #[must_use]
-    pub fn has_committed_snapshot(&self, snapshot: &SnapshotMetadata) -> bool {
+    pub(crate) fn has_committed_snapshot(&self, snapshot: &SnapshotMetadata) -> bool {
         snapshot.index <= self.state.commit
             && self.snapshot_marks.contains(&(snapshot.index, snapshot.term))
     }

@@ -2,7 +2,8 @@
 
 use std::io::{self, Cursor};
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_schemas::NoProgress;
 use proptest::prelude::*;

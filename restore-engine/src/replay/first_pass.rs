@@ -2,7 +2,8 @@
 //! change. Both are read at the same time if memory allows.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_schemas::{Progress, ReadAt, Revision};
 

@@ -12,6 +12,11 @@ use std::ops::ControlFlow;
 use etcdr_schemas::report::{History, KubernetesFacts, PlannedRebuild, Rebuilt};
 use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{NoProgress, Progress, ReadAt, Revision};
+use filter::RebuildRecordFilter;
+use prescan::{
+    KeyLeaseTracker, LeaseIndex, MAX_LEASED_KEYS_PER_PASS, count_keys_by_lease, missing_lease,
+    track_record_lease,
+};
 
 use crate::error::{Error, Result};
 use crate::format::bolt::patch::Patch;
@@ -22,11 +27,6 @@ use crate::format::mvcc::{RowKey, RunningCrc, strip_lease_field};
 use crate::kubernetes::ChecklistCounter;
 use crate::ordered::IndexedDb;
 use crate::scan::rows::{Row, for_each_key_record, invalid_key_record_error};
-use filter::RebuildRecordFilter;
-use prescan::{
-    KeyLeaseTracker, LeaseIndex, MAX_LEASED_KEYS_PER_PASS, count_keys_by_lease, missing_lease,
-    track_record_lease,
-};
 
 mod filter;
 pub(crate) mod prescan;

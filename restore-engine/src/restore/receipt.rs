@@ -4,11 +4,9 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::Notice;
-use etcdr_schemas::escape;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{MemberCommand, MovedAside, Named, RestoreReceipt, WithAssumptions};
-use etcdr_schemas::{HasNotices as _, NoticeKind};
+use etcdr_schemas::{HasNotices as _, Notice, NoticeKind, escape};
 
 use super::build::BuiltDatabase;
 use super::staged_dir::undo_command_for;

@@ -8,9 +8,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use etcdr_schemas::escape;
 use etcdr_schemas::report::MovedAside;
-use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_schemas::{Notice, NoticeKind, escape};
 
 use super::targets::{SNAP_DIR, TargetDir, TargetDirState, data_entries};
 use crate::disk::durable::{

@@ -12,9 +12,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_schemas::Notice;
 use etcdr_schemas::report::MovedAside;
-use etcdr_schemas::{HasNotices as _, NoticeKind};
+use etcdr_schemas::{Notice, NoticeKind};
 
 use super::staged_dir::{
     self, ClearedTarget, LockedStagingDir, PendingDirSwap, RenameUndoLog, StagedDir,

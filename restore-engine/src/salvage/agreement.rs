@@ -6,15 +6,15 @@
 
 use std::ops::ControlFlow;
 
+use access::AccessHistory;
 use etcdr_schemas::{EtcdVersion, Progress, Revision};
+use records::RecordIndex;
+use writes::WriteComparison;
 
 use super::base::Base;
 use crate::format::buckets;
 use crate::format::wal::survey::{Survey, Tail};
 use crate::{Error, Result};
-use access::AccessHistory;
-use records::RecordIndex;
-use writes::WriteComparison;
 
 mod access;
 mod effect;

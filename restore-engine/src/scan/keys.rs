@@ -9,18 +9,18 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_schemas::ReadAt as _;
 use prost::encoding::encode_varint;
 
 use super::fingerprint::{KEY_SHARD_COUNT, KeyPartition};
 use super::table::{AnalyzerFields, LastKeyRecordTable, TABLE_ENTRY_BYTES, decode_varints};
+pub(crate) use super::table::{KeyRecordSummary, LastKeyRecord};
 use crate::disk::scratch::ScratchFile;
 use crate::format::bolt::page_reader::run_on_threads;
 use crate::{Error, Result};
-
-pub(crate) use super::table::{KeyRecordSummary, LastKeyRecord};
 
 /// The minimum number of records in a batch for which a second thread is worthwhile.
 const MIN_PARALLEL_RECORDS: usize = 4096;
@@ -482,11 +482,12 @@ fn mark_newest_record<F>(
 mod tests {
     use std::collections::HashMap;
 
+    use proptest::prelude::*;
+
     use super::super::fingerprint::KeyFingerprint;
     use super::super::table::NumericAnalyzerFields;
     use super::*;
     use crate::disk::scratch::tests::disk_backed_tempdir;
-    use proptest::prelude::*;
 
     impl AnalyzerFields for u8 {
         fn to_numbers(self) -> NumericAnalyzerFields {

@@ -154,7 +154,7 @@ impl FileFormat {
     /// Determines the format from the file size. As in etcd, a file has a checksum if its size is
     /// 32 bytes more than a multiple of 512.
     #[must_use]
-    pub const fn of_size(size: u64) -> Self {
+    pub(crate) const fn of_size(size: u64) -> Self {
         if size % 512 == Sha256Digest::LEN as u64 { Self::Snapshot } else { Self::RawDatabase }
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use etcdr_schemas::Revision;
+use metadata_leaves::{MetadataLeaf, MetadataLeaves};
 
 use crate::format::bolt::page::{self, BRANCH, ELEMENT, HEADER, Header, LEAF, MAX_DEPTH, Node};
 use crate::format::bolt::{Meta, Problem};
@@ -18,7 +19,6 @@ use crate::format::facts::{
 };
 use crate::format::mvcc::RowKey;
 use crate::{Error, Result};
-use metadata_leaves::{MetadataLeaf, MetadataLeaves};
 
 mod metadata_leaves;
 

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use crate::support::log::{WalBuilder, alarm, enable_auth, mixed_requests};
-use crate::support::{
-    delete_record, etcd_database, meta_rows, pod_records, put_record, with_digest,
-};
 use etcdr_restore_engine::membership::{InitialCluster, NewCluster};
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::{snap, wal};
 use etcdr_schemas::{Revision, Sha256Digest};
+
+use crate::support::log::{WalBuilder, alarm, enable_auth, mixed_requests};
+use crate::support::{
+    delete_record, etcd_database, meta_rows, pod_records, put_record, with_digest,
+};
 
 /// Asserts that a corpus file contains `bytes`. Rewrites the file first if `ETCDR_BLESS` is set.
 fn check_corpus_file(target: &str, name: &str, bytes: &[u8]) {

@@ -1,12 +1,13 @@
 //! Tests of the bbolt reader and writer on real, corrupt and generated databases.
 
-use crate::support::{GOLDEN_FILES, read_golden};
 use etcdr_restore_engine::bolt::{Db, Root};
 use etcdr_restore_engine::facts::facts;
 use etcdr_restore_engine::scan::{hash_kv, key_space, live_keys};
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_restore_engine::{Error, buckets};
 use etcdr_schemas::Revision;
+
+use crate::support::{GOLDEN_FILES, read_golden};
 
 mod defects;
 mod malformed;

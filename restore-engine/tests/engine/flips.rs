@@ -24,10 +24,10 @@ use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier};
 use etcdr_schemas::report::Severity;
 use etcdr_schemas::report::inspect::Form;
 use etcdr_schemas::{NoProgress, Revision, Sha256Digest};
+use map::{ByteKind, classify_bytes};
 
 use crate::semantic::examine_both;
 use crate::support::{GOLDEN_FILES, Row, read_golden};
-use map::{ByteKind, classify_bytes};
 
 /// The required result of the structure check when a byte is flipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

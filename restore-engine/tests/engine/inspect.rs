@@ -5,9 +5,6 @@ use std::fs;
 use std::io::{self, Cursor};
 use std::path::Path;
 
-use crate::support::{
-    GOLDEN_FILES, bucket_rows, etcd_database, meta_rows, pod_records, put_record, read_golden,
-};
 use etcdr_restore_engine::bolt::page::Node;
 use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::bolt::{Db, Meta, Root};
@@ -19,6 +16,10 @@ use etcdr_schemas::report::InspectReport;
 use etcdr_schemas::report::inspect::{DigestState, Form};
 use etcdr_schemas::{MemberId, NoProgress, ReadAt, Revision};
 use prost::Message as _;
+
+use crate::support::{
+    GOLDEN_FILES, bucket_rows, etcd_database, meta_rows, pod_records, put_record, read_golden,
+};
 
 const OPTIONS: Options = Options { meta: None, prefix_depth: 2, top: 10 };
 

@@ -4,12 +4,11 @@
 //! its locations, owners and symbolic links.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeZone, Utc};
@@ -22,8 +21,7 @@ use etcdr_restore_engine::restore::{SourceBytes, preflight, restore};
 use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_restore_engine::{Error, Obstacle, check};
 use etcdr_schemas::report::RestoreReceipt;
-use etcdr_schemas::{Diagnose, NoProgress};
-use etcdr_schemas::{Notice, NoticeLevel};
+use etcdr_schemas::{Diagnose, NoProgress, Notice, NoticeLevel};
 use tempfile::TempDir;
 
 fn now() -> DateTime<Utc> {

@@ -6,12 +6,11 @@
 //! simulate a killed process.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeZone, Utc};
@@ -26,8 +25,7 @@ use etcdr_restore_engine::plan::{
 };
 use etcdr_restore_engine::restore::{SourceBytes, receipt_paths, restore};
 use etcdr_restore_engine::stream::{ExpectedChecksum, HashVerifier, RestoreSource};
-use etcdr_restore_engine::wal::Segment;
-use etcdr_restore_engine::wal::{Encoder, RecordKind};
+use etcdr_restore_engine::wal::{Encoder, RecordKind, Segment};
 use etcdr_restore_engine::{Error, buckets, check};
 use etcdr_schemas::pb::disk::{RaftSnapshot, SnapFile};
 use etcdr_schemas::report::{History, Level, RestoreReceipt, Severity};

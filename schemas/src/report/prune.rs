@@ -8,8 +8,7 @@ use super::{PrunedStream, Unusable};
 use crate::Notice;
 use crate::config::Retention;
 use crate::hold::Hold;
-use crate::ids::ClusterId;
-use crate::ids::{ClusterName, SnapshotId};
+use crate::ids::{ClusterId, ClusterName, SnapshotId};
 use crate::units::Span;
 
 /// The report of `etcdr prune`, with the retention decision and its outcome for each snapshot.

@@ -14,14 +14,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::process::CommandOutput;
-use etcdr_tests::rounds;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::trees::remove_tree;
-use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::Rng;
+use etcdr_tests::{rounds, versions};
 use serde_json::{Value, json};
 
 use crate::{one_member_cluster, run_in_namespace};

@@ -13,12 +13,10 @@ use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::process::{BackgroundProcess, run_long_job};
-use etcdr_tests::rounds;
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload;
+use etcdr_tests::{rounds, test_each_version, workload};
 use serde_json::{Value, json};
 
 /// Creates a repository with one snapshot from `version`, and makes drills use that etcd version.

@@ -13,10 +13,9 @@ use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload;
+use etcdr_tests::{test_each_version, workload};
 
 use crate::{
     assert_nothing_restored, boot_restored, one_member_layout, run_in_namespace,

@@ -23,10 +23,9 @@ use etcdr_tests::fleet::wait_until;
 use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{command, run, run_to_exit};
 use etcdr_tests::s3::S3Server;
-use etcdr_tests::skip;
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
+use etcdr_tests::{skip, versions};
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 

@@ -11,9 +11,8 @@ use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
 use etcdr_tests::proxy::{Fault, Proxy};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
-use etcdr_tests::{versions, workload};
+use etcdr_tests::{test_each_version, versions, workload};
 
 fn oracle_detects_everything_that_the_workload_writes(version: &EtcdVersion) {
     let dir = tempfile::tempdir().unwrap();

@@ -7,10 +7,9 @@ use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::wording::wording;
-use etcdr_tests::workload;
+use etcdr_tests::{test_each_version, workload};
 use serde_json::Value;
 
 use crate::backup_with_snapshot;

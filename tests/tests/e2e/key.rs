@@ -11,10 +11,9 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::kills::RandomKiller;
-use etcdr_tests::rounds;
-use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
+use etcdr_tests::{rounds, versions};
 use serde_json::Value;
 
 use crate::{boot_restored, one_member_cluster, one_member_layout, restore};

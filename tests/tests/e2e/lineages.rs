@@ -20,10 +20,10 @@ use etcdr_tests::process::run_to_exit;
 use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
+use history::History;
 use serde_json::Value;
 
 use crate::{offered_names, one_member_cluster, one_member_layout, restore};
-use history::History;
 
 /// Plans a restore of `name`, and returns the exit code and the codes of the notices.
 fn plan_restore(backup: &BackupFixture, name: &str, days_later: i64) -> (i32, Vec<String>) {

@@ -7,8 +7,7 @@ use etcdr_tests::process::{BackgroundProcess, run};
 use etcdr_tests::wording::wording;
 use etcdr_tests::{versions, workload};
 
-use crate::stream::grant_lease;
-use crate::stream::{start_archiving, wait_for_archive};
+use crate::stream::{grant_lease, start_archiving, wait_for_archive};
 
 /// Waits until `etcdr open` prints its endpoint, and returns that endpoint.
 pub(crate) fn wait_for_endpoint(open: &mut BackgroundProcess) -> String {

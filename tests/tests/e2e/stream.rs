@@ -31,11 +31,10 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::fleet::{Agent, wait_until};
-use etcdr_tests::process;
 use etcdr_tests::trees::remove_tree;
-use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::workload::{Rng, write};
+use etcdr_tests::{process, versions};
 use serde_json::{Value, json};
 
 use crate::reported_hash_kv;

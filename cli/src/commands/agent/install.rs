@@ -145,31 +145,34 @@ impl Args {
         let (repository, cluster, store_cacert) = global.repository_flags();
         let missing = || CliError::usage("no repository specified", "Pass --repository URL.");
 
-        let mut request = Request::default();
-        request.repository = repository.or(self.update.then(String::new)).ok_or_else(missing)?;
-        request.cluster = cluster.unwrap_or_default();
-        request.store_cacert = absolute(store_cacert)?;
-        request.credentials = absolute(self.credentials)?;
-        request.signing_key = absolute(self.signing_key)?;
-        request.public_key = absolute(global.typed_public_key())?;
-        request.recipients = self.recipient;
-        request.heartbeat_url = self.heartbeat_url;
-        request.omits_host_files = self.no_host_files;
-        request.prunes = self.prune;
-        request.manifests = context::absolute_path(&self.manifests)?;
-        request.unit = self.unit;
-        request.etcd.endpoint = self.endpoint;
-        request.etcd.cacert = absolute(self.cacert)?;
-        request.etcd.certificate = absolute(self.cert)?.zip(absolute(self.key)?);
-        request.etcd.login = self.user.zip(absolute(self.password_file)?);
-        request.is_confirmed = self.yes;
-        request.is_update = self.update;
-        request.takes_over = self.take_over;
-        request.is_unsigned = self.unsigned;
-        request.sandbox =
-            self.sandbox.map(|it| if it == "weak" { Sandbox::Weak } else { Sandbox::Strict });
-        request.variables = environment::network_variables();
-        Ok(request)
+        Ok(Request {
+            repository: repository.or(self.update.then(String::new)).ok_or_else(missing)?,
+            cluster: cluster.unwrap_or_default(),
+            store_cacert: absolute(store_cacert)?,
+            credentials: absolute(self.credentials)?,
+            signing_key: absolute(self.signing_key)?,
+            public_key: absolute(global.typed_public_key())?,
+            recipients: self.recipient,
+            heartbeat_url: self.heartbeat_url,
+            omits_host_files: self.no_host_files,
+            prunes: self.prune,
+            manifests: context::absolute_path(&self.manifests)?,
+            unit: self.unit,
+            etcd: install::EtcdAccess {
+                endpoint: self.endpoint,
+                cacert: absolute(self.cacert)?,
+                certificate: absolute(self.cert)?.zip(absolute(self.key)?),
+                login: self.user.zip(absolute(self.password_file)?),
+            },
+            is_confirmed: self.yes,
+            is_update: self.update,
+            takes_over: self.take_over,
+            is_unsigned: self.unsigned,
+            sandbox: self
+                .sandbox
+                .map(|name| if name == "weak" { Sandbox::Weak } else { Sandbox::Strict }),
+            variables: environment::network_variables(),
+        })
     }
 }
 

@@ -27,8 +27,8 @@ use etcdr_schemas::{ClusterName, NoProgress, Progress, Revision};
 
 use super::objects::generate_kubernetes_object;
 use super::stage_log::DemoStageLog;
+use crate::context;
 use crate::failure::{Failure, FailureContext as _, Result};
-use crate::{context, output};
 
 /// The inputs of the demo.
 pub(super) struct DemoSetup {

@@ -4,9 +4,9 @@ use etcdr_operations::drill::{self, Caller, DrillRequest};
 use etcdr_operations::exit_code;
 use etcdr_operations::reports::drills;
 use etcdr_operations::support::stop::StopFlag;
+use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DrillReport, DrillSet};
-use etcdr_schemas::{ExitCode, HasNotices as _};
 
 use super::Args;
 use crate::failure::Result;

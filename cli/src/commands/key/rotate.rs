@@ -10,7 +10,7 @@ use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
 use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::{ExitCode, HasNotices as _, NoticeLevel, Subcommand, message};
+use etcdr_schemas::{ExitCode, HasNotices as _, Subcommand, message};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};

@@ -1,8 +1,7 @@
 //! Runs the checks that can refuse a restore, and adds the commands that override a refusal.
 
 use etcdr_operations::Error;
-use etcdr_operations::restore::old_cluster;
-use etcdr_operations::restore::{self, PlannedRestore, RestoreRefusal};
+use etcdr_operations::restore::{self, PlannedRestore, RestoreRefusal, old_cluster};
 use etcdr_schemas::{Message, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use super::Args;

@@ -13,7 +13,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::units::format_bytes;
 
 use crate::commands::comparison;
-use crate::{context, details, output, table, text_wrap};
+use crate::{context, details, table, text_wrap};
 
 /// Renders the plan that `--dry-run` prints. `replaces` is `true` with `--replace`.
 pub(super) fn render_restore_plan(plan: &RestorePlan, replaces: bool) -> String {

@@ -22,8 +22,7 @@ use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
-use crate::scratch;
-use crate::{output, replicas, resolve};
+use crate::{output, replicas, resolve, scratch};
 
 /// Export a backup as a plain etcd snapshot file
 ///

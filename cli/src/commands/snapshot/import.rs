@@ -12,7 +12,7 @@ use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
-use etcdr_schemas::{ExitCode, HasNotices as _};
+use etcdr_schemas::ExitCode;
 
 use super::save::{StoringFlags, add_encryption_key_notices, report_saved_snapshot};
 use crate::exit::CliError;

@@ -16,8 +16,7 @@ use etcdr_operations::{Error, OperationKind};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
-use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::units::{Size, Span, UnitError};
+use etcdr_schemas::units::{Size, Span, UnitError, format_bytes};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
 use tokio::task::JoinSet;
 

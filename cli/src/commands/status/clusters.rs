@@ -8,8 +8,7 @@ use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run}
 use etcdr_operations::exit_code;
 use etcdr_operations::status::{self, Sizes};
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, Upkeep};
-use etcdr_schemas::units::Span;
-use etcdr_schemas::units::format_bytes;
+use etcdr_schemas::units::{Span, format_bytes};
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
 
 use crate::failure::Result;

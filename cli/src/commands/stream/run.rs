@@ -3,11 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use etcdr_operations::Error;
 use etcdr_operations::archive::writing::accounts::Accounts;
 use etcdr_operations::archive::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
-use etcdr_operations::prune;
 use etcdr_operations::support::stop::StopFlag;
+use etcdr_operations::{Error, prune};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
 use futures_util::FutureExt as _;
 

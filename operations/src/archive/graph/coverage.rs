@@ -196,7 +196,8 @@ mod tests {
     use etcdr_schemas::stream::SegmentKind::{Live, Pack};
 
     use super::*;
-    use crate::archive::reading::joins::fixtures::{Side, Side::*, head};
+    use crate::archive::reading::joins::fixtures::Side::*;
+    use crate::archive::reading::joins::fixtures::{Side, head};
 
     #[test]
     fn path_prefers_longest_segments_and_detects_gaps() {

@@ -11,9 +11,8 @@ use etcdr_schemas::stream::{AccountsState, Position, SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
 
 use super::timeline_records::describe_unverified_record;
-use crate::save::import::TakenAt;
-
 use crate::backup_cache::NextChange;
+use crate::save::import::TakenAt;
 
 /// A recovery point as specified by the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -187,7 +186,7 @@ impl FoundPoint {
     /// Returns the requested name for a report, with `now` replaced by the revision. A rollback can
     /// change its meaning, so a command needs [`Self::pinned_name`].
     #[must_use]
-    pub fn lasting_name(&self) -> PointName {
+    pub(crate) fn lasting_name(&self) -> PointName {
         match self.name {
             PointName::Now => PointName::Revision(self.revision),
             name => name,
@@ -202,7 +201,7 @@ impl FoundPoint {
 
     /// Returns the total size in bytes of the records in the segments to replay.
     #[must_use]
-    pub fn changed_bytes(&self) -> u64 {
+    pub(crate) fn changed_bytes(&self) -> u64 {
         self.segments.iter().map(|(_, head)| head.sum.bytes).fold(0, u64::saturating_add)
     }
 
@@ -219,7 +218,7 @@ impl FoundPoint {
 
     /// Returns `true` if the recovery point is extracted from a snapshot with a later revision.
     #[must_use]
-    pub fn uses_later_snapshot(&self) -> bool {
+    pub(crate) fn uses_later_snapshot(&self) -> bool {
         self.base.revision() > self.revision
     }
 

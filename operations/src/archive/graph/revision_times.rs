@@ -14,10 +14,9 @@ use super::rivals::{is_contradicted, segments_containing_revision};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
-use crate::backup_cache::NextChange;
 use crate::backup_cache::{
-    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, UncachedObjects, is_corruption,
-    is_unavailable,
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, NextChange, UncachedObjects,
+    is_corruption, is_unavailable,
 };
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.

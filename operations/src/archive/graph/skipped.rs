@@ -140,8 +140,9 @@ pub(in crate::archive) fn newest_readable_point(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use PointName::{At, Now};
+
+    use super::*;
 
     fn time(seconds: i64) -> DateTime<Utc> {
         DateTime::from_timestamp(seconds, 0).unwrap()

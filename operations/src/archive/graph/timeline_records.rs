@@ -14,7 +14,6 @@ use etcdr_schemas::stream::{
 use etcdr_schemas::{Revision, SnapshotId};
 
 use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
-
 pub(crate) use crate::backup_cache::{is_corrupt_or_unsigned, is_corruption};
 
 /// The tolerated difference between the clocks of two hosts.

@@ -151,8 +151,9 @@ fn describe_doubt(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use AccountsEvidence::{AtNextChange, BaseIsLater};
+
+    use super::*;
 
     #[test]
     fn accounts_are_doubted_only_if_a_newer_state_may_apply() {

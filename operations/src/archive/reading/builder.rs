@@ -309,7 +309,7 @@ pub struct WrittenPoint {
 impl WrittenPoint {
     /// Returns notes about the leases whose TTL had to be guessed.
     #[must_use]
-    pub fn lease_notices(&self) -> Vec<Notice> {
+    pub(crate) fn lease_notices(&self) -> Vec<Notice> {
         self.guessed_ttls.iter().map(guessed_lease_ttl_notice).collect()
     }
 

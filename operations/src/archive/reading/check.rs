@@ -42,14 +42,14 @@ const REPAIR_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Rec
     docs/how-to/recover-old-versions.md.";
 
 /// A segment is corrupt.
-pub const DAMAGED: FindingKind = FindingKind {
+pub(crate) const DAMAGED: FindingKind = FindingKind {
     code: "stream.damaged",
     severity: Severity::Damage,
     advice: REPAIR_ADVICE,
     commands: &[(Subcommand::SnapshotSave, &[]), (Subcommand::Copy, &["--all"])],
 };
 /// A timeline record is missing or corrupt.
-pub const LOST_RECORD: FindingKind = FindingKind {
+pub(crate) const LOST_RECORD: FindingKind = FindingKind {
     code: "stream.record",
     severity: Severity::Warning,
     advice: "Find out who changed or deleted the timeline record. An agent that is writing this \
@@ -58,7 +58,7 @@ pub const LOST_RECORD: FindingKind = FindingKind {
     commands: &[],
 };
 /// A range of revisions is missing from a timeline.
-pub const HOLE: FindingKind = FindingKind {
+pub(crate) const HOLE: FindingKind = FindingKind {
     code: "stream.hole",
     severity: Severity::Damage,
     advice: REPAIR_ADVICE,
@@ -66,14 +66,14 @@ pub const HOLE: FindingKind = FindingKind {
 };
 /// Replaying the archive does not produce the HashKV that a member reported, or a segment continues
 /// other records than its timeline has.
-pub const DIFFERS: FindingKind = FindingKind {
+pub(crate) const DIFFERS: FindingKind = FindingKind {
     code: "stream.differs",
     severity: Severity::Damage,
     advice: NEW_SNAPSHOT_ADVICE,
     commands: &[(Subcommand::SnapshotSave, &[])],
 };
 /// The members reported different hashes for the same revision.
-pub const DISSENT: FindingKind = FindingKind {
+pub(crate) const DISSENT: FindingKind = FindingKind {
     code: "stream.dissent",
     severity: Severity::Warning,
     advice: "Run `etcdr snapshot save --agreement full` to compare all members, then replace the \
@@ -81,7 +81,7 @@ pub const DISSENT: FindingKind = FindingKind {
     commands: &[(Subcommand::SnapshotSave, &["--agreement", "full"])],
 };
 /// Changes that this host has seen in the repository no longer exist.
-pub const MISSING: FindingKind = FindingKind {
+pub(crate) const MISSING: FindingKind = FindingKind {
     code: "stream.missing",
     severity: Severity::Damage,
     advice: "Check who has delete permission on the repository. Recovery points that depend on \
@@ -90,7 +90,7 @@ pub const MISSING: FindingKind = FindingKind {
     commands: &[],
 };
 /// Archived changes have no base snapshot to be replayed on.
-pub const UNANCHORED: FindingKind = FindingKind {
+pub(crate) const UNANCHORED: FindingKind = FindingKind {
     code: "stream.unanchored",
     severity: Severity::Warning,
     advice: "Find out who deleted the base snapshot. These recovery points cannot be restored \
@@ -99,7 +99,7 @@ pub const UNANCHORED: FindingKind = FindingKind {
     commands: &[],
 };
 /// Archiving has stopped, although newer snapshots exist.
-pub const ENDED: FindingKind = FindingKind {
+pub(crate) const ENDED: FindingKind = FindingKind {
     code: "stream.ended",
     severity: Severity::Notice,
     advice: "If continuous backup should be running (`stream.enabled`), run `etcdr status` to see \
@@ -181,7 +181,7 @@ pub async fn check(
 /// Returns a finding for each range of deleted changes, unless `findings` already reports a gap in
 /// its timeline.
 #[must_use]
-pub fn missing_change_findings(
+pub(crate) fn missing_change_findings(
     missing_changes: &[MissingChanges],
     findings: &[Finding],
 ) -> Vec<Finding> {

@@ -10,12 +10,12 @@ use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::{PREFIXES, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::{ClusterId, Revision};
+use grouping::{DeletionGroup, MASS_DELETION_THRESHOLD, MAX_GAP_WITHIN_NAMESPACE, group_removals};
+use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals};
 
 use super::finder::Finder;
 use super::key_history::{HistoryQuestion, KeyChangeFilter, filtered_key_history};
 use crate::Error;
-use grouping::{DeletionGroup, MASS_DELETION_THRESHOLD, MAX_GAP_WITHIN_NAMESPACE, group_removals};
-use removals::{KeyRemoval, can_belong_to_mass_deletion, find_key_removals};
 
 mod grouping;
 mod removals;

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{ClusterId, HasNotices as _, Notice, NoticeKind, Progress, Revision};
+use etcdr_schemas::{ClusterId, Notice, NoticeKind, Progress, Revision};
 
 use super::builder::{WrittenPoint, name_corrupt_object};
 use super::finder::{Finder, Search};

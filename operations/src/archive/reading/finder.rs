@@ -12,6 +12,7 @@ use crate::archive::graph::base_snapshots::find_base_snapshot;
 use crate::archive::graph::nearest::without_expired_points;
 use crate::archive::graph::ranges::newest_range;
 use crate::archive::graph::recovery_point::SearchScope;
+pub use crate::archive::graph::recovery_point::{FoundPoint, LastChange, PointName};
 use crate::archive::graph::seen::{Position, Seen};
 use crate::archive::graph::skipped::{Choice, newest_readable_point, skipped_snapshots};
 use crate::archive::graph::timeline_records::unreadable_timelines;
@@ -21,8 +22,6 @@ use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 use crate::setup::trust::memory::Memory;
 use crate::setup::trust::memory::changes::compare_with_local_state;
 use crate::support::skipped::SkippedData;
-
-pub use crate::archive::graph::recovery_point::{FoundPoint, LastChange, PointName};
 
 /// The outcome of a search that chooses data.
 #[must_use]

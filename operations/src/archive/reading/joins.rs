@@ -201,7 +201,8 @@ pub(crate) mod fixtures {
 
 #[cfg(test)]
 mod tests {
-    use super::fixtures::{Side::*, Span, head, position, record};
+    use super::fixtures::Side::*;
+    use super::fixtures::{Span, head, position, record};
     use super::*;
 
     /// Replays `spans`, of which those from `fork_at` on are in a fork. Returns the applied

@@ -8,9 +8,8 @@ use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use crate::archive::graph::retained::RetainedPlans;
-use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
-
 pub use crate::archive::graph::retained::{KnownSnapshots, OldSegments};
+use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// Returns the snapshots that retention must keep because archived changes are replayed on them.
 /// Segments in `expired` are ignored, whether or not they have been deleted yet.

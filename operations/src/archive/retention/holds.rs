@@ -19,7 +19,7 @@ impl FoundPoint {
     /// Returns the changes that a hold must protect in addition to the base snapshot, or `None` if
     /// the snapshot alone contains this recovery point.
     #[must_use]
-    pub fn to_hold(&self) -> Option<HeldPoints> {
+    pub(crate) fn to_hold(&self) -> Option<HeldPoints> {
         let moments = HeldPoints { history: self.history, last: self.revision };
         (self.revision > self.base.revision()).then_some(moments)
     }

@@ -14,9 +14,8 @@ use tokio::time::{Instant, sleep};
 use super::archiver::{Archiver, SeenAccounts, newest_timeline};
 use super::auth_state::AuthStateSource;
 use crate::Error;
-use crate::save::member_records::read_last_segments;
-
 pub use crate::archive::reading::accounts::stale_accounts_warning;
+use crate::save::member_records::read_last_segments;
 
 /// The interval at which the member's authentication state is polled.
 const AUTH_STATE_POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -232,7 +232,8 @@ mod tests {
     use etcdr_schemas::stream::SegmentKind::{Live, Pack};
 
     use super::*;
-    use crate::archive::reading::joins::fixtures::{Side, Side::*, Span, head, position, sums};
+    use crate::archive::reading::joins::fixtures::Side::*;
+    use crate::archive::reading::joins::fixtures::{Side, Span, head, position, sums};
 
     /// Returns the trail of `side` through `files`. An older spool knows only where its files end.
     fn trail(side: Side, files: &[(i64, i64)], is_old: bool) -> Trail {

@@ -13,8 +13,6 @@ use etcdr_schemas::{EtcdVersion, ExitCode, NoticeKind};
 use super::heartbeat::find_stale_backups;
 use super::plan::{ETCD_ADVICE, TaskPlan};
 use super::task::{CONFIG, REPOSITORY_ID, Task};
-use crate::Error;
-use crate::doctor;
 use crate::install::Context;
 use crate::install::changes::{FileKind, PlannedFile, read_existing};
 use crate::install::error::refusal;
@@ -25,6 +23,7 @@ use crate::install::units::AGENT_UNIT;
 use crate::platform::host_role::{find_member, is_in_use};
 use crate::setup::settings::Settings;
 use crate::support::wait::Event;
+use crate::{Error, doctor};
 
 /// The directories that the sandbox of the units hides.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];

@@ -6,10 +6,9 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_restore_engine::outfile;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UpkeepTask;
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Message, Notice, NoticeKind, message};
+use etcdr_schemas::{ExitCode, Message, Notice, NoticeKind, message};
 
 use super::task::{CONFIG, MAX_AGE, Task};
 use crate::Error;

@@ -2,7 +2,7 @@
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::FileState;
-use etcdr_schemas::{ClusterName, HasNotices as _, NoticeKind};
+use etcdr_schemas::{ClusterName, NoticeKind};
 
 use super::identify::classify_truncated_file;
 use super::revision_cache::FileFetchBudget;

@@ -7,10 +7,9 @@ use std::path::PathBuf;
 
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Candidate, LineagePlace, SnapshotName, SnapshotTime, VerificationStatus};
-use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::{facts, lineage};
+use etcdr_restore_engine::{Error as EngineError, facts, lineage};
 use etcdr_schemas::lineage::{LineageId, Relation, relate};
 use etcdr_schemas::report::{FileState, TimeSource};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, Revision, SnapshotId};

@@ -88,7 +88,7 @@ impl Host {
 
     /// Returns the `--initial-cluster` value for a cluster of only this member.
     #[must_use]
-    pub fn single_member_initial_cluster(&self) -> String {
+    pub(crate) fn single_member_initial_cluster(&self) -> String {
         format_initial_cluster(&self.name, &self.peer_urls)
     }
 
@@ -143,7 +143,7 @@ impl Host {
 
     /// Returns the URL of this host's API server, and the CA certificate to verify it with.
     #[must_use]
-    pub fn api_url(&self) -> Option<(String, PathBuf)> {
+    pub(crate) fn api_url(&self) -> Option<(String, PathBuf)> {
         let pod = self.api_server.as_ref()?;
         let address = pod.flag("advertise-address").unwrap_or("127.0.0.1");
         let address =
@@ -154,13 +154,13 @@ impl Host {
 
     /// Returns the path of the API server's `EncryptionConfiguration` on the host.
     #[must_use]
-    pub fn encryption_config_on_host(&self) -> Option<PathBuf> {
+    pub(crate) fn encryption_config_on_host(&self) -> Option<PathBuf> {
         self.api_server.as_ref()?.host_path_from_flag("encryption-provider-config")
     }
 
     /// Returns the files that etcd or the API server needs, and that are certain to be missing.
     #[must_use]
-    pub fn missing_files(&self) -> Vec<PathBuf> {
+    pub(crate) fn missing_files(&self) -> Vec<PathBuf> {
         let mut missing: Vec<_> = self
             .static_pods()
             .flat_map(StaticPod::required_files)

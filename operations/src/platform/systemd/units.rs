@@ -15,8 +15,10 @@ mod unit;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use files::{LOCAL_UNITS_DIR, UnitError};
-pub(crate) use files::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitFiles, replaces_template};
+pub(crate) use files::{
+    LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitError, UnitFiles,
+    replaces_template,
+};
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
 pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint, service_of};

@@ -1,6 +1,5 @@
 //! Restores this host's data directory in place, as a single-member cluster.
 
-use crate::lookup::Purpose;
 use std::sync::Arc;
 
 use etcdr_restore_engine::membership::InitialCluster;
@@ -10,15 +9,14 @@ use etcdr_restore_engine::restore::{receipt_paths, receipt_text};
 use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
-use crate::Error;
 use crate::archive::BuiltPoint;
 use crate::error::recover::RecoverError;
-use crate::lookup::{BuildOptions, Reference, Source};
+use crate::lookup::{BuildOptions, Purpose, Reference, Source};
 use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
 use crate::recover::host::journal::{Journal, Origin};
 use crate::recover::preflight::source::RESTORED_HISTORY;
-use crate::restore;
+use crate::{Error, restore};
 
 /// The longest TTL that etcd grants. Every lease has expired after this time.
 const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);

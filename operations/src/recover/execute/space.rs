@@ -6,6 +6,7 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_repository::Identities;
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{NoticeKind, Revision};
 
 use super::save::save_snapshot;
@@ -17,7 +18,6 @@ use crate::platform::steps::StepRecorder;
 use crate::recover::context::Context;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::support::wait::PollTimer;
-use etcdr_schemas::units::format_bytes;
 
 /// The maximum time to wait for the change archive to store the current revision.
 const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);

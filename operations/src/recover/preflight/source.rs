@@ -1,6 +1,5 @@
 //! Finds the first source of a restore that passes verification.
 
-use crate::lookup::Purpose;
 use std::cmp::Reverse;
 use std::path::Path;
 
@@ -9,7 +8,7 @@ use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_restore_engine::semantic::kinds;
 use etcdr_schemas::report::{Finding, FindingKind, History, Level, VerifyReport};
-use etcdr_schemas::{Diagnose as _, ExitCode, HasNotices as _, NoticeKind};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind};
 
 use super::clients::ClientImpact;
 use super::encryption;
@@ -21,7 +20,7 @@ use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
 use crate::lookup::key_reader::KeySource;
-use crate::lookup::{self, BuildOptions, Locate, Reference, Resolver};
+use crate::lookup::{self, BuildOptions, Locate, Purpose, Reference, Resolver};
 use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recover::context::Context;
 use crate::recover::host::journal::Journal;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{
-    Error as RepositoryError, Listing, Loss, RecentSnapshots, Repository, SnapshotName,
+    Error as RepositoryError, HostDirectory, HostFile, Listing, Loss, RecentSnapshots, Repository,
+    SnapshotName,
 };
-use etcdr_repository::{HostDirectory, HostFile};
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverPoint, SnapshotSummary, TimelinePeriod};
@@ -25,15 +25,13 @@ use crate::list::timeline::{self, Backups};
 use crate::lookup::data_loss::{self, potential_data_loss};
 use crate::lookup::key_reader::KeySource;
 use crate::lookup::{Locate, Reference, Source, Unverified};
-use crate::platform::SavedFiles;
 use crate::platform::detect::is_set_up;
 use crate::platform::member::LocalMember;
 use crate::platform::peer_urls::has_any_peer_url;
 use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
-use crate::platform::this_host;
+use crate::platform::{SavedFiles, this_host};
 use crate::recover::context::Context;
-use crate::recover::host::local::version_advice;
-use crate::recover::host::local::{cluster_uid, members_of};
+use crate::recover::host::local::{cluster_uid, members_of, version_advice};
 use crate::recover::request::{Action, Mode, Request};
 use crate::restore::members::is_same_host;
 use crate::restore::open_fetched;

@@ -8,14 +8,12 @@ use etcdr_node::verifies_etcd_certificates;
 use etcdr_restore_engine::restore::free_space;
 
 use super::writable::refuses_writes;
-use crate::platform::SavedFiles;
-use crate::platform::agent_config;
 use crate::platform::health::{HostHealth, is_expired};
 use crate::platform::layout::HostLayout;
 use crate::platform::member::LocalMember;
-use crate::platform::missing_mount;
 use crate::platform::readdress::first_address;
 use crate::platform::this_host::lacks_address;
+use crate::platform::{SavedFiles, agent_config, missing_mount};
 
 /// Examines this host, and compares its files with the `saved` files from a snapshot.
 pub(super) fn read_host_health(

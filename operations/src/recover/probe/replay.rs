@@ -1,6 +1,5 @@
 //! Replays the WAL of a data directory on this host, on top of its own database or a snapshot.
 
-use crate::lookup::Purpose;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, SnapshotId};
 use crate::Error;
 use crate::lookup::key_reader::KeySource;
 use crate::lookup::records::RecordSummary;
-use crate::lookup::{BuildOptions, Locate, Reference, Source};
+use crate::lookup::{BuildOptions, Locate, Purpose, Reference, Source};
 use crate::recover::context::Context;
 use crate::recover::host::local::{
     LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid,

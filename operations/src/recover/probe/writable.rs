@@ -3,9 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::thread;
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::{Error, durable};

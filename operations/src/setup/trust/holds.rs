@@ -17,7 +17,7 @@ impl Memory {
     /// Returns the snapshots in `existing` that had a hold when this host last pruned, but have
     /// none in `holds`.
     #[must_use]
-    pub fn vanished_holds(
+    pub(crate) fn vanished_holds(
         &self,
         cluster: &ClusterName,
         existing: &[SnapshotId],
@@ -29,7 +29,11 @@ impl Memory {
     }
 
     /// Records the active holds of `cluster`, replacing those recorded earlier.
-    pub fn note_holds(&self, cluster: &ClusterName, holds: &BTreeMap<SnapshotId, HoldState>) {
+    pub(crate) fn note_holds(
+        &self,
+        cluster: &ClusterName,
+        holds: &BTreeMap<SnapshotId, HoldState>,
+    ) {
         let held = holds.iter().filter(|(_, hold)| hold.hold_description().is_some());
         let held = held.map(|(id, _)| HeldSnapshot { cluster: cluster.clone(), id: *id });
         let held: BTreeSet<_> = held.take(MAX_RECORDED_HOLDS).collect();
@@ -44,7 +48,7 @@ impl Memory {
     }
 
     /// Removes the record of a hold that was released on this host.
-    pub fn forget_hold(&self, id: &SnapshotId) {
+    pub(crate) fn forget_hold(&self, id: &SnapshotId) {
         self.update_seen_snapshots(|seen| {
             let old_len = seen.held.len();
             seen.held.retain(|snapshot| snapshot.id != *id);

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use changes::MissingChanges;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Candidate, Error, Listing, LoadedManifest, RecentSnapshots, Repository, SnapshotTime,
@@ -19,7 +20,6 @@ use etcdr_schemas::{
 
 use crate::setup::settings::Settings;
 use crate::setup::state::{STATE_DIR, SeenSnapshot, StateFolder};
-use changes::MissingChanges;
 
 pub mod changes;
 

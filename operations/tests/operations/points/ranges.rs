@@ -1,14 +1,13 @@
 //! Tests that listings show only points that can be restored, and that the potential data loss
 //! counts only those.
 
-use etcdr_operations::lookup::Purpose;
 use std::slice;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Finder, PointName};
 use etcdr_operations::list::timeline::read_backups;
-use etcdr_operations::lookup::{BuildOptions, Query};
+use etcdr_operations::lookup::{BuildOptions, Purpose, Query};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::outfile::OutFile;

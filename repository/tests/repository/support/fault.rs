@@ -1,10 +1,9 @@
 //! An object store that fails selected operations and counts incomplete multipart uploads.
 
-use std::fmt;
-use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};

@@ -100,7 +100,7 @@ impl<R: ReadAt> Db<R> {
     /// # Errors
     /// Returns [`Error::NotBolt`] if no meta page is valid, and [`Error::Request`] if the requested
     /// one is invalid.
-    pub fn open_damaged(source: R, page: Option<usize>) -> Result<(Self, Option<Problem>)> {
+    pub(crate) fn open_damaged(source: R, page: Option<usize>) -> Result<(Self, Option<Problem>)> {
         let mut metas = meta::find_meta_pages(&source)?;
         if let Some(page) = page {
             let not_valid = || Error::invalid_request(format!("meta page {page} is not valid"));

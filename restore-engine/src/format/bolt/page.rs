@@ -11,11 +11,11 @@ pub const HEADER: usize = 16;
 /// The size of a branch or leaf element in bytes.
 pub const ELEMENT: usize = 16;
 /// The smallest supported page size in bytes.
-pub const MIN_PAGE_SIZE: u32 = 1024;
+pub(crate) const MIN_PAGE_SIZE: u32 = 1024;
 /// The largest page size of any supported platform, in bytes.
 pub const MAX_PAGE_SIZE: u32 = 64 * 1024;
 /// The maximum size of a logical page in bytes. etcd's requests are far smaller than this.
-pub const MAX_LOGICAL_PAGE: u64 = 128 << 20;
+pub(crate) const MAX_LOGICAL_PAGE: u64 = 128 << 20;
 /// The maximum depth of a B+ tree. No tree that fits on a disk is this deep.
 pub const MAX_DEPTH: u32 = 64;
 /// The maximum length of a bbolt key in bytes.

@@ -13,6 +13,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{BufWriter, Seek, SeekFrom};
 use std::path::Path;
 
+use merge::BucketMerger;
+
 use super::db::{ReadWindow, parse_inline_bucket_page};
 use super::meta::Meta;
 use super::page::BUCKET_FLAG;
@@ -23,7 +25,6 @@ use super::writer::{
 use super::{Bucket, Db, Problem, Root};
 use crate::disk::local::LocalFile;
 use crate::{Error, Result};
-use merge::BucketMerger;
 
 mod merge;
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use etcdr_schemas::pb::disk::{ConfChange, Entry, HardState, WalMetadata, WalSnapshot};
 use etcdr_schemas::report::{ReplayStop, StopReason, WalPosition};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Term};
+use forced::{DiscardedEntries, Voters};
 use prost::Message as _;
 
 use super::resync::{IntactRecordFinder, RecordPosition};
@@ -21,7 +22,6 @@ use super::{ENTRY_CONF_CHANGE, RESTORE_TERM, RecordKind, Segment, list_segments}
 use crate::disk::local::{LocalFile, is_locked_for_writing};
 use crate::error::{Error, Result};
 use crate::format::fields::ProtobufFields;
-use forced::{DiscardedEntries, Voters};
 
 mod forced;
 
@@ -254,7 +254,7 @@ impl Survey {
 
     /// Returns the term of entry `index`, or `None` if the entry is not in the run of `tail`.
     #[must_use]
-    pub fn term_at(&self, tail: &Tail, index: u64) -> Option<u64> {
+    pub(crate) fn term_at(&self, tail: &Tail, index: u64) -> Option<u64> {
         self.sequence(tail)?.term_at(index)
     }
 

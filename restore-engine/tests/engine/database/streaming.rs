@@ -9,11 +9,11 @@ use etcdr_restore_engine::lineage::measure;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_restore_engine::stream::SnapshotScanner;
 use etcdr_schemas::Revision;
+use generator::{MEMBER_COUNT, Shape};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::support::{structure_findings, with_digest};
-use generator::{MEMBER_COUNT, Shape};
 
 mod generator;
 

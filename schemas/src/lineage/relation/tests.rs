@@ -1,6 +1,5 @@
-use super::Evidence as E;
 use super::Relation::{Continues, Diverged, Unknown, Unrelated};
-use super::*;
+use super::{Evidence as E, *};
 
 /// Returns a state of cluster 1 with these counters.
 fn at(revision: i64, index: u64) -> State {

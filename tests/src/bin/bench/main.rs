@@ -36,10 +36,9 @@ use anyhow::Context as _;
 use etcdr_node::{Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec};
 use etcdr_tests::used::{self, Compression, UsedDatabase};
 use futures_util::StreamExt as _;
-use serde_json::json;
-
 use measure::{Samples, check_goals, measure};
 use rebuilding::RecordKind;
+use serde_json::json;
 
 /// An etcd flag that speeds up filling, for benchmarks that do not measure etcd itself.
 const NO_FSYNC: &str = "--unsafe-no-fsync";

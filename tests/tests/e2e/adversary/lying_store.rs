@@ -14,11 +14,10 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::CommandOutput;
-use etcdr_tests::rounds;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::silent_faults::{SilentFault, StoreOperation, StoredObjectKind};
 use etcdr_tests::trees::{copy_tree, remove_tree};
-use etcdr_tests::versions;
+use etcdr_tests::{rounds, versions};
 use serde_json::Value;
 
 use super::assert_matches_table;

@@ -8,12 +8,11 @@ use std::path::PathBuf;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};
-use etcdr_tests::process;
 use etcdr_tests::s3::S3Server;
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::trees::{copy_tree, move_tree};
-use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
+use etcdr_tests::{process, versions};
 use serde_json::{Value, json};
 
 /// The location of the replica relative to the primary repository.

@@ -7,9 +7,8 @@ use etcdr_tests::etcd::{Cluster, initial_cluster};
 use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
-use etcdr_tests::{versions, workload};
+use etcdr_tests::{test_each_version, versions, workload};
 
 use crate::{boot_restored, one_member_layout, reported_hash_kv, restore};
 

@@ -20,10 +20,9 @@ use etcdr_schemas::{NoProgress, Revision};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::oracle::keys_at;
 use etcdr_tests::process::{command, run_to_exit};
-use etcdr_tests::rounds;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, all_releases};
 use etcdr_tests::workload::Rng;
+use etcdr_tests::{rounds, test_each_version};
 use serde_json::Value;
 
 /// The default number of rounds for each etcd version.

@@ -28,7 +28,8 @@ mod schemas {
 mod restore_engine {
     use std::io::Cursor;
 
-    use etcdr_restore_engine::bolt::{Db, writer::Writer};
+    use etcdr_restore_engine::bolt::Db;
+    use etcdr_restore_engine::bolt::writer::Writer;
     use etcdr_restore_engine::check::structure::check;
     use etcdr_restore_engine::mvcc::RowKey;
     use etcdr_restore_engine::{facts, scan};

@@ -4,11 +4,10 @@
 //! server can start, servers that are killed after a restore, and reading data directories that
 //! etcd itself wrote.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -25,10 +24,9 @@ use etcdr_tests::fleet::wait_until;
 use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::{EtcdVersion, all_releases, versions};
-use etcdr_tests::workload;
+use etcdr_tests::{test_each_version, workload};
 use tempfile::TempDir;
 
 fn now() -> DateTime<Utc> {

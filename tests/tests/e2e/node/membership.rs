@@ -9,9 +9,8 @@ use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::node::Node;
 use etcdr_tests::process::{BackgroundProcess, command, run};
-use etcdr_tests::skip;
-use etcdr_tests::versions;
 use etcdr_tests::wording::{wording, wording_with};
+use etcdr_tests::{skip, versions};
 use serde_json::json;
 
 use super::{

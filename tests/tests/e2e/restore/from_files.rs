@@ -4,7 +4,8 @@ use std::io::Cursor;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use etcdr_restore_engine::bolt::{Db, writer::Writer};
+use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::oracle::ClusterContents;

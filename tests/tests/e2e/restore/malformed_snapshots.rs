@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::ops::ControlFlow;
 
-use etcdr_restore_engine::bolt::{Db, writer::Writer};
+use etcdr_restore_engine::bolt::Db;
+use etcdr_restore_engine::bolt::writer::Writer;
 use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::Revision;
 use etcdr_tests::backup::BackupFixture;

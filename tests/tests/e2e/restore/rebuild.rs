@@ -8,10 +8,9 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::{wording, wording_with};
-use etcdr_tests::{versions, workload};
+use etcdr_tests::{test_each_version, versions, workload};
 use serde_json::Value;
 
 use crate::{

@@ -7,10 +7,9 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, TestMember, initial_cluster};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
-use etcdr_tests::{versions, workload};
+use etcdr_tests::{test_each_version, versions, workload};
 
 use crate::{boot_restored, one_member_layout, reported_hash_kv, restore, three_member_layout};
 

@@ -7,10 +7,9 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
 use etcdr_tests::proxy::{Fault, Proxy};
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
-use etcdr_tests::{rounds, versions, workload};
+use etcdr_tests::{rounds, test_each_version, versions, workload};
 
 /// Asserts that the repository contains only what `init` wrote.
 #[track_caller]

@@ -6,12 +6,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use etcdr_tests::backup::BackupFixture;
-use etcdr_tests::clock;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
-use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
+use etcdr_tests::{clock, versions};
 
 use super::{
     archiving_agent, durable_revision, mark_point_in_time, restore_exact, segment_keys,

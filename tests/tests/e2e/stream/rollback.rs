@@ -4,13 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_tests::backup::BackupFixture;
-use etcdr_tests::clock;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{CommandOutput, run_to_exit};
 use etcdr_tests::trees::{copy_tree, remove_tree, replace_with_copy};
-use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
+use etcdr_tests::{clock, versions};
 use serde_json::{Value, json};
 
 use super::retention::FutureClock;

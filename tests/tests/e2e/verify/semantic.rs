@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::source::SourceSnapshot;
-use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::wording;
-use etcdr_tests::{versions, workload};
+use etcdr_tests::{test_each_version, versions, workload};
 
 use crate::reported_hash_kv;
 

@@ -189,8 +189,7 @@ pub(super) fn keeps_contradiction(own: Link, later: &[Link]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Revision as R;
-    use super::*;
+    use super::{Revision as R, *};
 
     const EMPTY: Link = Link { has_diverged: false, has_bases: false, has_kept_end: false };
     const PLAIN: Link = Link { has_bases: true, ..EMPTY };

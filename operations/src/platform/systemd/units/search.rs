@@ -1,8 +1,7 @@
 //! Finds the unit that runs this host's etcd member.
 
-use std::fmt;
-use std::fs;
 use std::path::Path;
+use std::{fmt, fs};
 
 use etcdr_node::ProcessFilter;
 use etcdr_schemas::address::port_of;

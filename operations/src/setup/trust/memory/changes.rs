@@ -64,7 +64,7 @@ impl MissingChanges {
     /// Returns `true` if these changes precede the given state of an etcd cluster, by time or by
     /// revision. In that case, the latest state has not been lost.
     #[must_use]
-    pub fn is_before(
+    pub(crate) fn is_before(
         &self,
         cluster_id: Option<ClusterId>,
         revision: Revision,
