@@ -117,7 +117,7 @@ impl Depth<BuiltPoint> for BuildOptions<'_> {
             let search = finder.build_in_scope(name, scope, self.history, self.file, self.progress);
             search.await.map(|built| Prepared {
                 verification: Some(describe_verification(built.written.proven.as_ref())),
-                notices: built.found.notices(),
+                notices: built.notices.clone(),
                 point: built,
             })
         })

@@ -80,7 +80,7 @@ pub async fn open(
             let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
             let built = BuiltPoint::new(moment.clone(), written);
             notices =
-                [base_snapshot_warnings(finder, moment).await?, built.found.notices()].concat();
+                [base_snapshot_warnings(finder, moment).await?, built.notices.clone()].concat();
             Stored::PointInTime(built)
         }
     };

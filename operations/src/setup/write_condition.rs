@@ -11,9 +11,9 @@ use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 use super::settings::Settings;
 
 /// The advice for a storage backend without conditional writes, whenever it lost them.
-pub(crate) const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the storage \
-    backend lists each object as soon as it is written. A snapshot may be taken twice, and \
-    scheduled defragmentation and `node recover` are disabled.";
+pub(crate) const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the \
+    storage backend lists each object as soon as it is written. A snapshot may be taken twice, \
+    and scheduled defragmentation and `node recover` are disabled.";
 
 /// The advice for a storage backend that had conditional writes during `init`.
 pub const LOST_CONDITION_ADVICE: &str = "Run `etcdr config check` and restart the agent on every \
