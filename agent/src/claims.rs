@@ -22,7 +22,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
-use crate::event::{ClaimOutcome, MemberState, ObservedMember};
+use crate::event::ClaimOutcome;
+use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
 /// The identity that this agent writes into its lock records.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use etcdr_schemas::{Notice, Progress, SnapshotId};
 use tokio::sync::oneshot;
 
 use crate::Error;
-use crate::maintenance::Round;
+use etcdr_operations::maintenance::Round;
 
 /// The channel on which the agent sends the result of a [`Command`].
 pub type Reply<T> = oneshot::Sender<Result<T, Error>>;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
-pub use etcdr_operations::maintenance::{MemberState, ObservedMember};
+use etcdr_operations::maintenance::ObservedMember;
 use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_operations::save::Stages;
 use etcdr_operations::setup::key_pairs::KeyFault;

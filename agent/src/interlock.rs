@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::claims::{HeldRunLock, lock_poll_interval};
-use crate::maintenance::Refusal;
+use etcdr_operations::maintenance::Refusal;
 
 /// The schedule name used in defragmentation locks.
 pub(crate) const DEFRAGMENT_LOCK_NAME: &str = "_defragment";

@@ -10,9 +10,8 @@ use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, VerifyVerdict};
 use etcdr_schemas::{MemberId, Notice, Revision, SnapshotId};
 use tracing::{debug, error, info, warn};
 
-use crate::event::{
-    ArchiveUpdate, ClaimOutcome, Event, ObservedMember, PruneSummary, SavedSnapshot,
-};
+use crate::event::{ArchiveUpdate, ClaimOutcome, Event, PruneSummary, SavedSnapshot};
+use etcdr_operations::maintenance::ObservedMember;
 
 /// The clock skew, in seconds, at which a warning is logged.
 const CLOCK_SKEW_WARNING_SECONDS: i64 = 10;
@@ -159,7 +158,7 @@ impl Log {
 /// Logs an event that needs no deduplication.
 fn log_event(event: &Event) {
     match event {
-        Event::Saved(captured) => log_snapshot(captured),
+        Event::Saved(saved) => log_snapshot(saved),
         Event::SaveWaits { schedule, holder } => {
             let schedule = schedule.as_deref().unwrap_or("on demand");
             info!(
@@ -303,12 +302,12 @@ fn log_store_wait(wait: &StoreWait) {
 }
 
 /// Logs a saved snapshot, followed by its notes and warnings.
-fn log_snapshot(captured: &SavedSnapshot) {
-    let manifest = &captured.manifest;
-    let stages = captured.stages;
+fn log_snapshot(saved: &SavedSnapshot) {
+    let manifest = &saved.manifest;
+    let stages = saved.stages;
     info!(
         id = %manifest.id,
-        schedule = captured.schedule.as_deref().unwrap_or("on demand"),
+        schedule = saved.schedule.as_deref().unwrap_or("on demand"),
         member = %manifest.source.endpoint,
         revision = %manifest.revision,
         plain_bytes = manifest.image.plain_size,
@@ -321,8 +320,8 @@ fn log_snapshot(captured: &SavedSnapshot) {
         "snapshot saved"
     );
 
-    let mut warnings: Vec<_> = captured.notices.iter().map(|notice| &notice.text).collect();
-    match &captured.lineage {
+    let mut warnings: Vec<_> = saved.notices.iter().map(|notice| &notice.text).collect();
+    match &saved.lineage {
         Some(notice) if notice.is_warning() => warnings.push(&notice.text),
         Some(Notice { text: note, .. }) => {
             info!(id = %manifest.id, note, "note on the etcd cluster");

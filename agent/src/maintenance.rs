@@ -1,10 +1,7 @@
 //! Runs the operations in [`etcdr_operations::maintenance`] and reports their results as events.
 
 use etcdr_node::Client;
-use etcdr_operations::maintenance::{self, RoundEvent};
-pub use etcdr_operations::maintenance::{
-    MAX_LAG, Members, Probe, Refusal, Round, RoundConditions, plan, quorum_of,
-};
+use etcdr_operations::maintenance::{self, Members, Round, RoundConditions, RoundEvent, plan};
 use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
 
 use crate::event::Event;

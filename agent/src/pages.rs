@@ -45,8 +45,6 @@ pub(crate) use clusters::ClusterPages;
 pub use drill::render_drill;
 pub use page::render;
 
-pub use crate::format;
-
 /// The shared state from which the HTTP endpoints are served.
 #[derive(Clone)]
 pub struct Pages {

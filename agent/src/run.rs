@@ -28,9 +28,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::Error;
 use crate::claims::AgentIdentity;
 use crate::command::Command;
-use crate::event::{Event, FailureCause, ObservedMember, cluster_of};
+use crate::event::{Event, FailureCause, cluster_of};
 use crate::interlock::{self, LockLivenessTracker};
 use crate::status::KnownUpkeep;
+use etcdr_operations::maintenance::ObservedMember;
 
 mod archive_monitor;
 mod archiving;

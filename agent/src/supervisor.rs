@@ -19,9 +19,9 @@ use std::{fs, io};
 
 use etcdr_node::{DataDirHolder, DetachedMember, DetachedMemberSpec, EtcdBinary, MemberStarter};
 use etcdr_operations::Clock;
-use etcdr_operations::node::{
-    Condition, EtcdSettings, Examination, MemberRecord, NodeFolder, Order, StartMode,
-};
+use etcdr_operations::node::etcd_settings::{EtcdSettings, StartMode};
+use etcdr_operations::node::examine::{Condition, Examination};
+use etcdr_operations::platform::member_record::{MemberRecord, NodeFolder, Order};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::{OnDataLoss, OnSupervisorDeath, Validation};

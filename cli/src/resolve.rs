@@ -5,9 +5,10 @@ use std::path::Path;
 use etcdr_operations::archive::{BuiltPoint, Finder, FoundPoint, MakeFile};
 use etcdr_operations::exit_code;
 use etcdr_operations::lookup::{
-    self, BuildOptions, DATABASE, Locate, Lookup, Purpose, Reference, Resolution, Resolver, Scope,
-    Selection, Source,
+    self, BuildOptions, Locate, Lookup, Purpose, Reference, Resolution, Resolver, Scope, Selection,
+    Source,
 };
+use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::History;

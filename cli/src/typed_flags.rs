@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_restore_engine::quote;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::{Message, Subcommand, SuggestedCommand};
 
 use crate::agent_flags;

@@ -111,7 +111,7 @@ fn image_from_header(header: &[u8], object: &[u8]) -> Image {
             compression: Some(Compression::Zstd { level: 3, frame_size }),
             encryption: (header[0] & 1 == 1).then_some(age),
         },
-        pieces: None,
+        chunk_list: None,
     }
 }
 

@@ -33,15 +33,15 @@ pub(crate) fn read(data: &[u8]) -> Option<usize> {
         let repository = repository(store).await;
 
         let cluster: ClusterName = "default".parse().expect("a name");
-        let history: TimelineId = "cdf818194e3a8c32-0000".parse().expect("a history");
-        let segments = repository.segments(&cluster, history).await.expect("memory is listed");
+        let timeline: TimelineId = "cdf818194e3a8c32-0000".parse().expect("a history");
+        let segments = repository.segments(&cluster, timeline).await.expect("memory is listed");
         let identities = Identities::default();
         repository.read_segment(segments.first()?, &identities).await.ok()
     });
     runtime.shutdown_background();
 
-    let (head, blocks) = segment?;
-    assert_eq!(head.body.frames as usize, blocks.len());
+    let (header, blocks) = segment?;
+    assert_eq!(header.body.frames as usize, blocks.len());
     Some(blocks.len())
 }
 
@@ -49,18 +49,19 @@ pub(crate) fn read(data: &[u8]) -> Option<usize> {
 pub(crate) fn fix(data: &mut Vec<u8>) {
     let mut line_ends =
         data.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(index, _)| index + 1);
-    let (Some(head_start), Some(head_end), Some(_), Some(body_start)) =
+    let (Some(head_start), Some(header_end), Some(_), Some(body_start)) =
         (line_ends.next(), line_ends.next(), line_ends.next(), line_ends.next())
     else {
         return;
     };
 
-    let Ok(mut head) = serde_json::from_slice::<SegmentHeader>(&data[head_start..head_end]) else {
+    let Ok(mut header) = serde_json::from_slice::<SegmentHeader>(&data[head_start..header_end])
+    else {
         return;
     };
-    head.body.stored_size = (data.len() - body_start) as u64;
-    head.body.stored_sha256 = Sha256Digest::of(&data[body_start..]);
-    let mut line = serde_json::to_vec(&head).expect("a head is JSON");
+    header.body.stored_size = (data.len() - body_start) as u64;
+    header.body.stored_sha256 = Sha256Digest::of(&data[body_start..]);
+    let mut line = serde_json::to_vec(&header).expect("a head is JSON");
     line.push(b'\n');
-    data.splice(head_start..head_end, line);
+    data.splice(head_start..header_end, line);
 }

@@ -252,11 +252,11 @@ impl ClusterBackupCache {
             ObjectContent::SnapshotIdForName(name, id) => {
                 drop(self.snapshot_ids_by_name.insert(name, id));
             }
-            ObjectContent::SegmentHeader(key, head) => {
-                drop(self.segment_headers.insert(key, *head));
+            ObjectContent::SegmentHeader(key, header) => {
+                drop(self.segment_headers.insert(key, *header));
             }
-            ObjectContent::PrefetchedSegment(segment, head) => {
-                self.segment_headers.insert(segment.key().to_owned(), Ok(*head));
+            ObjectContent::PrefetchedSegment(segment, header) => {
+                self.segment_headers.insert(segment.key().to_owned(), Ok(*header));
                 self.prefetched_bytes = self.prefetched_bytes.saturating_add(segment.size);
                 if self.prefetched_bytes <= MAX_PREFETCHED_BYTES {
                     self.prefetched_segments.insert(segment.key().to_owned(), segment);

@@ -14,7 +14,7 @@ mod survey;
 
 pub use changes::{CopiedUntil, CopyChanges};
 use chrono::{DateTime, Utc};
-pub use etcdr_repository::TransferThrottle;
+use etcdr_repository::TransferThrottle;
 use etcdr_repository::holds::holders::is_archive_hold;
 use etcdr_repository::{
     Error as RepositoryError, HoldState, Origin, Repository, StoreFault, TransferError,

@@ -15,6 +15,7 @@ use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
 use etcdr_schemas::{Diagnose, Message, Notice, Subcommand, message};
 
 use crate::Clock;
+use crate::platform::collection;
 use crate::platform::detect::server_token_file;
 use crate::platform::systemd::units::unit_using_port;
 use crate::save::host_files;
@@ -136,7 +137,7 @@ impl ConfigChecker<'_> {
 
     /// Checks that the configured host files are readable and will be stored encrypted.
     fn check_host_files(&mut self, is_encrypted: bool) {
-        let collected = host_files::collect(host_files::FileSelection::of(self.settings));
+        let collected = collection::collect(collection::FileSelection::of(self.settings));
         if self.task.is_none()
             && let Some(token) = server_token_file(&self.settings.config.etcd.endpoint)
             && !collected.files.contains_key(&token)

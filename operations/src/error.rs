@@ -280,14 +280,14 @@ pub enum Error {
     },
     /// The destination has a timeline with the same ID but different changes.
     #[error(
-        "timeline {history} already exists in {location}, and its contents differ from those \
+        "timeline {timeline} already exists in {location}, and its contents differ from those \
          in the source repository"
     )]
     OtherTimeline {
         /// The URL of the destination.
         location: String,
         /// The ID of the timeline.
-        history: TimelineId,
+        timeline: TimelineId,
     },
 
     // Changing keys.

@@ -51,7 +51,7 @@ pub fn of_verification(report: &VerifyReport) -> ExitCode {
         verify::REVISION_BACK,
         verify::REVISION_MISMATCH,
         verify::CHAIN_BROKEN,
-        verify::PIECES_UNUSABLE,
+        verify::CHUNKS_UNUSABLE,
         verify::FILES_UNUSABLE,
     ];
     let is_caveat = |finding: &Finding| caveats.iter().any(|kind| kind.code == finding.code);

@@ -44,7 +44,7 @@ impl Keys {
 
     fn from_point_in_time(source: KeySource, point: &FoundPoint) -> Self {
         let keys = Self::new(source, point.pinned_name());
-        Self { cluster_id: Some(point.history.cluster_id), ..keys }
+        Self { cluster_id: Some(point.timeline.cluster_id), ..keys }
     }
 }
 
@@ -166,7 +166,7 @@ impl Resolver<'_> {
                 let identities = opened.settings.identities()?;
                 let (finder, cached) =
                     (opened.finder(&identities), opened.cached_in(&self.scratch));
-                let keys = KeySource::moment(&finder.with_repository(&cached), &point).await?;
+                let keys = KeySource::point(&finder.with_repository(&cached), &point).await?;
                 Ok(Keys::from_point_in_time(keys, &point))
             }
             Source::External(fetched) => open_external_keyspace(&fetched),

@@ -85,7 +85,7 @@ impl Target<'_> {
             by: owner,
             created_at: now,
             expires_at,
-            stream: held_range.map(|held| StreamHold { moments: Some(held), needed_until: None }),
+            stream: held_range.map(|held| StreamHold { points: Some(held), needed_until: None }),
             holders: Vec::new(),
             of_archive: Some(false),
             extra: serde_json::Map::new(),

@@ -15,7 +15,8 @@ use tokio::task::spawn_blocking;
 use crate::Error;
 use crate::archive::{BuiltPoint, MakeFile};
 use crate::lookup::local::PlainDatabaseFile;
-use crate::lookup::{DATABASE, Resolver, Source};
+use crate::lookup::{Resolver, Source};
+use crate::platform::layout::DATABASE;
 use crate::support::file_stamp::FileStamp;
 
 impl Resolver<'_> {

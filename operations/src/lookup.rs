@@ -48,9 +48,6 @@ pub use selection::Selection;
 pub(crate) use selection::select_repository;
 pub use signatures::Unverified;
 
-pub use crate::platform::layout::DATABASE;
-pub use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-
 /// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reference {

@@ -13,7 +13,7 @@
 //! - [`join`] decides and applies the next membership change for a rejoining member.
 //! - [`recover`] restores a cluster that has permanently lost its quorum.
 //! - [`survivor`] queries the members of such a cluster that still respond.
-//! - [`moment`] saves a point in time from the change archive as a snapshot.
+//! - [`point`] saves a point in time from the change archive as a snapshot.
 //! - [`aside`] moves old data aside. Nothing is deleted.
 
 pub mod etcd_settings;
@@ -23,8 +23,4 @@ pub mod recover;
 mod startup_blocker;
 pub mod survivor;
 
-pub use etcd_settings::{EtcdSettings, StartMode};
-pub use examine::{Condition, Examination};
 pub use startup_blocker::find_startup_blocker;
-
-pub use crate::platform::member_record::{MemberRecord, NodeFolder, Order};

@@ -278,16 +278,16 @@ pub async fn open_image(
 async fn open_written_point_in_time(
     finder: &Finder<'_>,
     written: &WrittenPoint,
-    moment: &FoundPoint,
+    point: &FoundPoint,
 ) -> Result<OpenedSource, Error> {
     let Finder { repository, cluster, .. } = *finder;
     let listing = repository.list(cluster).await?;
     let highest = repository.highest_revision(cluster, &listing).await?;
-    let base = finder.base_manifest(moment).await?;
-    let accounts_notice = stale_accounts_warning(moment, written)?
-        .map(|text| NoticeKind::RestoreOlderAuth.with(text));
+    let base = finder.base_manifest(point).await?;
+    let accounts_notice =
+        stale_accounts_warning(point, written)?.map(|text| NoticeKind::RestoreOlderAuth.with(text));
 
-    let label = format!("@r{}", moment.revision);
+    let label = format!("@r{}", point.revision);
     let file = written.reader()?;
     let expected = ExpectedChecksum {
         size: written.size,
@@ -299,12 +299,12 @@ async fn open_written_point_in_time(
 
     Ok(OpenedSource {
         // Clients may have seen any revision in the change archive.
-        highest_seen_revision: highest.revision.max(Some(moment.newest)),
+        highest_seen_revision: highest.revision.max(Some(point.newest)),
         notices: [accounts_notice, untrusted_revisions_notice(&highest), v2_keys_warning(&base)]
             .into_iter()
             .flatten()
             .collect(),
-        taken_at: moment.at,
+        taken_at: point.at,
         written_records: written.records.clone(),
         ..OpenedSource::new(spawn_blocking(inspect).await??, bytes)
     })

@@ -41,8 +41,8 @@ use source::SourceMember;
 use timelines::ObservedTimelines;
 use tokio::time::Instant;
 
+use crate::platform::collection::FileSelection;
 use crate::save::ancestor::AncestorCheck;
-use crate::save::host_files::FileSelection;
 use crate::setup::settings::Settings;
 use crate::support::schedule::in_window;
 use crate::{Clock, Error};

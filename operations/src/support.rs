@@ -1,7 +1,7 @@
 //! Small building blocks that do not depend on any operation.
 
-pub(crate) mod alternative;
-pub(crate) mod at_rest;
+pub mod alternative;
+pub mod at_rest;
 pub(crate) mod download_cache;
 pub(crate) mod fan_out;
 pub(crate) mod file_stamp;

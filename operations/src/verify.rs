@@ -138,7 +138,7 @@ pub(crate) const REVISION_MISMATCH: FindingKind = FindingKind {
 };
 
 /// The chunk checksums are missing or were modified. The snapshot can still be restored.
-pub(crate) const PIECES_UNUSABLE: FindingKind = FindingKind {
+pub(crate) const CHUNKS_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
     advice: "Find out who modified or deleted the chunk list. The snapshot can still be restored. \
@@ -178,7 +178,7 @@ pub const KINDS: [FindingKind; 10] = [
     CHAIN_BROKEN,
     SUSPECT,
     REVISION_BACK,
-    PIECES_UNUSABLE,
+    CHUNKS_UNUSABLE,
     FILES_UNUSABLE,
     LEDGER_UNREADABLE,
 ];
@@ -342,7 +342,7 @@ async fn verify_object_level(
 ) -> Result<(), Error> {
     let image = &manifest.image;
     let checked = if is_object_verified {
-        repository.lost_pieces(image).await
+        repository.lost_chunk_list(image).await
     } else {
         progress.begin("reading the stored object", Some(image.stored_size));
         let checked = repository.verify_object(image, &**progress).await;
@@ -352,9 +352,9 @@ async fn verify_object_level(
 
     match checked {
         Ok(chunk_list_error) => {
-            let place = image.pieces.as_ref().map_or("", |list| list.key.as_str());
+            let place = image.chunk_list.as_ref().map_or("", |list| list.key.as_str());
             let finding =
-                chunk_list_error.map(|error| PIECES_UNUSABLE.at(place, error.to_string()));
+                chunk_list_error.map(|error| CHUNKS_UNUSABLE.at(place, error.to_string()));
             verification.record_level(Level::Object, finding.into_iter().collect());
         }
         Err(error) => {

@@ -125,10 +125,13 @@ impl Repository {
 
         for segment in segments.iter().rev().take(MAX_SEARCHED_SEGMENTS) {
             match self.segment_header(segment).await {
-                Ok(head) if !head.late => {
+                Ok(header) if !header.late => {
                     let is_short = segment.kind == SegmentKind::Live;
-                    let span = if is_short { head.to - head.from } else { TimeDelta::zero() };
-                    return Ok(Some(Activity { span, ..Activity::new(head.to, segment.modified) }));
+                    let span = if is_short { header.to - header.from } else { TimeDelta::zero() };
+                    return Ok(Some(Activity {
+                        span,
+                        ..Activity::new(header.to, segment.modified)
+                    }));
                 }
                 Err(error) if error.store_fault().is_some_and(|it| it != StoreFault::Missing) => {
                     return Err(error);

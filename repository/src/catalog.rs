@@ -513,7 +513,7 @@ fn is_outage(error: &Error) -> bool {
 fn candidate_from_listing(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>) -> Candidate {
     Candidate {
         id: *id,
-        taken: SnapshotTime::captured(id, listing.stored_at.get(id).copied(), now),
+        taken: SnapshotTime::saved(id, listing.stored_at.get(id).copied(), now),
         cluster_id: None,
         imported: false,
         stored_size: 0,

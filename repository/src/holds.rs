@@ -64,7 +64,7 @@ impl HoldState {
                 let by = hold.by.as_deref().map(|by| format!(" by {by}")).unwrap_or_default();
                 let until = hold.expires_at.map(|end| format!(" until {}", format_time(end)));
                 let until = until.unwrap_or_default();
-                let recovery_points = hold.stream.and_then(|stream| stream.moments);
+                let recovery_points = hold.stream.and_then(|stream| stream.points);
                 let recovery_points = recovery_points
                     .map(|range| format!(" (including recovery points up to @r{})", range.last));
                 let recovery_points = recovery_points.unwrap_or_default();

@@ -338,7 +338,7 @@ impl ProvenImage {
             stored_size: stored_checksums.stored_size,
             stored_sha256: stored_checksums.stored_sha256,
             codec: codec.clone(),
-            pieces: Some(self.chunk_list.clone()),
+            chunk_list: Some(self.chunk_list.clone()),
         }
     }
 }

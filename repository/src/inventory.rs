@@ -238,7 +238,7 @@ pub struct Orphans {
     pub signatures: Vec<(SnapshotId, StoredObject)>,
     /// The chunk checksum lists without a manifest whose grace period has passed, both since they
     /// were written and since their snapshot was deleted.
-    pub pieces: Vec<(SnapshotId, StoredObject)>,
+    pub chunk_list: Vec<(SnapshotId, StoredObject)>,
     /// The host file tarballs without a manifest, under the same conditions as `pieces`.
     pub host_files: Vec<(SnapshotId, StoredObject)>,
 }
@@ -338,7 +338,7 @@ impl Inventory {
         Orphans {
             images: unreferenced.map(|(key, stored)| describe_orphan(key, stored)).collect(),
             signatures: signatures.map(|(id, stored)| (*id, *stored)).collect(),
-            pieces: expired_companions(&self.objects.pieces),
+            chunk_list: expired_companions(&self.objects.chunk_list),
             host_files: expired_companions(&self.objects.host_files),
         }
     }

@@ -359,7 +359,7 @@ pub fn is_repository_id(text: &str) -> bool {
 
 /// Returns the key of a snapshot's chunk checksums.
 #[must_use]
-pub fn pieces(cluster: &ClusterName, id: &SnapshotId) -> Path {
+pub fn chunk_list(cluster: &ClusterName, id: &SnapshotId) -> Path {
     Path::from(format!("{cluster}/pieces/{id}.sha256"))
 }
 
@@ -388,8 +388,8 @@ pub(crate) fn parse_host_files(cluster: &ClusterName, key: &Path) -> Option<Snap
 /// Another snapshot's checksums would be deleted together with that snapshot.
 #[must_use]
 pub fn references_own_chunks(manifest: &Manifest) -> bool {
-    let own_key = pieces(&manifest.cluster, &manifest.id);
-    manifest.image.pieces.as_ref().is_none_or(|list| list.key == own_key.as_ref())
+    let own_key = chunk_list(&manifest.cluster, &manifest.id);
+    manifest.image.chunk_list.as_ref().is_none_or(|list| list.key == own_key.as_ref())
 }
 
 /// Returns `true` if `key` is a copy record key, as built by [`copy_record`].
@@ -416,7 +416,7 @@ pub enum KeyKind {
     /// Snapshot data, under either its staging key or its final key.
     Image,
     /// The chunk checksums of a snapshot.
-    Pieces(SnapshotId),
+    ChunkList(SnapshotId),
     /// The host files that were saved with a snapshot.
     HostFiles(SnapshotId),
     /// An audit report.
@@ -473,7 +473,7 @@ pub fn classify(cluster: &ClusterName, key: &Path) -> KeyKind {
         };
     }
     if let Some(id) = parse_chunks(cluster, key) {
-        return KeyKind::Pieces(id);
+        return KeyKind::ChunkList(id);
     }
     if let Some(id) = parse_host_files(cluster, key) {
         return KeyKind::HostFiles(id);
@@ -676,7 +676,7 @@ pub(crate) fn end_of_archive(cluster: &ClusterName) -> Path {
 
 /// Returns the prefix that contains a cluster's timeline records.
 #[must_use]
-pub fn histories(cluster: &ClusterName) -> Path {
+pub fn timelines(cluster: &ClusterName) -> Path {
     Path::from(format!("{cluster}/deltas/histories"))
 }
 
@@ -687,8 +687,8 @@ pub(crate) fn forks(cluster: &ClusterName) -> Path {
 
 /// Returns the key of a timeline's record.
 #[must_use]
-pub fn history(cluster: &ClusterName, id: TimelineId) -> Path {
-    let prefix = if id.is_fork() { forks(cluster) } else { histories(cluster) };
+pub fn timeline(cluster: &ClusterName, id: TimelineId) -> Path {
+    let prefix = if id.is_fork() { forks(cluster) } else { timelines(cluster) };
     prefix.join(format!("{id}.json"))
 }
 
@@ -926,7 +926,7 @@ mod tests {
             (signature(&cluster, &id()), KeyKind::Signature(id())),
             (image(&cluster, &id(), &Codec::default()), KeyKind::Image),
             (staging(&cluster, id().time(), 7), KeyKind::Image),
-            (pieces(&cluster, &id()), KeyKind::Pieces(id())),
+            (chunk_list(&cluster, &id()), KeyKind::ChunkList(id())),
             (report(&cluster, audit_name), KeyKind::AuditReport(audit_name)),
             (report_signature(&cluster, audit_name), KeyKind::ReportSignature),
             (report(&cluster, drill_id), KeyKind::DrillReport(drill_id)),

@@ -135,10 +135,10 @@ impl Ledger {
     /// newest first. Omits snapshots for which `exists` returns `true`.
     #[must_use]
     pub fn deleted(&self, exists: &dyn Fn(&SnapshotId) -> bool) -> Vec<DeletedSnapshot> {
-        let captured = self
+        let not_imported = self
             .deletions_in_this_repository()
             .filter(|entry| !entry.imported && !exists(&entry.id));
-        let mut deleted: Vec<_> = captured
+        let mut deleted: Vec<_> = not_imported
             .map(|entry| DeletedSnapshot { id: entry.id, cluster_id: entry.cluster_id })
             .collect();
         deleted.sort_unstable_by_key(|snapshot| std::cmp::Reverse(snapshot.id));
@@ -284,7 +284,7 @@ impl Ledger {
         page.snapshots.iter().for_each(|entry| self.add_entry(entry));
         page.changes.iter().for_each(|changes| self.pruned_changes.record(changes));
         let pruned_changes =
-            page.changes.iter().map(|entry| (entry.history, entry.until)).collect();
+            page.changes.iter().map(|entry| (entry.timeline, entry.until)).collect();
         let ListedDeletionLogPage { object, signature } = listed;
         self.pages.push(DeletionLogPageSummary {
             key,
@@ -513,7 +513,7 @@ pub(crate) struct PrunedChangesByTimeline(BTreeMap<TimelineId, LedgerChanges>);
 impl PrunedChangesByTimeline {
     /// Adds an entry, keeping only the one with the highest revision for each timeline.
     fn record(&mut self, changes: &LedgerChanges) {
-        let latest = self.0.entry(changes.history).or_insert_with(|| changes.clone());
+        let latest = self.0.entry(changes.timeline).or_insert_with(|| changes.clone());
         if latest.until < changes.until {
             *latest = changes.clone();
         }
@@ -521,8 +521,8 @@ impl PrunedChangesByTimeline {
 
     /// Returns `true` if the timeline has an entry, and its pruned changes do not extend past
     /// `until`.
-    pub(crate) fn is_pruned_at_most_to(&self, (history, until): &(TimelineId, Revision)) -> bool {
-        self.0.get(history).is_some_and(|latest| latest.until <= *until)
+    pub(crate) fn is_pruned_at_most_to(&self, (timeline, until): &(TimelineId, Revision)) -> bool {
+        self.0.get(timeline).is_some_and(|latest| latest.until <= *until)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -530,8 +530,8 @@ impl PrunedChangesByTimeline {
     }
 
     /// Removes the entries of all timelines except `histories`.
-    pub(crate) fn retain_timelines(&mut self, histories: &[TimelineId]) {
-        self.0.retain(|history, _| histories.contains(history));
+    pub(crate) fn retain_timelines(&mut self, timelines: &[TimelineId]) {
+        self.0.retain(|timeline, _| timelines.contains(timeline));
     }
 
     pub(crate) fn into_vec(self) -> Vec<LedgerChanges> {
@@ -550,14 +550,14 @@ impl FromIterator<LedgerChanges> for Ledger {
 impl Ledger {
     /// Returns the latest log entry for the changes pruned from a timeline, if any.
     #[must_use]
-    pub fn changes_of(&self, history: TimelineId) -> Option<&LedgerChanges> {
-        self.pruned_changes.0.get(&history)
+    pub fn changes_of(&self, timeline: TimelineId) -> Option<&LedgerChanges> {
+        self.pruned_changes.0.get(&timeline)
     }
 
     /// Returns the revision up to which a timeline's changes were deliberately pruned, if any.
     #[must_use]
-    pub fn changes_until(&self, history: TimelineId) -> Option<Revision> {
-        self.changes_of(history).map(|changes| changes.until)
+    pub fn changes_until(&self, timeline: TimelineId) -> Option<Revision> {
+        self.changes_of(timeline).map(|changes| changes.until)
     }
 }
 

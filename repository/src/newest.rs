@@ -47,7 +47,7 @@ impl SnapshotTime {
     /// Determines when a non-imported snapshot was taken from its ID. `stored_at` is the time at
     /// which its manifest was written, according to the storage backend's clock.
     #[must_use]
-    pub fn captured(id: &SnapshotId, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
+    pub fn saved(id: &SnapshotId, stored_at: Option<DateTime<Utc>>, now: DateTime<Utc>) -> Self {
         let add_skew = |time: DateTime<Utc>, skew| time.checked_add_signed(skew).unwrap_or(time);
         let is_ahead = id.time() > add_skew(now, SKEW)
             || stored_at.is_some_and(|stored_at| id.time() > add_skew(stored_at, STORE_SKEW));
@@ -73,7 +73,7 @@ impl SnapshotTime {
         now: DateTime<Utc>,
     ) -> Self {
         match manifest.kind {
-            ImageKind::Full => Self::captured(&manifest.id, stored_at, now),
+            ImageKind::Full => Self::saved(&manifest.id, stored_at, now),
             ImageKind::Imported => Self::imported(manifest.taken_at, now),
         }
     }
@@ -335,14 +335,15 @@ pub fn succession(snapshots: &[Candidate], cluster_id: Option<ClusterId>) -> Suc
 /// live, so they are used only as a fallback.
 pub(crate) fn current_cluster_id(snapshots: &[Candidate]) -> Option<ClusterId> {
     let has_cluster_id = |snapshot: &Candidate| snapshot.cluster_id.is_some();
-    let captured = last_dated(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
-    captured.or_else(|| last_dated(snapshots, has_cluster_id))?.cluster_id
+    let not_imported =
+        last_dated(snapshots, |snapshot| !snapshot.imported && has_cluster_id(snapshot));
+    not_imported.or_else(|| last_dated(snapshots, has_cluster_id))?.cluster_id
 }
 
 /// Returns the newest [`WINDOW`] non-imported snapshots and their etcd clusters, newest first.
 pub(crate) fn recent_snapshots(snapshots: &[Candidate]) -> Vec<(SnapshotId, ClusterId)> {
-    let captured = snapshots.iter().filter(|snapshot| !snapshot.imported);
-    let mut by_time: Vec<_> = captured
+    let not_imported = snapshots.iter().filter(|snapshot| !snapshot.imported);
+    let mut by_time: Vec<_> = not_imported
         .filter_map(|snapshot| {
             Some((snapshot.taken.ordering_time()?, snapshot.id, snapshot.cluster_id?))
         })
@@ -402,7 +403,7 @@ mod tests {
             ("nobody knows when it was stored", -DAY, None, At(time_at(-DAY))),
         ];
         for (name, dated, stored, expected) in cases {
-            let taken = SnapshotTime::captured(&id(dated), stored.map(time_at), time_at(0));
+            let taken = SnapshotTime::saved(&id(dated), stored.map(time_at), time_at(0));
             assert_eq!(taken, expected, "{name}");
             assert!(taken.age(time_at(0)).is_none_or(|age| age >= Duration::zero()), "{name}");
         }

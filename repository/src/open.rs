@@ -47,8 +47,8 @@ impl Repository {
         let (object, checksums) = Box::pin(join(object, self.load_chunk_checksums(image))).await;
         let (object, checksums) = (object?, checksums?);
         let lacks_checksums = matches!(checksums, LoadedChunkChecksums::NotRecorded);
-        let pieces = match checksums {
-            LoadedChunkChecksums::Valid(pieces) => Some(pieces),
+        let chunk_list = match checksums {
+            LoadedChunkChecksums::Valid(chunk_list) => Some(chunk_list),
             LoadedChunkChecksums::NotRecorded => None,
             LoadedChunkChecksums::Unusable(error) => {
                 tracing::warn!(
@@ -61,7 +61,7 @@ impl Repository {
         };
 
         self.download_cache().inspect(|cache| cache.expect_database(image.plain_size));
-        let stored = self.stored_snapshot(object.clone(), image, pieces);
+        let stored = self.stored_snapshot(object.clone(), image, chunk_list);
         let opened = SealedImage::open(stored, image.clone(), identities.clone()).await;
         if lacks_checksums && matches!(opened, Err(Error::WrongIdentity { .. })) {
             // Nothing has been verified yet, so the object may have been replaced by one that is
@@ -79,13 +79,13 @@ impl Repository {
         image: &Image,
     ) -> Result<(StoredSnapshotObject, ChunkChecksumList)> {
         let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
-        let pieces = match self.load_chunk_checksums(image).await? {
-            LoadedChunkChecksums::Valid(pieces) => pieces,
+        let chunk_list = match self.load_chunk_checksums(image).await? {
+            LoadedChunkChecksums::Valid(chunk_list) => chunk_list,
             LoadedChunkChecksums::NotRecorded | LoadedChunkChecksums::Unusable(_) => {
                 recompute_chunk_checksums(image, &object).await?
             }
         };
-        Ok((StoredSnapshotObject::new(object, &image.key, Some(pieces.clone())), pieces))
+        Ok((StoredSnapshotObject::new(object, &image.key, Some(chunk_list.clone())), chunk_list))
     }
 
     /// Reads all stored snapshot data, and checks its size, chunk checksums and SHA-256 against the
@@ -101,13 +101,13 @@ impl Repository {
         progress: &dyn Progress,
     ) -> Result<Option<Error>> {
         let object = self.open_object(parse_snapshot_data_key(image)?, image.stored_size).await?;
-        let (pieces, checksum_list_error) = match self.load_chunk_checksums(image).await? {
-            LoadedChunkChecksums::Valid(pieces) => (Some(pieces), None),
+        let (chunk_list, checksum_list_error) = match self.load_chunk_checksums(image).await? {
+            LoadedChunkChecksums::Valid(chunk_list) => (Some(chunk_list), None),
             LoadedChunkChecksums::NotRecorded => (None, None),
             LoadedChunkChecksums::Unusable(error) => (None, Some(error)),
         };
 
-        let stored = self.stored_snapshot(object, image, pieces);
+        let stored = self.stored_snapshot(object, image, chunk_list);
         let stream = stored.stream(&Handle::current()).inspect(|chunk| {
             let bytes = chunk.as_ref().map_or(0, Bytes::len);
             progress.advance(bytes as u64);
@@ -122,7 +122,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] or [`Error::Store`].
-    pub async fn lost_pieces(&self, image: &Image) -> Result<Option<Error>> {
+    pub async fn lost_chunk_list(&self, image: &Image) -> Result<Option<Error>> {
         Ok(match self.load_chunk_checksums(image).await? {
             LoadedChunkChecksums::Unusable(error) => Some(error),
             LoadedChunkChecksums::Valid(_) | LoadedChunkChecksums::NotRecorded => None,
@@ -154,7 +154,7 @@ impl Repository {
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its
     /// own checksum has matched.
     async fn load_chunk_checksums(&self, image: &Image) -> Result<LoadedChunkChecksums> {
-        let Some(list) = &image.pieces else { return Ok(LoadedChunkChecksums::NotRecorded) };
+        let Some(list) = &image.chunk_list else { return Ok(LoadedChunkChecksums::NotRecorded) };
         ChunkLayout::from_manifest(image, list)?;
 
         let key = Path::from(list.key.as_str());
@@ -168,7 +168,7 @@ impl Repository {
 
         let read = self.read_small_object(&key, list.size).await;
         match read.and_then(|text| ChunkChecksumList::parse(image, list, &text)) {
-            Ok(pieces) => Ok(LoadedChunkChecksums::Valid(pieces)),
+            Ok(chunk_list) => Ok(LoadedChunkChecksums::Valid(chunk_list)),
             Err(error @ (Error::DigestMismatch { .. } | Error::Damaged { .. })) => {
                 Ok(LoadedChunkChecksums::Unusable(error))
             }
@@ -194,19 +194,19 @@ async fn recompute_chunk_checksums(
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         let hashing = bridge::spawn_blocking(&handle, move || {
-            let (mut object_hasher, mut piece_hasher) = hashers;
+            let (mut object_hasher, mut chunk_hasher) = hashers;
             object_hasher.update(&chunk);
-            let update_result = piece_hasher.update(&chunk);
-            Ok((update_result, (object_hasher, piece_hasher)))
+            let update_result = chunk_hasher.update(&chunk);
+            Ok((update_result, (object_hasher, chunk_hasher)))
         });
         let (update_result, updated_hashers) = hashing.join().await?;
         update_result.map_err(header_error)?;
         hashers = updated_hashers;
     }
 
-    let (object_hasher, piece_hasher) = hashers;
+    let (object_hasher, chunk_hasher) = hashers;
     check_stored_checksum(image, object_hasher.finish())?;
-    piece_hasher.finish().map_err(header_error)
+    chunk_hasher.finish().map_err(header_error)
 }
 
 /// Checks the SHA-256 of the stored bytes against the manifest.

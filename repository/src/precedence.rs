@@ -20,11 +20,11 @@ enum Rank {
     Merged,
 }
 
-/// Returns `true` if two segments overlap, and the records of `head` count there. A segment of an
+/// Returns `true` if two segments overlap, and the records of `header` count there. A segment of an
 /// older version, which has no position, outranks none, because its writer compared nothing.
 #[must_use]
-pub fn outranks(head: &SegmentHeader, other: &SegmentHeader) -> bool {
-    overlap(head, other) && rank(head) > rank(other) && head.start_position().is_some()
+pub fn outranks(header: &SegmentHeader, other: &SegmentHeader) -> bool {
+    overlap(header, other) && rank(header) > rank(other) && header.start_position().is_some()
 }
 
 /// Returns `true` if two segments have a revision in common.
@@ -36,8 +36,8 @@ pub fn overlap(one: &SegmentHeader, other: &SegmentHeader) -> bool {
 /// Returns `true` if a segment replaces the short segments within it. One that comes from a spool
 /// has only the key of a merged segment.
 #[must_use]
-pub fn is_merged(head: &SegmentHeader) -> bool {
-    head.kind == SegmentKind::Pack && sent_at(head).is_none()
+pub fn is_merged(header: &SegmentHeader) -> bool {
+    header.kind == SegmentKind::Pack && sent_at(header).is_none()
 }
 
 /// Returns the header with which a spooled segment is sent at `now`, to the key of a `kind`.
@@ -47,18 +47,18 @@ pub fn sent_header(
     kind: SegmentKind,
     now: DateTime<Utc>,
 ) -> SegmentHeader {
-    let mut head = SegmentHeader { kind, ..spooled.clone() };
-    head.extra.insert(SENT_AT_FIELD.to_owned(), serde_json::json!(now));
-    head
+    let mut header = SegmentHeader { kind, ..spooled.clone() };
+    header.extra.insert(SENT_AT_FIELD.to_owned(), serde_json::json!(now));
+    header
 }
 
-fn rank(head: &SegmentHeader) -> Rank {
-    if is_merged(head) {
+fn rank(header: &SegmentHeader) -> Rank {
+    if is_merged(header) {
         return Rank::Merged;
     }
-    Rank::Sent(sent_at(head).or(head.until).map_or(head.to, |time| time.max(head.to)))
+    Rank::Sent(sent_at(header).or(header.until).map_or(header.to, |time| time.max(header.to)))
 }
 
-fn sent_at(head: &SegmentHeader) -> Option<DateTime<Utc>> {
-    DateTime::deserialize(head.extra.get(SENT_AT_FIELD)?).ok()
+fn sent_at(header: &SegmentHeader) -> Option<DateTime<Utc>> {
+    DateTime::deserialize(header.extra.get(SENT_AT_FIELD)?).ok()
 }

@@ -179,22 +179,22 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn read_back(&self, stored: &StoredImage) -> Result<ProvenImage> {
         let data_info = stored.data_info.clone();
-        let pieces = &data_info.stored_checksums.chunk_checksums;
+        let chunk_list = &data_info.stored_checksums.chunk_checksums;
 
         let object =
             self.open_object(data_info.key.clone(), data_info.stored_checksums.stored_size).await?;
         let object =
-            StoredSnapshotObject::new(object, data_info.key.as_ref(), Some(pieces.clone()));
+            StoredSnapshotObject::new(object, data_info.key.as_ref(), Some(chunk_list.clone()));
         let mut stream = object.stream(&Handle::current());
-        while let Some(piece) = stream.next().await {
-            piece?;
+        while let Some(chunk) = stream.next().await {
+            chunk?;
         }
 
-        let key = layout::pieces(&data_info.cluster, &stored.id);
-        let text = Bytes::from(pieces.to_text());
+        let key = layout::chunk_list(&data_info.cluster, &stored.id);
+        let text = Bytes::from(chunk_list.to_text());
         self.create_object(&key, &text).await?;
-        let pieces = pieces.to_manifest_reference(key.to_string(), &text);
-        Ok(ProvenImage { data_info, chunk_list: pieces })
+        let chunk_list = chunk_list.to_manifest_reference(key.to_string(), &text);
+        Ok(ProvenImage { data_info, chunk_list })
     }
 
     /// Commits a snapshot by writing its signature and then its manifest, each with a conditional

@@ -168,14 +168,15 @@ impl Repository {
         identities: &Identities,
         progress: &dyn Progress,
     ) -> Result<bool> {
-        let (stored, old_pieces) = self.open_verifying_reader(old).await?;
+        let (stored, old_chunk_list) = self.open_verifying_reader(old).await?;
         let header = read_age_header(&stored, old).await?;
         let key = decrypt_file_key(&header, &old.key, require_encryption(old)?, identities).await?;
 
         let comparison = async {
-            let (stored, new_pieces) = self.open_verifying_reader(new).await?;
+            let (stored, new_chunk_list) = self.open_verifying_reader(new).await?;
             let header = read_age_header(&stored, new).await?;
-            let is_match = old_pieces.has_same_payload(&new_pieces) && has_valid_mac(&header, &key);
+            let is_match =
+                old_chunk_list.has_same_payload(&new_chunk_list) && has_valid_mac(&header, &key);
             let is_match = is_match
                 && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);
             if is_match {

@@ -64,12 +64,12 @@ impl ListedSegment {
     #[must_use]
     pub fn new(
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         first: Revision,
         modified: DateTime<Utc>,
     ) -> Self {
-        let key = layout::stream_segment(cluster, history, kind, first, true);
+        let key = layout::stream_segment(cluster, timeline, kind, first, true);
         Self { modified, ..Self::unlisted(kind, first, key) }
     }
 
@@ -100,11 +100,11 @@ impl Repository {
     pub async fn live_segment(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         first: Revision,
         encrypted: bool,
     ) -> Result<Option<ListedSegment>> {
-        self.find_segment(cluster, history, SegmentKind::Live, first, encrypted).await
+        self.find_segment(cluster, timeline, SegmentKind::Live, first, encrypted).await
     }
 
     /// Looks up the segment of one kind that starts at revision `first`, without a listing.
@@ -114,12 +114,12 @@ impl Repository {
     pub async fn find_segment(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         first: Revision,
         encrypted: bool,
     ) -> Result<Option<ListedSegment>> {
-        let key = layout::stream_segment(cluster, history, kind, first, encrypted);
+        let key = layout::stream_segment(cluster, timeline, kind, first, encrypted);
         let metadata = self.head_object(&key).await?;
         Ok(metadata.map(|metadata| ListedSegment {
             kind,
@@ -139,12 +139,12 @@ impl Repository {
     pub async fn live_segment_header(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         first: Revision,
         encrypted: bool,
     ) -> Result<Option<SegmentHeader>> {
         let kind = SegmentKind::Live;
-        let key = layout::stream_segment(cluster, history, kind, first, encrypted);
+        let key = layout::stream_segment(cluster, timeline, kind, first, encrypted);
         let read = self.store.get_range(&key, 0..MAX_HEADER_BYTES as u64);
         let read = with_timeout(&self.retry_policy, "read", &key, read).await;
         let segment = ListedSegment::unlisted(kind, first, key);
@@ -152,7 +152,7 @@ impl Repository {
             Ok(Some(bytes)) => Ok(Some(self.verify_segment_header(&segment, &bytes).await?.0)),
             Ok(None) => Ok(None),
             // An empty object has no range to read, and that error looks like an outage.
-            Err(_) => match self.live_segment(cluster, history, first, encrypted).await? {
+            Err(_) => match self.live_segment(cluster, timeline, first, encrypted).await? {
                 Some(segment) => self.segment_header(&segment).await.map(Some),
                 None => Ok(None),
             },
@@ -167,10 +167,10 @@ impl Repository {
     pub async fn segments(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>> {
-        let mut segments = self.segments_of(cluster, history, SegmentKind::Pack).await?;
-        segments.extend(self.segments_of(cluster, history, SegmentKind::Live).await?);
+        let mut segments = self.segments_of(cluster, timeline, SegmentKind::Pack).await?;
+        segments.extend(self.segments_of(cluster, timeline, SegmentKind::Live).await?);
         segments.sort_by_key(|segment| (segment.first, segment.kind == SegmentKind::Live));
         Ok(segments)
     }
@@ -182,10 +182,10 @@ impl Repository {
     pub async fn segments_of(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
     ) -> Result<Vec<ListedSegment>> {
-        self.list_segments(cluster, history, kind, Revision(0)..=Revision(i64::MAX), None).await
+        self.list_segments(cluster, timeline, kind, Revision(0)..=Revision(i64::MAX), None).await
     }
 
     /// Lists the segments of one kind whose first revision is in `starts`, in order. With a
@@ -196,21 +196,21 @@ impl Repository {
     pub async fn list_segments(
         &self,
         cluster: &ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         starts: RangeInclusive<Revision>,
         limit: Option<usize>,
     ) -> Result<Vec<ListedSegment>> {
-        let prefix = layout::stream_segments(cluster, history, kind);
+        let prefix = layout::stream_segments(cluster, timeline, kind);
         let before_start = Revision(starts.start().0.saturating_sub(1));
         let after = (before_start > Revision(0))
-            .then(|| layout::stream_segment(cluster, history, kind, before_start, true));
+            .then(|| layout::stream_segment(cluster, timeline, kind, before_start, true));
 
         with_retries(&self.retry_policy, || async {
             // The heap yields the latest segment, which is the one to drop.
             let mut earliest = BinaryHeap::new();
             let visit = |entry: ObjectMeta| {
-                let first = layout::parse_segment_of(history, &entry.location);
+                let first = layout::parse_segment_of(timeline, &entry.location);
                 let Some(first) = first.filter(|first| first >= starts.start()) else {
                     return Ok(KeyPosition::Within);
                 };
@@ -253,7 +253,7 @@ impl Repository {
     /// Returns [`Error::Store`], or [`Error::RepositoryMissing`] if the repository's disk is no
     /// longer mounted.
     pub async fn write_segment(&self, segment: &SealedSegment) -> Result<bool> {
-        let SegmentHeader { cluster, writer, .. } = segment.head();
+        let SegmentHeader { cluster, writer, .. } = segment.header();
         self.create_archive_object(cluster, segment.key(), segment.bytes(), writer.member).await
     }
 
@@ -263,7 +263,7 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::segment_header`].
     pub async fn stored_segment_header(&self, segment: &SealedSegment) -> Result<SegmentHeader> {
-        let SegmentHeader { kind, first, .. } = *segment.head();
+        let SegmentHeader { kind, first, .. } = *segment.header();
         self.segment_header(&ListedSegment::unlisted(kind, first, segment.key().clone())).await
     }
 
@@ -311,19 +311,19 @@ impl Repository {
             with_timeout(&self.retry_policy, "read", &segment.key, read)
         });
         let bytes = bytes.await?;
-        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
+        let (header, body_offset) = self.verify_segment_header(segment, &bytes).await?;
 
-        let size = head.body.stored_size.checked_add(body_offset as u64);
+        let size = header.body.stored_size.checked_add(body_offset as u64);
         let is_whole = size == Some(bytes.len() as u64) && size == Some(segment.size);
         // The response may be part of a much larger buffer.
         let contents = is_whole.then(|| Bytes::copy_from_slice(&bytes));
         if let Some(cache) = self.object_cache(segment.key(), segment.size)
             && is_whole
-            && has_intact_body(&head, &bytes, body_offset)
+            && has_intact_body(&header, &bytes, body_offset)
         {
             cache.put(&(0..segment.size), bytes).await?;
         }
-        Ok((head, is_whole.then(|| ListedSegment { contents, ..segment.clone() })))
+        Ok((header, is_whole.then(|| ListedSegment { contents, ..segment.clone() })))
     }
 
     /// Reads a segment, and returns its header and its decrypted, decompressed blocks.
@@ -336,7 +336,7 @@ impl Repository {
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHeader, Vec<Vec<u8>>)> {
-        let (head, mut opened) = self.open_segment(segment, identities).await?;
+        let (header, mut opened) = self.open_segment(segment, identities).await?;
         let decompressing = bridge::spawn_blocking(&Handle::current(), move || {
             let mut blocks = Vec::new();
             let mut block = Vec::new();
@@ -345,7 +345,7 @@ impl Repository {
             }
             Ok(blocks)
         });
-        Ok((head, decompressing.join().await?))
+        Ok((header, decompressing.join().await?))
     }
 
     /// Reads and decrypts a segment. The returned [`OpenSegment`] decompresses its blocks on
@@ -359,18 +359,19 @@ impl Repository {
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHeader, OpenSegment)> {
-        let (head, bytes, body_offset) = Box::pin(self.read_segment_through_cache(segment)).await?;
+        let (header, bytes, body_offset) =
+            Box::pin(self.read_segment_through_cache(segment)).await?;
 
         let identities = identities.clone();
         let key = segment.key.clone();
-        let body_info = head.body.clone();
+        let body_info = header.body.clone();
         let decrypting = bridge::spawn_blocking(&Handle::current(), move || {
             // The body is decrypted in place only if nothing else refers to it.
             let body = bytes.slice(body_offset..);
             drop(bytes);
             OpenSegment::new(body, &body_info, &identities, key)
         });
-        Ok((head, decrypting.join().await?))
+        Ok((header, decrypting.join().await?))
     }
 
     /// Verifies a segment's body against the size and checksum in its header. Needs no decryption
@@ -404,11 +405,11 @@ impl Repository {
         source: &Self,
         segment: &ListedSegment,
     ) -> std::result::Result<(SegmentHeader, bool), TransferError> {
-        let (head, bytes, _) =
+        let (header, bytes, _) =
             source.read_whole_segment(segment).await.map_err(TransferError::Source)?;
 
         let written = async {
-            self.check_segment_origin(segment, &head).await?;
+            self.check_segment_origin(segment, &header).await?;
             if was_created(self.create_object(&segment.key, &bytes).await)? {
                 return Ok(true);
             }
@@ -416,8 +417,9 @@ impl Repository {
             let must_replace = match self.segment_header(segment).await {
                 Err(Error::Damaged { .. } | Error::OtherRepository { .. }) => true,
                 existing => existing.is_ok_and(|existing| {
-                    let has_same_changes = (existing.last, existing.sum) == (head.last, head.sum);
-                    has_same_changes && source.is_rotated(&head, &existing)
+                    let has_same_changes =
+                        (existing.last, existing.sum) == (header.last, header.sum);
+                    has_same_changes && source.is_rotated(&header, &existing)
                 }),
             };
             if must_replace {
@@ -426,7 +428,7 @@ impl Repository {
             Ok(must_replace)
         };
         let written = written.await.map_err(TransferError::Target)?;
-        Ok((head, written))
+        Ok((header, written))
     }
 
     /// Returns `true` if the segment `own` is encrypted to this repository's current recipients,
@@ -434,8 +436,8 @@ impl Repository {
     #[must_use]
     pub fn is_rotated(&self, own: &SegmentHeader, copy: &SegmentHeader) -> bool {
         let current_recipients: BTreeSet<_> = self.info().recipients.iter().collect();
-        let is_current = |head: &SegmentHeader| {
-            head.body.recipients.iter().collect::<BTreeSet<_>>() == current_recipients
+        let is_current = |header: &SegmentHeader| {
+            header.body.recipients.iter().collect::<BTreeSet<_>>() == current_recipients
         };
         is_current(own) && !is_current(copy)
     }
@@ -457,9 +459,9 @@ impl Repository {
             return Ok(verified);
         }
 
-        let (head, bytes, body_offset) = self.read_whole_segment(segment).await?;
+        let (header, bytes, body_offset) = self.read_whole_segment(segment).await?;
         cache.put(&range, bytes.clone()).await?;
-        Ok((head, bytes, body_offset))
+        Ok((header, bytes, body_offset))
     }
 
     /// Reads and verifies a whole segment. Returns its header, its bytes and the offset of its
@@ -485,17 +487,17 @@ impl Repository {
         segment: &ListedSegment,
         bytes: Bytes,
     ) -> Result<(SegmentHeader, Bytes, usize)> {
-        let (head, body_offset) = self.verify_segment_header(segment, &bytes).await?;
+        let (header, body_offset) = self.verify_segment_header(segment, &bytes).await?;
         // Hashing a large segment would hold up the downloads on this thread.
-        let (header, whole) = (head.clone(), bytes.clone());
-        let check = move || Ok(has_intact_body(&header, &whole, body_offset));
+        let (copy, whole) = (header.clone(), bytes.clone());
+        let check = move || Ok(has_intact_body(&copy, &whole, body_offset));
         if !bridge::spawn_blocking(&Handle::current(), check).join().await? {
             return Err(Error::damaged(
                 &segment.key,
                 "its contents do not match the size or checksum in its header",
             ));
         }
-        Ok((head, bytes, body_offset))
+        Ok((header, bytes, body_offset))
     }
 
     /// Deletes segments in batches. Returns the number that the storage backend refused to delete.
@@ -543,7 +545,7 @@ impl Repository {
             && header.first <= header.last;
         let expected_key = layout::stream_segment(
             &header.cluster,
-            header.history,
+            header.timeline,
             header.kind,
             header.first,
             false,
@@ -559,17 +561,17 @@ impl Repository {
     async fn check_segment_origin(
         &self,
         segment: &ListedSegment,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
     ) -> Result<()> {
-        let origin_id = head.repository_id.as_deref();
-        self.check_origin_repository(&head.cluster, origin_id, &|| segment.key.to_string()).await
+        let origin_id = header.repository_id.as_deref();
+        self.check_origin_repository(&header.cluster, origin_id, &|| segment.key.to_string()).await
     }
 }
 
-/// Returns `true` if the body in the segment `bytes` has the size and the checksum in `head`.
-fn has_intact_body(head: &SegmentHeader, bytes: &[u8], body_offset: usize) -> bool {
+/// Returns `true` if the body in the segment `bytes` has the size and the checksum in `header`.
+fn has_intact_body(header: &SegmentHeader, bytes: &[u8], body_offset: usize) -> bool {
     let body = bytes.get(body_offset..).unwrap_or_default();
-    let SegmentBody { stored_size, stored_sha256, .. } = &head.body;
+    let SegmentBody { stored_size, stored_sha256, .. } = &header.body;
     body.len() as u64 == *stored_size && digest_expecting(body, *stored_sha256) == *stored_sha256
 }
 
@@ -584,7 +586,7 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if a listing fails.
-    pub async fn histories(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
+    pub async fn timelines(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
         let list = |kind| async move {
             self.list_directory(Some(&layout::segments_prefix(cluster, kind))).await
         };
@@ -611,7 +613,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the listing fails.
     pub async fn recorded_timelines(&self, cluster: &ClusterName) -> Result<Vec<TimelineId>> {
-        self.list_timeline_records(&layout::histories(cluster), false).await
+        self.list_timeline_records(&layout::timelines(cluster), false).await
     }
 
     /// Lists a cluster's forks in ascending order (docs/format.md, "Forks"). The methods for the
@@ -637,7 +639,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
     pub async fn has_history(&self, cluster: &ClusterName, id: TimelineId) -> Result<bool> {
-        Ok(self.head_object(&layout::history(cluster, id)).await?.is_some())
+        Ok(self.head_object(&layout::timeline(cluster, id)).await?.is_some())
     }
 
     /// Starts a timeline by creating its record, and signs the record if a signing key is
@@ -646,7 +648,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
     pub async fn begin_timeline(&self, record: &TimelineRecord) -> Result<bool> {
-        let key = layout::history(&record.cluster, record.history);
+        let key = layout::timeline(&record.cluster, record.timeline);
         let json = record.encode(&key)?;
         let is_first =
             self.create_archive_object(&record.cluster, &key, &json, MemberId::default()).await?;
@@ -661,12 +663,12 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
     pub async fn repair_timeline(&self, record: &TimelineRecord) -> Result<()> {
-        self.put_record(&layout::history(&record.cluster, record.history), record).await?;
+        self.put_record(&layout::timeline(&record.cluster, record.timeline), record).await?;
         self.sign_timeline_record(record).await
     }
 
     async fn sign_timeline_record(&self, record: &TimelineRecord) -> Result<()> {
-        let key = layout::history(&record.cluster, record.history);
+        let key = layout::timeline(&record.cluster, record.timeline);
         self.sign_record(
             &key,
             record,
@@ -682,7 +684,7 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::Store`] if a request fails.
     pub async fn delete_timeline(&self, cluster: &ClusterName, id: TimelineId) -> Result<bool> {
-        let key = layout::history(cluster, id);
+        let key = layout::timeline(cluster, id);
         let deleted = self.delete_object(&key).await?;
         self.delete_object(&layout::signature_of(&key)).await?;
         Ok(deleted)
@@ -693,15 +695,15 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] if the record is invalid, or [`Error::Store`].
-    pub async fn history(
+    pub async fn timeline(
         &self,
         cluster: &ClusterName,
         id: TimelineId,
     ) -> Result<(TimelineRecord, bool)> {
-        let key = layout::history(cluster, id);
+        let key = layout::timeline(cluster, id);
         let json = self.read_small_object(&key, TimelineRecord::MAX_BYTES).await?;
         let record = TimelineRecord::decode(&key, &json)?;
-        let matches_key = (&record.cluster, record.history) == (cluster, id);
+        let matches_key = (&record.cluster, record.timeline) == (cluster, id);
         if !matches_key {
             return Err(Error::damaged(&key, "it belongs to another timeline"));
         }

@@ -84,7 +84,7 @@ impl SignatureSubject {
     /// Returns the subject of a timeline record in the repository with the given ID.
     pub(crate) fn timeline_record(repository_id: &str, record: &TimelineRecord) -> Self {
         let trusted_comment =
-            format!("etcdr history {repository_id} {} {}", record.cluster, record.history);
+            format!("etcdr history {repository_id} {} {}", record.cluster, record.timeline);
         Self { trusted_comment, timestamp: Some(record.begun_at) }
     }
 
@@ -518,7 +518,7 @@ mod tests {
         let record = TimelineRecord {
             format: 1,
             cluster: "prod".parse().unwrap(),
-            history: "000000000000cdf8-0007".parse().unwrap(),
+            timeline: "000000000000cdf8-0007".parse().unwrap(),
             begun_at: id().time(),
             base: id(),
             after: None,

@@ -235,7 +235,7 @@ impl Repository {
 
         let snapshot_id = match item.kind {
             SweptKind::Image => layout::parse_image_id(item.key.as_ref()),
-            SweptKind::Pieces => layout::parse_chunks(cluster, &item.key),
+            SweptKind::ChunkList => layout::parse_chunks(cluster, &item.key),
             SweptKind::Files => layout::parse_host_files(cluster, &item.key),
             SweptKind::Signature => layout::parse_signature(cluster, &item.key),
             _ => None,
@@ -331,8 +331,12 @@ fn plan_orphan_deletion(
             stored,
         ));
     }
-    for (id, stored) in orphans.pieces {
-        plan.sidecar_objects.push(item(layout::pieces(cluster, &id), SweptKind::Pieces, stored));
+    for (id, stored) in orphans.chunk_list {
+        plan.sidecar_objects.push(item(
+            layout::chunk_list(cluster, &id),
+            SweptKind::ChunkList,
+            stored,
+        ));
     }
     for (id, stored) in orphans.host_files {
         plan.sidecar_objects.push(item(layout::host_files(cluster, &id), SweptKind::Files, stored));

@@ -65,7 +65,7 @@ impl SourceSnapshot {
         let key = layout::parse_image(cluster, &image.key).ok_or_else(invalid_key)?;
         let data = ReferencedObject { key, size: image.stored_size, sha256: image.stored_sha256 };
 
-        let Some(list) = &image.pieces else { return Ok(vec![data]) };
+        let Some(list) = &image.chunk_list else { return Ok(vec![data]) };
         let key = Path::from(list.key.as_str());
         if layout::parse_chunks(cluster, &key).is_none() {
             return Err(Error::damaged(

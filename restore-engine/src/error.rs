@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-pub use etcdr_schemas::message::quote;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
 use etcdr_schemas::{

@@ -104,5 +104,5 @@ pub use check::{inspect, semantic, status};
 pub use disk::flocks::LockHolder;
 pub use disk::pipe::{BackgroundWriter, write_in_background};
 pub use disk::{durable, local, outfile, temporary};
-pub use error::{Error, Obstacle, Result, quote};
+pub use error::{Error, Obstacle, Result};
 pub use format::{bolt, buckets, facts, membership, mvcc, schema, segment, snap, wal};

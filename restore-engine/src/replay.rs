@@ -106,15 +106,16 @@ struct NeededLiveRecords {
 }
 
 impl NeededLiveRecords {
-    fn new(moment: ReplayTarget, wants_summary: bool) -> Self {
+    fn new(replay_target: ReplayTarget, wants_summary: bool) -> Self {
         let for_hash = |(at, compact)| HashKvFilter::required_live_record_limits(at, compact);
         let up_to =
             |at: Revision| LiveRecordLimits { as_of_revision: at.0, max_record_revision: at.0 };
-        let hash = moment.hashed.and_then(for_hash);
-        let compaction = moment.compacted.map(up_to);
+        let hash = replay_target.hashed.and_then(for_hash);
+        let compaction = replay_target.compacted.map(up_to);
         // The summary is not worth its own pass over the changes. Kubernetes always compacts.
         let has_summary = wants_summary && (hash.is_some() || compaction.is_some());
-        let summary = (has_summary && moment.history() == History::All).then(|| up_to(moment.at));
+        let summary = (has_summary && replay_target.history() == History::All)
+            .then(|| up_to(replay_target.at));
         Self { hash, compaction, summary, has_summary }
     }
 
@@ -138,7 +139,7 @@ pub struct ReplayOutput<W> {
     pub guessed_ttls: Vec<GuessedTtl>,
 }
 
-/// Writes the database as of `moment` to `out`, by adding the records and leases of `source` to
+/// Writes the database as of `replay_target` to `out`, by adding the records and leases of `source` to
 /// `base`. Scattered records are sorted in the scratch directory of `base`. Without one, `base` is
 /// read again for each 16 MiB of them.
 ///
@@ -148,13 +149,13 @@ pub struct ReplayOutput<W> {
 pub fn replay<R: ReadAt, W: Write + Seek>(
     base: &Db<R>,
     source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    replay_target: ReplayTarget,
     out: W,
     progress: &dyn Progress,
 ) -> Result<ReplayOutput<W>> {
-    let needed = NeededLiveRecords::new(moment, false);
-    let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
-    Ok(complete_replay(&first, source, moment, false, out, progress)?.0)
+    let needed = NeededLiveRecords::new(replay_target, false);
+    let first = first_pass::read(base, source, replay_target.at, needed.last_revision(), progress)?;
+    Ok(complete_replay(&first, source, replay_target, false, out, progress)?.0)
 }
 
 /// Completes a [`replay`] whose `first` pass was made for `moment.at`.
@@ -167,12 +168,12 @@ pub fn replay<R: ReadAt, W: Write + Seek>(
 pub fn complete_replay<R: ReadAt, W: Write + Seek>(
     first: &FirstPass<'_, R>,
     source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    replay_target: ReplayTarget,
     needs_summary: bool,
     out: W,
     progress: &dyn Progress,
 ) -> Result<(ReplayOutput<W>, Option<WrittenRecords>)> {
-    let needed = NeededLiveRecords::new(moment, needs_summary);
+    let needed = NeededLiveRecords::new(replay_target, needs_summary);
     let base = &first.base;
     let mut out = Writer::create(out, base.db().page_size())?;
     let base_buckets = base.buckets()?;
@@ -193,13 +194,16 @@ pub fn complete_replay<R: ReadAt, W: Write + Seek>(
         let Some(bucket) = base_buckets.iter().find(|bucket| bucket.name == name) else { continue };
         match name {
             buckets::KEY => {
-                let selection = RecordSelection::new(first, source, moment, needed, progress)?;
+                let selection =
+                    RecordSelection::new(first, source, replay_target, needed, progress)?;
                 if needed.has_summary {
-                    summary = WrittenRecords::new(moment.history());
+                    summary = WrittenRecords::new(replay_target.history());
                 }
                 let mut write = |index, row: RowKey, message: &[u8]| {
                     // Records up to an earlier snapshot refer only to leases that it contains.
-                    if moment.at < moment.snapshot || row.main > moment.snapshot {
+                    if replay_target.at < replay_target.snapshot
+                        || row.main > replay_target.snapshot
+                    {
                         usage.observe_record(row, message);
                     }
                     row.with_encoded_bytes(|key| {
@@ -212,10 +216,17 @@ pub fn complete_replay<R: ReadAt, W: Write + Seek>(
                     })
                 };
                 let write: &mut WriteRecord<'_> = &mut write;
-                hash = replay_key_bucket(base, &selection, source, moment, Some(write), progress)?;
+                hash = replay_key_bucket(
+                    base,
+                    &selection,
+                    source,
+                    replay_target,
+                    Some(write),
+                    progress,
+                )?;
             }
             buckets::LEASE => {
-                let plan = usage.choose_leases_to_add(base, bucket, source, moment)?;
+                let plan = usage.choose_leases_to_add(base, bucket, source, replay_target)?;
                 guessed_ttls = plan.guessed_ttls;
                 let mut added: Vec<_> =
                     plan.ttls.into_iter().map(|(id, ttl)| lease_row(id, ttl)).collect();
@@ -223,7 +234,7 @@ pub fn complete_replay<R: ReadAt, W: Write + Seek>(
                 // If the snapshot already has a lease, keep its record.
                 merge_bucket(base, bucket, &added, false, &mut out)?;
             }
-            buckets::META => write_meta_bucket(base, bucket, moment, &mut out)?,
+            buckets::META => write_meta_bucket(base, bucket, replay_target, &mut out)?,
             _ => merge_bucket(base, bucket, &[], false, &mut out)?,
         }
     }
@@ -239,14 +250,14 @@ pub fn complete_replay<R: ReadAt, W: Write + Seek>(
 pub fn replay_hash<R: ReadAt>(
     base: &Db<R>,
     source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    replay_target: ReplayTarget,
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
-    let moment = ReplayTarget { compacted: None, ..moment };
-    let needed = NeededLiveRecords::new(moment, false);
-    let first = first_pass::read(base, source, moment.at, needed.last_revision(), progress)?;
-    let selection = RecordSelection::new(&first, source, moment, needed, progress)?;
-    replay_key_bucket(&first.base, &selection, source, moment, None, progress)
+    let replay_target = ReplayTarget { compacted: None, ..replay_target };
+    let needed = NeededLiveRecords::new(replay_target, false);
+    let first = first_pass::read(base, source, replay_target.at, needed.last_revision(), progress)?;
+    let selection = RecordSelection::new(&first, source, replay_target, needed, progress)?;
+    replay_key_bucket(&first.base, &selection, source, replay_target, None, progress)
 }
 
 /// Decides which records survive the compaction, and which ones HashKV includes.
@@ -260,16 +271,16 @@ struct RecordSelection {
 }
 
 impl RecordSelection {
-    /// Creates the selection. If `moment` needs a compaction or a hash, this first scans the
+    /// Creates the selection. If `replay_target` needs a compaction or a hash, this first scans the
     /// records to find the newest record of each key.
     fn new<R: ReadAt>(
         FirstPass { base, keys }: &FirstPass<'_, R>,
         source: &mut dyn RowSource,
-        moment: ReplayTarget,
+        replay_target: ReplayTarget,
         needed: NeededLiveRecords,
         progress: &dyn Progress,
     ) -> Result<Self> {
-        let ReplayTarget { compacted, hashed, .. } = moment;
+        let ReplayTarget { compacted, hashed, .. } = replay_target;
         let mut newest = LiveRecordSet::scan_for_each_limit(
             base.db().scratch_dir(),
             &|consume| base.visit_summaries(consume),
@@ -307,12 +318,12 @@ impl RecordSelection {
 type WriteRecord<'a> = dyn FnMut(u32, RowKey, &[u8]) -> Result<()> + 'a;
 
 /// Passes the surviving records up to the target revision to `write`: first those of `base`, then
-/// the later ones from `source`. Returns the HashKV, if `moment` requests it.
+/// the later ones from `source`. Returns the HashKV, if `replay_target` requests it.
 fn replay_key_bucket<R: ReadAt>(
     base: &IndexedDb<'_, R>,
     selection: &RecordSelection,
     source: &mut dyn RowSource,
-    moment: ReplayTarget,
+    replay_target: ReplayTarget,
     mut write: Option<&mut WriteRecord<'_>>,
     progress: &dyn Progress,
 ) -> Result<Option<u32>> {
@@ -333,7 +344,7 @@ fn replay_key_bucket<R: ReadAt>(
         if row == last_row && message != last_message {
             return Err(Error::Stream { problem: DIVERGED_TIMELINE_MESSAGE });
         }
-        if row.main <= last_row.main || row.main > moment.at {
+        if row.main <= last_row.main || row.main > replay_target.at {
             return Ok(());
         }
 
@@ -344,11 +355,11 @@ fn replay_key_bucket<R: ReadAt>(
         }
         if is_wanted(index, row) { write(index, row, message) } else { Ok(()) }
     };
-    read_changes(source, moment.at, &mut append, "replay", progress)?;
+    read_changes(source, replay_target.at, &mut append, "replay", progress)?;
 
     let mut bucket_name = RunningCrc::default();
     bucket_name.update(buckets::KEY);
-    Ok(moment.hashed.map(|_| CrcCombiner::new().combine(bucket_name, checksum).crc()))
+    Ok(replay_target.hashed.map(|_| CrcCombiner::new().combine(bucket_name, checksum).crc()))
 }
 
 /// Passes the records of `source` to `visit`, and reports that as `stage`.
@@ -369,17 +380,18 @@ fn read_changes(
     Ok(())
 }
 
-/// Copies the `meta` bucket, and records the compaction of `moment` in it.
+/// Copies the `meta` bucket, and records the compaction of `replay_target` in it.
 fn write_meta_bucket<R: ReadAt, W: Write + Seek>(
     base: &IndexedDb<'_, R>,
     bucket: &Bucket,
-    moment: ReplayTarget,
+    replay_target: ReplayTarget,
     out: &mut Writer<W>,
 ) -> Result<()> {
     let marker_record =
         |key: &[u8], revision| (key.to_vec(), RowKey::put(revision, 0).encode().to_vec());
     let markers = [meta::FINISHED_COMPACT, meta::SCHEDULED_COMPACT];
-    let markers = moment.compacted.map(|revision| markers.map(|key| marker_record(key, revision)));
+    let markers =
+        replay_target.compacted.map(|revision| markers.map(|key| marker_record(key, revision)));
     let markers = markers.as_ref().map_or(&[][..], |markers| markers);
     merge_bucket(base, bucket, markers, true, out)
 }

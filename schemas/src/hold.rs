@@ -60,16 +60,16 @@ pub struct Holder {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<DateTime<Utc>>,
     /// The recovery points that the hold also protects.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moments: Option<HeldPoints>,
+    #[serde(rename = "moments", default, skip_serializing_if = "Option::is_none")]
+    pub points: Option<HeldPoints>,
 }
 
 /// The part of the change archive that a hold protects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamHold {
     /// The recovery points that remain restorable while the hold applies.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moments: Option<HeldPoints>,
+    #[serde(rename = "moments", default, skip_serializing_if = "Option::is_none")]
+    pub points: Option<HeldPoints>,
     /// The time until which the change archive needs the snapshot, even if the hold is released.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub needed_until: Option<DateTime<Utc>>,
@@ -79,17 +79,18 @@ pub struct StreamHold {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HeldPoints {
     /// The ID of the timeline that contains the recovery points.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The revision of the last recovery point.
     pub last: Revision,
 }
 
 impl Hold {
     /// Returns the range of protected recovery points for each individual hold that has one.
-    pub fn moments(&self) -> impl Iterator<Item = HeldPoints> {
-        let combined = self.stream.and_then(|stream| stream.moments);
+    pub fn points(&self) -> impl Iterator<Item = HeldPoints> {
+        let combined = self.stream.and_then(|stream| stream.points);
         let combined = combined.filter(|_| self.holders.is_empty());
-        self.holders.iter().filter_map(|holder| holder.moments).chain(combined)
+        self.holders.iter().filter_map(|holder| holder.points).chain(combined)
     }
 
     /// Returns `true` if the hold has not expired at `now`.

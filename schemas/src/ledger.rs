@@ -89,7 +89,8 @@ pub struct LedgerEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LedgerChanges {
     /// The timeline ID.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The last revision that may be deleted.
     pub until: Revision,
     /// When the deletion was recorded, by the deleting host's clock.
@@ -181,7 +182,7 @@ mod tests {
             snapshots: (0..count).map(entry).collect(),
             changes: (0..count)
                 .map(|index| LedgerChanges {
-                    history: TimelineId {
+                    timeline: TimelineId {
                         cluster_id: ClusterId(u64::MAX),
                         number: u16::try_from(index).unwrap(),
                     },

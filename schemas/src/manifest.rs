@@ -172,8 +172,8 @@ pub struct Image {
     /// The compression and encryption of the stored object.
     pub codec: Codec,
     /// The list of chunk checksums. Optional.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pieces: Option<ChunkList>,
+    #[serde(rename = "pieces", default, skip_serializing_if = "Option::is_none")]
+    pub chunk_list: Option<ChunkList>,
 }
 
 /// A tarball of host files, encrypted to the same recipients as the snapshot data.
@@ -492,7 +492,8 @@ pub struct ChunkList {
     /// The size of the age header (the first chunk), in bytes; 0 if the data is not encrypted.
     pub header_size: u64,
     /// The size of every chunk after the header except the last, in bytes.
-    pub piece_size: u32,
+    #[serde(rename = "piece_size")]
+    pub chunk_size: u32,
 }
 
 // Optional etcd queries that failed during a save.

@@ -118,7 +118,8 @@ pub struct TimelineRecord {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The timeline ID.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// When the timeline started, by the writer's clock.
     pub begun_at: DateTime<Utc>,
     /// The base snapshot. The timeline continues from its revision.
@@ -134,7 +135,8 @@ pub struct TimelineRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TimelineAfter {
     /// The ID of the previous timeline.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// A human-readable reason why the previous timeline ended.
     pub why: String,
     /// Whether the cluster's data is known to differ from the previous timeline because it was
@@ -170,7 +172,8 @@ pub struct SegmentHeader {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The timeline ID.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The ID of the repository that the segment was written to. In another repository, the segment
     /// is rejected as a replay unless a copy record authorizes it. Optional.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -294,10 +297,10 @@ mod tests {
 
     #[test]
     fn timeline_id_accepts_only_the_canonical_form() {
-        let history = TimelineId { cluster_id: ClusterId(0xcdf8), number: 7 };
-        let text = history.to_string();
+        let timeline = TimelineId { cluster_id: ClusterId(0xcdf8), number: 7 };
+        let text = timeline.to_string();
         assert_eq!(text, "000000000000cdf8-0007");
-        assert_eq!(text.parse::<TimelineId>().unwrap(), history);
+        assert_eq!(text.parse::<TimelineId>().unwrap(), timeline);
 
         for text in ["", "cdf8-0007", "000000000000CDF8-0007", "000000000000cdf8-7"] {
             assert!(text.parse::<TimelineId>().is_err(), "{text}");

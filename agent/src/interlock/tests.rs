@@ -76,13 +76,13 @@ async fn locks_conflict_unless_they_belong_to_another_cluster() {
     for (cluster, conflicts) in [(Some(7), true), (Some(8), false), (None, true)] {
         let store = repository().await;
         let other = agent(2);
-        let capture = Slot { lineage: lineage(cluster), ..slot("hourly") };
+        let save = Slot { lineage: lineage(cluster), ..slot("hourly") };
         let held =
-            claims::acquire_unscheduled_lock(&store, capture, &other, lock_parameters(), &clock)
+            claims::acquire_unscheduled_lock(&store, save, &other, lock_parameters(), &clock)
                 .await
                 .unwrap();
         let open = find_conflicting_locks(&store, &slot(DEFRAGMENT_LOCK_NAME)).await.unwrap();
-        assert_eq!(!open.is_empty(), conflicts, "a capture of {cluster:?}");
+        assert_eq!(!open.is_empty(), conflicts, "a save of {cluster:?}");
         held.mark_run_complete(Vec::new()).await.unwrap();
 
         let round = Slot { lineage: lineage(cluster), ..slot(DEFRAGMENT_LOCK_NAME) };
@@ -107,7 +107,7 @@ async fn snapshot_waits_for_running_defragmentation_and_reports_its_agent() {
     assert_eq!(refusal, None);
 
     let start = Instant::now();
-    let capture = async {
+    let save = async {
         let held = acquire_lock(&store, &second, "hourly").await;
         let holder = tokio::select! {
             holder = async { wait_as_snapshot(&store, &Mutex::default()).await } => holder,
@@ -116,7 +116,7 @@ async fn snapshot_waits_for_running_defragmentation_and_reports_its_agent() {
         (holder, start.elapsed())
     };
 
-    let ((holder, elapsed), ()) = tokio::join!(capture, hold_and_finish(&round, TAKEOVER * 5));
+    let ((holder, elapsed), ()) = tokio::join!(save, hold_and_finish(&round, TAKEOVER * 5));
     assert_eq!(holder.as_deref(), Some("a1"));
     assert!(
         elapsed >= TAKEOVER * 5 && elapsed <= TAKEOVER * 5 + MAX_LOCK_POLL_INTERVAL,
@@ -130,7 +130,7 @@ async fn defragmentation_is_refused_while_a_snapshot_is_running() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
     for (schedule, expected_schedule) in [("hourly", Some("hourly")), (ON_DEMAND_LOCK_NAME, None)] {
-        let capture = acquire_lock(&store, &first, schedule).await;
+        let save = acquire_lock(&store, &first, schedule).await;
         let round = async {
             let start = Instant::now();
             let refusal = check_blocker(&store, &mut LockLivenessTracker::default()).await;
@@ -139,7 +139,7 @@ async fn defragmentation_is_refused_while_a_snapshot_is_running() {
             // The refused round has not blocked any snapshot.
             assert_eq!(wait_as_snapshot(&store, &Mutex::default()).await, None);
         };
-        tokio::join!(round, hold_and_finish(&capture, TAKEOVER * 2));
+        tokio::join!(round, hold_and_finish(&save, TAKEOVER * 2));
 
         let mut liveness = LockLivenessTracker::default();
         assert_eq!(check_blocker(&store, &mut liveness).await, None, "it is over");
@@ -157,11 +157,11 @@ async fn snapshot_wins_over_simultaneous_defragmentation() {
     assert_eq!(check_blocker(&store, &mut liveness).await, None);
 
     let round = acquire_lock(&store, &first, DEFRAGMENT_LOCK_NAME).await;
-    let capture = acquire_lock(&store, &second, "hourly").await;
+    let save = acquire_lock(&store, &second, "hourly").await;
     let run_save = async {
         let holder = wait_as_snapshot(&store, &Mutex::default()).await;
         assert_eq!(holder.as_deref(), Some("a1"));
-        hold_and_finish(&capture, TAKEOVER).await;
+        hold_and_finish(&save, TAKEOVER).await;
     };
     let refuse_round = async {
         sleep(Duration::from_secs(1)).await;
@@ -290,7 +290,7 @@ fn random_agent_delays(seed: u64) -> Vec<[Duration; 4]> {
 /// their reads and writes. Counters of the running tasks verify that the two kinds never overlap.
 #[tokio::test(start_paused = true)]
 async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
-    let (mut captures, mut rounds) = (0, 0);
+    let (mut saves, mut rounds) = (0, 0);
     for seed in 1..=60u64 {
         let store = repository().await;
         let agents: Vec<_> = (0..5).map(agent).collect();
@@ -355,11 +355,11 @@ async fn snapshots_and_defragmentation_never_overlap_under_random_timing() {
             });
 
         let done = futures_util::future::join_all(agent_tasks).await;
-        captures += done.iter().take(3).sum::<usize>();
+        saves += done.iter().take(3).sum::<usize>();
         rounds += done.iter().skip(3).sum::<usize>();
     }
 
-    assert_eq!(captures, 60 * 3 * 4, "no capture is lost");
+    assert_eq!(saves, 60 * 3 * 4, "no save is lost");
     assert!(rounds > 20, "{rounds} rounds went");
 }
 

@@ -195,13 +195,13 @@ impl EventMetrics {
                     .get_or_create(&ScheduleOutcomeLabels { schedule, outcome })
                     .inc();
             }
-            Event::Saved(captured) => {
-                let is_ok = captured.manifest.suspect.is_empty();
+            Event::Saved(saved) => {
+                let is_ok = saved.manifest.suspect.is_empty();
                 self.count_snapshot(
-                    captured.schedule.as_deref(),
+                    saved.schedule.as_deref(),
                     super::outcome_label(is_ok, "suspect"),
                 );
-                self.observe_snapshot_stages(&captured.stages, &captured.manifest);
+                self.observe_snapshot_stages(&saved.stages, &saved.manifest);
             }
             Event::SaveFailed { schedule, again, .. } => {
                 let outcome = if *again { "retried" } else { "failed" };

@@ -4,8 +4,8 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{PeriodKind, StatusReport, StreamLag, StreamStatus, TimelinePeriod};
 
-use super::format::{grouped, moment, seconds, span};
 use super::html::{ChartTimeRange, Html, round_coordinate, write_area_line};
+use crate::format::{grouped, moment, seconds, span};
 
 /// The period that the chart covers.
 const LAG_CHART_PERIOD: TimeDelta = TimeDelta::days(1);

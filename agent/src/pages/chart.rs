@@ -7,11 +7,11 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{StatusReport, TimelineEntry, TimelineOutcome};
 
-use super::format;
 use super::html::{
     CROSS_MARKER, ChartTimeRange, DIAMOND_MARKER, DOT_MARKER, Html, round_coordinate,
     write_area_line,
 };
+use crate::format;
 
 /// The shortest period that the chart covers.
 const MIN_CHART_PERIOD: TimeDelta = TimeDelta::hours(1);

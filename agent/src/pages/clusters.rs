@@ -13,8 +13,8 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::format_bytes;
 
-use super::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use super::html::Html;
+use crate::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use crate::metrics;
 
 /// A callback that returns the current report on all clusters, or `None` before the repositories

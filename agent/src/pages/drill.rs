@@ -9,10 +9,10 @@ use etcdr_schemas::report::{
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{Subcommand, message};
 
-use super::format::{grouped, moment, relative, seconds, span};
 use super::html::{
     CROSS_MARKER, DIAMOND_MARKER, DOT_MARKER, Html, SQUARE_MARKER, round_coordinate, write_message,
 };
+use crate::format::{grouped, moment, relative, seconds, span};
 
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
@@ -215,7 +215,7 @@ fn write_scenario(html: &mut Html, run: &DrillRun, show_summary: bool) {
     let etcd = run.etcd_version.as_ref().map(|version| format!("etcd {}", truncate_text(version)));
     let snapshot = run.snapshot.as_ref().map(|snapshot| snapshot.id.to_string());
     let point_in_time =
-        run.snapshot.as_ref().and_then(|snapshot| snapshot.moment.as_deref()).map(truncate_text);
+        run.snapshot.as_ref().and_then(|snapshot| snapshot.point.as_deref()).map(truncate_text);
     let details: Vec<_> = [members, etcd, point_in_time, snapshot].into_iter().flatten().collect();
     if !details.is_empty() {
         html.push_text_between("<p class=\"mono soft about\">", details.join(" · "), "</p>");

@@ -6,8 +6,8 @@ use etcdr_schemas::report::{
     DrillStatus, DrillVerdict, Health, HealthLevel, HealthState, StatusReport, StatusWarning,
 };
 
-use super::format::{self, relative, span};
 use super::html::{Html, write_message};
+use crate::format::{self, relative, span};
 use crate::status::summarize_data_loss;
 
 /// Returns the CSS class that colors the health card.

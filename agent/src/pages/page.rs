@@ -5,9 +5,9 @@ use etcdr_operations::save::parse_alarm;
 use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
 use etcdr_schemas::units::format_bytes;
 
-use super::format::{moment, relative, span, upkeep_run};
 use super::html::Html;
 use super::{changes, chart, headline};
+use crate::format::{moment, relative, span, upkeep_run};
 use crate::status::health;
 
 /// Renders the status page as a complete HTML document, with a table of the `breaks` between

@@ -13,7 +13,8 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
 use super::{SharedState, saving};
-use crate::event::{ArchiveUpdate, Event, ObservedMember};
+use crate::event::{ArchiveUpdate, Event};
+use etcdr_operations::maintenance::ObservedMember;
 
 mod election;
 
@@ -97,7 +98,7 @@ async fn may_start_timeline(shared: &SharedState, election: &ArchiveWriterElecti
 
 fn report_archive_progress(shared: &SharedState, archived: ArchiveProgress) {
     let previous = shared.archive_progress.send_replace(Some(archived));
-    if previous.is_none_or(|previous| previous.history != archived.history) {
+    if previous.is_none_or(|previous| previous.timeline != archived.timeline) {
         // A new timeline changes which points in time can be restored.
         shared.repository_changed.notify_one();
     }

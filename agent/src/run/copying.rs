@@ -313,11 +313,11 @@ async fn copy_snapshots(
         CopyRequest { from, to, cluster: &settings.config.cluster, wanted: Wanted::Named(ids) };
     let start = Instant::now();
     let last_saved = shared.last_saved_snapshot.subscribe();
-    let captures = shared.snapshots_in_progress.subscribe();
+    let saves = shared.snapshots_in_progress.subscribe();
     let attendants = CopyContext {
         clock: &*shared.clock,
         progress: &NoProgress,
-        turn: &move || wait_for_running_snapshots(captures.clone()),
+        turn: &move || wait_for_running_snapshots(saves.clone()),
         // End the batch when a new snapshot is saved, so that the newest snapshot is copied next.
         goes_on: &|| {
             !last_saved.has_changed().unwrap_or(false) && start.elapsed() < MAX_COPY_BATCH_DURATION
@@ -340,10 +340,10 @@ async fn copy_snapshots(
 }
 
 /// Waits until this agent is not taking a snapshot.
-fn wait_for_running_snapshots(mut captures: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
+fn wait_for_running_snapshots(mut saves: watch::Receiver<usize>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // The sender lives as long as the agent.
-        let _ = captures.wait_for(|captures| *captures == 0).await;
+        let _ = saves.wait_for(|saves| *saves == 0).await;
     })
 }
 
@@ -511,7 +511,7 @@ async fn copy_archive_to_replica(
 ) -> Result<bool, Error> {
     let cluster = &settings.config.cluster;
     let is_reusable = |copier: &ChangeArchiveCopier| {
-        Instant::now() < copier.next_full_sync_at && copier.copied_until.history == newest.history
+        Instant::now() < copier.next_full_sync_at && copier.copied_until.timeline == newest.timeline
     };
     if !copier.as_ref().is_some_and(is_reusable) {
         *copier = None;
@@ -532,10 +532,10 @@ async fn copy_archive_to_replica(
         for key in copied.damaged {
             tracing::warn!(key, "skipped replication of a corrupt change archive segment");
         }
-        if copied.apart.contains(&newest.history) {
+        if copied.apart.contains(&newest.timeline) {
             let location = to.location().to_string();
-            let history = newest.history;
-            return Err(OperationError::OtherTimeline { location, history }.into());
+            let timeline = newest.timeline;
+            return Err(OperationError::OtherTimeline { location, timeline }.into());
         }
         let pause = started_at.elapsed() * FULL_SYNC_PAUSE_FACTOR;
         let next_full_sync_at = started_at + pause.max(ARCHIVE_FULL_SYNC_INTERVAL);
@@ -554,7 +554,7 @@ async fn copy_archive_to_replica(
         CopyChanges { from, to, cluster }.copy_new_segments(until).await?;
     }
 
-    let is_complete = until.last >= newest.durable && until.history == newest.history;
+    let is_complete = until.last >= newest.durable && until.timeline == newest.timeline;
     if !is_complete {
         // The short segments may have been merged, so do a full comparison next time.
         *copier = None;

@@ -17,7 +17,8 @@ use crate::Error;
 use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
-use crate::maintenance::{self, Members, Refusal, Round, RoundConditions};
+use crate::maintenance;
+use etcdr_operations::maintenance::{Members, Refusal, Round, RoundConditions};
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
 /// temporary condition blocks the round.

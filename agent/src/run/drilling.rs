@@ -170,10 +170,10 @@ impl DrillBlockerWatcher<'_> {
     /// Waits until a task blocks the drill, and returns its description. This agent's snapshots are
     /// detected immediately, and other agents' tasks at the next poll of their locks.
     async fn wait_for_blocker(&mut self) -> String {
-        let mut captures = self.snapshots_in_progress.clone();
+        let mut saves = self.snapshots_in_progress.clone();
         let local_snapshot = async move {
             // The sender lives as long as the agent.
-            let _ = captures.wait_for(|captures| *captures > 0).await;
+            let _ = saves.wait_for(|saves| *saves > 0).await;
             "a snapshot by this agent".to_owned()
         };
         let locked_task = async {

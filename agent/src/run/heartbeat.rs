@@ -9,7 +9,8 @@ use etcdr_schemas::manifest::Manifest;
 use tokio::time::{Instant, timeout};
 
 use super::SharedState;
-use crate::event::{Event, ObservedMember, cluster_of};
+use crate::event::{Event, cluster_of};
+use etcdr_operations::maintenance::ObservedMember;
 
 /// The timeout for reading the end of the change archive.
 const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +61,8 @@ async fn overdue_revision(shared: &SharedState, saved: &Manifest) -> Option<Revi
         }
     };
     let progress = *shared.archive_progress.borrow();
-    if progress.is_some_and(|own| own.history.cluster_id == cluster_id && own.durable >= revision) {
+    if progress.is_some_and(|own| own.timeline.cluster_id == cluster_id && own.durable >= revision)
+    {
         return None;
     }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use chrono::DateTime;
 use etcdr_node::{Metrics, certificate_expires, server_certificate_expires};
 use etcdr_operations::maintenance::ProbeError;
-use etcdr_operations::node::NodeFolder;
+use etcdr_operations::maintenance::quorum_of;
+use etcdr_operations::platform::member_record::NodeFolder;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::Lineage;
@@ -20,9 +21,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{SharedState, heartbeat};
 use crate::claims::{self, LockParameters};
-use crate::event::{Event, ObservedMember, ScheduleState};
-use crate::maintenance::plan::Forecast;
-use crate::maintenance::{self, Members, Probe};
+use crate::event::{Event, ScheduleState};
+use crate::maintenance;
+use etcdr_operations::maintenance::ObservedMember;
+use etcdr_operations::maintenance::plan::Forecast;
+use etcdr_operations::maintenance::{Members, Probe};
 
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +120,7 @@ fn publish_member_status(
 
     shared.update_cluster_id(&members);
     heartbeat::record_revision(shared, &members);
-    let quorum = maintenance::quorum_of(&members);
+    let quorum = quorum_of(&members);
     shared.emit_event(&Event::Members(members.clone()));
     shared.emit_event(&Event::Quorum(quorum));
 
@@ -450,7 +453,7 @@ mod tests {
 
     fn member(id: u64, is_reachable: bool) -> ObservedMember {
         let state = if is_reachable {
-            Ok(crate::event::MemberState::default())
+            Ok(etcdr_operations::maintenance::MemberState::default())
         } else {
             Err(ProbeError::Unreachable("refused".to_owned()))
         };

@@ -451,9 +451,9 @@ impl Gate for RunGate<'_> {
 struct SnapshotInProgressGuard<'a>(&'a watch::Sender<usize>);
 
 impl<'a> SnapshotInProgressGuard<'a> {
-    fn new(captures: &'a watch::Sender<usize>) -> Self {
-        captures.send_modify(|count| *count = count.saturating_add(1));
-        Self(captures)
+    fn new(saves: &'a watch::Sender<usize>) -> Self {
+        saves.send_modify(|count| *count = count.saturating_add(1));
+        Self(saves)
     }
 }
 
@@ -527,7 +527,7 @@ fn emit_snapshot_saved(
         shared.emit_event(&Event::Dissent { members, revision });
     }
 
-    let captured = SavedSnapshot {
+    let snapshot = SavedSnapshot {
         schedule: schedule.clone(),
         manifest: saved.manifest.clone(),
         stages: saved.stages,
@@ -536,7 +536,7 @@ fn emit_snapshot_saved(
         without_quorum: saved.without_quorum,
         failed_over,
     };
-    shared.emit_event(&Event::Saved(Box::new(captured)));
+    shared.emit_event(&Event::Saved(Box::new(snapshot)));
 }
 
 /// Verifies new snapshots at the configured level. Sends the heartbeat (a dead man's switch) only

@@ -15,7 +15,7 @@ use etcdr_schemas::{MemberId, Revision};
 
 use super::SharedState;
 use crate::Error;
-use crate::event::ObservedMember;
+use etcdr_operations::maintenance::ObservedMember;
 
 /// The maximum number of client URLs per member that a snapshot tries.
 const MAX_URLS_PER_MEMBER: usize = 4;
@@ -91,7 +91,7 @@ fn select_endpoints(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::MemberState;
+    use etcdr_operations::maintenance::MemberState;
 
     /// The revision of a comparison, the members that agreed, and those that dissented.
     type Comparison = (i64, &'static [u64], &'static [u64]);

@@ -20,7 +20,8 @@ use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
 
 use super::SharedState;
 use crate::Error;
-use crate::event::{Event, ObservedMember};
+use crate::event::Event;
+use etcdr_operations::maintenance::ObservedMember;
 
 /// The interval at which this agent announces its recipients again.
 const RECIPIENT_ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);

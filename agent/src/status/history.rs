@@ -116,18 +116,18 @@ impl SnapshotHistory {
     }
 
     /// Records a snapshot that this agent has saved.
-    pub(super) fn record_snapshot(&mut self, captured: &SavedSnapshot, now: DateTime<Utc>) {
-        let manifest = &captured.manifest;
+    pub(super) fn record_snapshot(&mut self, saved: &SavedSnapshot, now: DateTime<Utc>) {
+        let manifest = &saved.manifest;
         let seconds = (manifest.finished_at - manifest.started_at).num_milliseconds() as f64 / 1e3;
         let candidate = Candidate::from_manifest(manifest, Some(now), now);
 
         self.insert_entry(TimelineEntry {
             seconds: Some(seconds.max(0.0)),
-            ..self.build_entry(&candidate, captured.schedule.as_deref())
+            ..self.build_entry(&candidate, saved.schedule.as_deref())
         });
 
         self.last_saved = Some((manifest.id, now));
-        self.failover_snapshot = captured.failed_over.then_some(manifest.id);
+        self.failover_snapshot = saved.failed_over.then_some(manifest.id);
         self.insert_known_snapshot(candidate);
         self.states.insert(manifest);
         self.states.retain(|id| self.known_snapshots.contains_key(id));

@@ -24,7 +24,8 @@ use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
 use super::upkeep::KnownUpkeep;
 use super::{AgentInfo, Limits};
-use crate::event::{ArchiveReplication, ObservedMember, ScheduleState, SnapshotReplication};
+use crate::event::{ArchiveReplication, ScheduleState, SnapshotReplication};
+use etcdr_operations::maintenance::ObservedMember;
 
 /// Builds the full status report as of `now`, with the warnings sorted by severity.
 pub(super) fn build_report(

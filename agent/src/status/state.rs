@@ -23,9 +23,10 @@ use super::Limits;
 use super::conditions::{self as kinds, ActiveWarnings, WarningCause};
 use super::history::SnapshotHistory;
 use crate::event::{
-    ArchiveReplication, CatalogSummary, Event, FailureCause, ObservedMember, PruneSummary,
-    SavedSnapshot, ScheduleState, SnapshotReplication,
+    ArchiveReplication, CatalogSummary, Event, FailureCause, PruneSummary, SavedSnapshot,
+    ScheduleState, SnapshotReplication,
 };
+use etcdr_operations::maintenance::ObservedMember;
 
 /// The maximum number of entries stored in each list: members, alarms, schedules and so on.
 const MAX_LIST_ENTRIES: usize = 64;
@@ -162,7 +163,7 @@ impl ObservedState {
                 self.snapshot_in_progress =
                     Some(SaveStatus { schedule: schedule.clone(), since: now });
             }
-            Event::Saved(captured) => self.record_snapshot(captured, now),
+            Event::Saved(saved) => self.record_snapshot(saved, now),
             Event::SaveFailed { schedule, error, cause, again } => {
                 self.record_snapshot_failure(schedule.as_deref(), error, *cause, *again, now);
             }
@@ -311,19 +312,19 @@ impl ObservedState {
     }
 
     /// Records a snapshot that this agent has saved, and raises or clears the related conditions.
-    fn record_snapshot(&mut self, captured: &SavedSnapshot, now: DateTime<Utc>) {
+    fn record_snapshot(&mut self, saved: &SavedSnapshot, now: DateTime<Utc>) {
         self.snapshot_in_progress = None;
-        self.snapshot_history.record_snapshot(captured, now);
-        self.local_cluster_id = captured.manifest.cluster_id.or(self.local_cluster_id);
+        self.snapshot_history.record_snapshot(saved, now);
+        self.local_cluster_id = saved.manifest.cluster_id.or(self.local_cluster_id);
         self.last_consistency_check_at =
-            captured.manifest.last_full().map(|last| last.at).max(self.last_consistency_check_at);
+            saved.manifest.last_full().map(|last| last.at).max(self.last_consistency_check_at);
 
-        if let Some(warning) = &captured.lineage
+        if let Some(warning) = &saved.lineage
             && warning.is_warning()
         {
             self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
         }
-        if !captured.failed_over {
+        if !saved.failed_over {
             self.snapshot_write_error = None;
             self.record_store_success(now);
             self.active_warnings.clear_kind(&kinds::FAILOVER);
@@ -331,13 +332,13 @@ impl ObservedState {
 
         self.active_warnings.clear_kind(&kinds::SNAPSHOT_FAILED);
         self.active_warnings.clear_kind(&kinds::SNAPSHOT_WARNING);
-        let manifest = &captured.manifest;
+        let manifest = &saved.manifest;
         match manifest.suspect.first() {
             None => self.active_warnings.clear_kind(&kinds::SNAPSHOT_SUSPECT),
             Some(reason) => {
                 let text = format!("Snapshot {} is suspect: {reason}", manifest.id);
                 // If lost quorum is the only reason, the no-quorum warning already covers it.
-                let only_lacked_quorum = manifest.suspect.len() == 1 && captured.without_quorum;
+                let only_lacked_quorum = manifest.suspect.len() == 1 && saved.without_quorum;
                 let cause = only_lacked_quorum.then_some(WarningCause::NoQuorum);
                 self.active_warnings.raise_with_cause(
                     &kinds::SNAPSHOT_SUSPECT,
@@ -352,7 +353,7 @@ impl ObservedState {
         self.last_saved_snapshot = Some(manifest.id);
         let has_unreached_members = !manifest.unasked.is_empty();
         let other_notices =
-            captured.notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
+            saved.notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
         for notice in other_notices.take(5) {
             let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
             self.active_warnings.raise_with_cause(

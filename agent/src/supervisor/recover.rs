@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::node::etcd_settings::StartMode;
 use etcdr_operations::node::examine::mark_disk;
 use etcdr_operations::node::point_import::PointInTimeImport;
 use etcdr_operations::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::node::{MemberRecord, StartMode};
 use etcdr_operations::platform::aside;
 use etcdr_operations::platform::join::{Obstacle, OtherMembers, RejoiningMember, Step};
+use etcdr_operations::platform::member_record::MemberRecord;
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;

@@ -200,7 +200,7 @@ fn status_and_metrics_report_the_last_passed_drill_and_later_failures() {
     status.apply(&Event::Drills(Arc::new(proven)), noon());
     let report = status.report(noon());
     let drills = report.drills.as_ref().unwrap();
-    let summary = pages::format::last_passed_drill(drills, noon());
+    let summary = etcdr_agent::format::last_passed_drill(drills, noon());
     assert_eq!(
         summary,
         "last passed 2 h 59 min ago (snapshot from 08:13, 0 differences, recovery time 22 s)"

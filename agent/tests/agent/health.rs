@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause, ObservedMember};
+use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
 use etcdr_operations::archive::ArchiveProgress;
+use etcdr_operations::maintenance::ObservedMember;
 use etcdr_operations::maintenance::ProbeError;
 use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
 use etcdr_schemas::manifest::Alarm;
@@ -357,10 +358,10 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
 
 /// Returns an event for a change archive that is complete up to `seconds` before noon.
 fn archived(seconds: i64) -> Event {
-    let history = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(7), number: 0 };
+    let timeline = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(7), number: 0 };
     let until = Some(noon() - TimeDelta::seconds(seconds));
     let archived = ArchiveProgress {
-        history,
+        timeline,
         durable: Revision(9),
         behind: 0,
         until,

@@ -33,11 +33,11 @@ fn table_lists_exactly_the_exported_metrics() {
 
     let status = healthy_agent();
     status.apply(&replica_progress(12, None, None), noon());
-    let history = TimelineId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
+    let timeline = TimelineId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
     let durable = Revision(7);
     let compared = Some(Revision(6));
     let archived =
-        ArchiveProgress { history, durable, behind: 0, until: None, writes: true, compared };
+        ArchiveProgress { timeline, durable, behind: 0, until: None, writes: true, compared };
     status.apply(&Event::Stream(ArchiveUpdate::Archived(archived)), noon());
 
     let hash = StreamHash {

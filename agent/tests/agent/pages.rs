@@ -119,9 +119,9 @@ fn archiving_agent() -> AgentStatus {
         let now = minutes_ago(minute);
         let lag_seconds = if minute == 300 { 90 } else { 3 + minute / 5 % 7 };
         let until = Some(now - TimeDelta::seconds(lag_seconds));
-        let history = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(1), number: 0 };
+        let timeline = etcdr_schemas::stream::TimelineId { cluster_id: ClusterId(1), number: 0 };
         let archived = ArchiveProgress {
-            history,
+            timeline,
             durable: Revision(8_412_399),
             behind: 0,
             until,

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_agent::event::{
-    CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot, MemberState, ObservedMember,
-    PruneSummary, SavedSnapshot, ScheduleState, SnapshotReplication,
+    CatalogSummary, CopyFailure, Event, FailureCause, ListedSnapshot, PruneSummary, SavedSnapshot,
+    ScheduleState, SnapshotReplication,
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
 use etcdr_operations::maintenance::ProbeError;
+use etcdr_operations::maintenance::{MemberState, ObservedMember};
 use etcdr_operations::save::Stages;
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
@@ -107,7 +108,7 @@ pub fn store_failed(error: &str, write: bool) -> Event {
 pub fn listed_snapshot(at: DateTime<Utc>, suspect: bool) -> ListedSnapshot {
     let candidate = Candidate {
         id: snapshot_id(at),
-        taken: SnapshotTime::captured(&snapshot_id(at), None, noon()),
+        taken: SnapshotTime::saved(&snapshot_id(at), None, noon()),
         cluster_id: Some(ClusterId(7)),
         imported: false,
         lineage: None,

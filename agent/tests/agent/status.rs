@@ -1,9 +1,8 @@
 //! Tests the status reports that result from sequences of events.
 
 use chrono::TimeDelta;
-use etcdr_agent::event::{
-    ClaimOutcome, Event, FailureCause, ListedSnapshot, ObservedMember, ScheduleState,
-};
+use etcdr_agent::event::{ClaimOutcome, Event, FailureCause, ListedSnapshot, ScheduleState};
+use etcdr_operations::maintenance::ObservedMember;
 use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;

@@ -1,7 +1,8 @@
 //! Refuses a name that could mean several recovery points, and prints a command for each.
 
-use etcdr_operations::lookup::{Alternative, AlternativeKind, PinnedPoint, Unverified};
+use etcdr_operations::lookup::Unverified;
 use etcdr_operations::restore::{Ambiguity, Choice};
+use etcdr_operations::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use etcdr_schemas::{ExitCode, Message, Revision, Subcommand, SuggestedCommand, message};
 
 use super::rerun::CommandLine;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use etcdr_node::EtcdBinary;
-use etcdr_restore_engine::quote;
 use etcdr_schemas::ExitCode;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::report::DemoReport;
 use steps::DemoSetup;
 

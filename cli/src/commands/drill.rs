@@ -66,7 +66,7 @@ pub(super) struct Args {
     random: bool,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 
     /// Scenario to test; repeatable [config: drills.scenarios] [default: latest]
     ///
@@ -301,7 +301,7 @@ impl Args {
         } else {
             RecoveryPointLookup::in_one_repository
         };
-        let selected = lookup(global, self.moment).select_repository(&self.name).await?;
+        let selected = lookup(global, self.point).select_repository(&self.name).await?;
         let has_warnings = selected.exit_code() == ExitCode::Warnings;
         let global = &selected.global;
         if uses_name {
@@ -354,7 +354,7 @@ impl Args {
         DrillRequest {
             cluster: global.cluster.clone(),
             snapshot: if self.random { Choice::Random } else { Choice::Named(self.name.clone()) },
-            moments: !self.moment.snapshot_only,
+            points: !self.point.snapshot_only,
             scenarios: flags_or_config(scenarios.collect(), || drills.scenarios.clone()),
             members: self.members.unwrap_or(drills.members),
             sandbox: flags.parent_dir(drills),
@@ -418,13 +418,13 @@ struct Plain {
 pub(super) async fn verify_by_drill(
     global: &Global,
     name: &SnapshotName,
-    moment: PointFlags,
+    point: PointFlags,
     stop: StopFlag,
 ) -> Result<ExitCode> {
     let words = ["drill".to_owned(), name.to_string()];
     let defaults =
         <Plain as clap::Parser>::try_parse_from(words).map_err(Failure::from_undiagnosed_error)?;
-    Args { moment, ..defaults.args }.run(global, stop).await
+    Args { point, ..defaults.args }.run(global, stop).await
 }
 
 /// Runs one drill for each injected defect, and prints which defects were detected. The reports of

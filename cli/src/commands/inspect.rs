@@ -80,20 +80,20 @@ pub(super) struct Args {
     top: u16,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 }
 
 impl Args {
     /// Returns the arguments to inspect `target` with the default value of every flag.
     pub(super) fn with_defaults(target: PathBuf) -> Self {
-        let moment = PointFlags::default();
+        let point = PointFlags::default();
         Self {
             target,
             meta: None,
             wal_dir: None,
             prefix_depth: DEFAULT_KEY_PREFIX_DEPTH,
             top: DEFAULT_KEY_PREFIXES_SHOWN,
-            moment,
+            point,
         }
     }
 
@@ -101,7 +101,7 @@ impl Args {
         let mut report = self.build_report(global).await?;
         let mut notices = Vec::new();
         if report.form == Form::DataDirectory {
-            let resolver = RecoveryPointLookup::new(global, self.moment).resolver;
+            let resolver = RecoveryPointLookup::new(global, self.point).resolver;
             let advise =
                 salvage::advise(&resolver, &mut report, &self.target, self.wal_dir.as_deref());
             notices = Box::pin(advise).await?;
@@ -130,7 +130,7 @@ impl Args {
             top: usize::from(self.top),
         };
 
-        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let lookup = RecoveryPointLookup::new(global, self.point);
         let source = lookup
             .find_and_build_source(&self.parse_target(global)?, &scratch::create_encrypted_file)
             .await?

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcdr_agent::{DesiredState, Notice, Supervisor};
 use etcdr_node::{Error as NodeError, EtcdBinary, HelperProcess, SpawnOptions};
-use etcdr_operations::node::EtcdSettings;
+use etcdr_operations::node::etcd_settings::EtcdSettings;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::key_reader::{EncryptionConfig, KeyMatches, Values};
+use etcdr_operations::lookup::key_reader::{KeyMatches, Values};
 use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_restore_engine::kubernetes::{AmbiguousKind, ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};

@@ -9,7 +9,7 @@ use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
 use etcdr_operations::restore::{self, OpenedSource};
 use etcdr_operations::support::stop::{Interrupted, StopFlag};
-use etcdr_restore_engine::quote;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{ExitCode, NoticeKind};
 
@@ -79,7 +79,7 @@ pub(super) struct Args {
     etcd_bin_dir: Vec<PathBuf>,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 
     /// Additional flags for the API server
     #[arg(last = true, value_name = "FLAG", requires = "kube_apiserver")]
@@ -184,7 +184,7 @@ impl Args {
             scratch::create_file_in(sandbox)
         };
 
-        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let lookup = RecoveryPointLookup::new(global, self.point);
         let source = lookup
             .find_and_build_source(
                 &resolve::parse_backup_reference(global, Path::new(&self.from))?,

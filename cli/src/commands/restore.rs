@@ -240,7 +240,7 @@ pub(super) struct Args {
     fallback: bool,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 
     #[command(flatten)]
     targets: TargetFlags,
@@ -319,7 +319,7 @@ impl Args {
             return result.map_err(|failure| with_name_of_corrupt_file(failure, path));
         };
 
-        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let lookup = RecoveryPointLookup::new(global, self.point);
         let mut choice = Choice::new(name.clone());
         let ((mut selection, left_behind), ()) = tokio::join!(
             lookup.resolver.select(name),
@@ -330,7 +330,7 @@ impl Args {
 
         let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
-        let mut source = Fallback::new(selected.value.clone(), self.moment.snapshot_only);
+        let mut source = Fallback::new(selected.value.clone(), self.point.snapshot_only);
         loop {
             let reference = Reference::Name(source.name.clone());
             let mut request = SourceRequest { reference, choice: Some(choice.clone()) };
@@ -504,7 +504,7 @@ impl Args {
         global: &Global,
         request: &mut SourceRequest,
     ) -> Result<(OpenedSource, Option<BuiltPoint>)> {
-        let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
+        let lookup = RecoveryPointLookup::in_one_repository(global, self.point);
         let SourceRequest { reference, choice } = request;
         lookup.require_repository(reference)?;
         let resolver = &lookup.resolver;

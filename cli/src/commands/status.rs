@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_agent::admin::{Client, Credentials, Refresh};
-use etcdr_agent::pages::format::{last_passed_drill, relative, span, upkeep_run};
+use etcdr_agent::format::{last_passed_drill, relative, span, upkeep_run};
 use etcdr_agent::status::health;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;

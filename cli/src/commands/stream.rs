@@ -101,10 +101,10 @@ async fn upload_spool(global: &Global) -> Result<ExitCode> {
 async fn print_change_archive_status(global: &Global) -> Result<ExitCode> {
     let repository = global.open_repository().await?;
     let cluster = &global.cluster;
-    let histories = archive::survey(&repository, cluster).await?;
-    let parts = histories.iter().flat_map(SurveyedTimeline::parts).collect();
-    let hashed = histories.last().and_then(SurveyedTimeline::last_hashed_revision);
-    let Gaps { missing: gaps, restored } = Gaps::of_revisions(&histories);
+    let timelines = archive::survey(&repository, cluster).await?;
+    let parts = timelines.iter().flat_map(SurveyedTimeline::parts).collect();
+    let hashed = timelines.last().and_then(SurveyedTimeline::last_hashed_revision);
+    let Gaps { missing: gaps, restored } = Gaps::of_revisions(&timelines);
     let now = context::now();
     let report = StreamReport { cluster: cluster.clone(), at: now, parts, gaps, restored, hashed };
 
@@ -192,7 +192,7 @@ pub(in crate::commands) fn render_archived_ranges(parts: &[StreamPart]) -> Strin
                 format!("@r{}", part.last),
                 format_time(part.from),
                 format_time(part.to),
-                part.history.to_string(),
+                part.timeline.to_string(),
             ]
         })
         .collect();

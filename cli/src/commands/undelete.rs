@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use connection::TargetEtcdConnection;
 use etcdr_operations::exit_code;
-use etcdr_operations::lookup::key_reader::EncryptionConfig;
 use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::undelete::{self, Options, Outcome, Plan, Planned, Rejection};
 use etcdr_schemas::escape::shortened;
@@ -206,7 +206,7 @@ pub(super) struct Args {
     encryption_config: Option<PathBuf>,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 
     #[command(flatten)]
     transfer: TransferFlags,

@@ -127,7 +127,7 @@ pub(super) struct Args {
     level: VerifyDepth,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 }
 
 /// The value of `--level`: a verification level, or a drill as the most thorough check.
@@ -195,7 +195,7 @@ impl Args {
             }
             (VerifyDepth::Level(level), _) => level.into(),
             (VerifyDepth::Drill, Some(name)) => {
-                return drill::verify_by_drill(global, name, self.moment, stop).await;
+                return drill::verify_by_drill(global, name, self.point, stop).await;
             }
             (VerifyDepth::Drill, None) => {
                 let next = message![
@@ -221,7 +221,7 @@ impl Args {
             }
         };
 
-        let result = run_verification(global, &reference, self.moment, level, &stop).await;
+        let result = run_verification(global, &reference, self.point, level, &stop).await;
         let VerificationOutcome { report, lowest_level, has_warnings, global } =
             result.map_err(|failure| self.suggest_level_without_key(global, failure))?;
         let global = &global;
@@ -249,7 +249,7 @@ impl Args {
             failure.downcast_ref(),
             Some(Error::Repository(NoIdentity { .. } | WrongIdentity { .. }))
         );
-        let is_snapshot = |name| !Query::new(name, self.moment.snapshot_only).is_point_in_time();
+        let is_snapshot = |name| !Query::new(name, self.point.snapshot_only).is_point_in_time();
         if lacks_key
             && self.name.as_ref().is_some_and(is_snapshot)
             && files::ensure_verify_level_supported(global, Level::Object).is_ok()
@@ -354,7 +354,7 @@ async fn reject_keyless_point_in_time(
 ) -> Result<()> {
     if level >= Level::Content
         || !Query::new(name, flags.snapshot_only).is_point_in_time()
-        || global.open_repository().await?.histories(&global.cluster).await?.is_empty()
+        || global.open_repository().await?.timelines(&global.cluster).await?.is_empty()
     {
         return Ok(());
     }

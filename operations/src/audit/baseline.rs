@@ -79,25 +79,25 @@ pub(super) async fn prepare_audit(
 
     let ids = facts.ids();
     let names = objects.reports.iter().rev().copied();
-    let mut history = super::read_earlier_audits(repository, request, names, &ids, now).await?;
-    let statuses = history.verification_statuses().into_iter();
+    let mut audits = super::read_earlier_audits(repository, request, names, &ids, now).await?;
+    let statuses = audits.verification_statuses().into_iter();
     let damaged = statuses.filter(|(_, status)| *status == VerificationStatus::Damaged);
     let corrupt_snapshots = damaged.map(|(id, _)| id).collect();
-    for (name, error) in std::mem::take(&mut history.invalid_reports) {
+    for (name, error) in std::mem::take(&mut audits.invalid_reports) {
         let (kind, message) = super::classify_report_error(error)?;
         findings.add(kind.at(layout::report(cluster, name).to_string(), message));
     }
     findings.extend(unconditional_store_finding(repository));
 
-    let last_report_number = history.resumable_report.as_ref().map_or(0, |report| report.sequence);
-    let (template, queue) = match history.resumable_report.take() {
+    let last_report_number = audits.resumable_report.as_ref().map_or(0, |report| report.sequence);
+    let (template, queue) = match audits.resumable_report.take() {
         Some(mut report) => {
             let queue = AuditQueue::take_from(&mut report);
             (report, queue)
         }
         None => {
             let settings = request.selection.audit_settings(request.seed);
-            let queue = new_queue(&facts, &settings, &history, schedule);
+            let queue = new_queue(&facts, &settings, &audits, schedule);
             (new_report(repository, request, settings, now), queue)
         }
     };
@@ -109,8 +109,8 @@ pub(super) async fn prepare_audit(
     };
 
     let settings = template.settings.clone();
-    let earlier = history.archive_passes.remove(&settings.level);
-    let schedule = schedule.map(|schedule| (schedule, &history.damaged_segments));
+    let earlier = audits.archive_passes.remove(&settings.level);
+    let schedule = schedule.map(|schedule| (schedule, &audits.damaged_segments));
     let is_resumed = last_report_number > 0;
     let segments = SegmentQueue::new(headers, &needs, &settings, earlier, is_resumed, schedule);
     let baseline = MetadataAudit {
@@ -118,7 +118,7 @@ pub(super) async fn prepare_audit(
         settings,
         facts,
         findings,
-        last_verified_at: history.last_verified_at,
+        last_verified_at: audits.last_verified_at,
         corrupt_snapshots,
         limits: request.limits,
         listed_at: now,
@@ -170,16 +170,16 @@ fn summarize_inventory(
 fn new_queue(
     facts: &AuditedSnapshots,
     settings: &AuditSettings,
-    history: &EarlierAudits,
+    audits: &EarlierAudits,
     schedule: Option<Reverification>,
 ) -> AuditQueue {
     let mut queue = AuditQueue::default();
-    for id in choose::select_snapshots(&facts.ids(), settings, &history.last_verified_at) {
+    for id in choose::select_snapshots(&facts.ids(), settings, &audits.last_verified_at) {
         let is_intact = facts.get(&id).is_some_and(|fact| fact.details().is_some())
             && !facts.with_damaged_data.contains(&id);
         if is_intact
             && let Some(schedule) = schedule
-            && let Some(result) = history.passed_result(id, settings.level)
+            && let Some(result) = audits.passed_result(id, settings.level)
             && !schedule.is_due(&id.to_string(), result.at)
         {
             queue.results.push(AuditResult { bytes: 0, ..result.clone() });
@@ -283,8 +283,8 @@ async fn check_metadata(
     );
 
     facts.timelines = read_timelines(repository, cluster).await;
-    let history = (ledger.as_ref(), &facts.timelines[..]);
-    findings.extend(sequence::manifest_sequence_findings(cluster, &facts.manifests, history, now));
+    let records = (ledger.as_ref(), &facts.timelines[..]);
+    findings.extend(sequence::manifest_sequence_findings(cluster, &facts.manifests, records, now));
 
     let listing = inventory.objects.listing();
     findings.extend(segments::check_handover(repository, cluster, &listing, &facts, now).await);
@@ -378,14 +378,15 @@ async fn recheck_mismatched_objects(
 
     let mut chunk_lists = stream::iter(compare::chunk_list_mismatches(objects, facts))
         .map(|(id, expected_size)| async move {
-            let actual_size = repository.stored_pieces(cluster, &id).await?.map(|list| list.size);
+            let actual_size =
+                repository.stored_chunk_list(cluster, &id).await?.map(|list| list.size);
             let is_lost =
                 actual_size != Some(expected_size) && repository.has_manifest(cluster, &id).await?;
-            Ok::<_, Error>(is_lost.then(|| layout::pieces(cluster, &id).to_string()))
+            Ok::<_, Error>(is_lost.then(|| layout::chunk_list(cluster, &id).to_string()))
         })
         .buffered(MAX_CONCURRENT_RECHECKS);
     while let Some(lost_key) = chunk_lists.next().await {
-        let kind = verify::PIECES_UNUSABLE;
+        let kind = verify::CHUNKS_UNUSABLE;
         findings.extend(
             lost_key?.map(|key| kind.at(key, "the chunk list is missing or has the wrong size")),
         );

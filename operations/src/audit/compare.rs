@@ -49,7 +49,7 @@ pub(super) fn chunk_list_mismatches(
     let expected =
         facts.manifests.iter().filter_map(|fact| Some((fact.id, fact.details()?.chunk_list_size?)));
     expected
-        .filter(|(id, size)| objects.pieces.get(id).map(|list| list.size) != Some(*size))
+        .filter(|(id, size)| objects.chunk_list.get(id).map(|list| list.size) != Some(*size))
         .collect()
 }
 
@@ -126,9 +126,9 @@ pub(super) fn leftover_object_findings(
         let key = layout::signature(cluster, &id).to_string();
         findings.push(kinds::SIGNATURE_ORPHAN.at(key, "the signature has no matching manifest"));
     }
-    for (id, _) in orphans.pieces {
-        let key = layout::pieces(cluster, &id).to_string();
-        findings.push(kinds::PIECES_ORPHAN.at(key, "the chunk list has no matching manifest"));
+    for (id, _) in orphans.chunk_list {
+        let key = layout::chunk_list(cluster, &id).to_string();
+        findings.push(kinds::CHUNKS_ORPHAN.at(key, "the chunk list has no matching manifest"));
     }
     for (key, stored) in &inventory.objects.unknown_keys {
         let message =

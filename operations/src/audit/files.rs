@@ -180,12 +180,14 @@ impl<'a> ExternalSnapshotAudit<'a> {
         let ids: Vec<_> = listing.complete().map(|file| file.facts.id).collect();
 
         let names = reports.reports(&request.cluster).await?.into_iter().map(|(name, _)| name);
-        let mut history = super::read_earlier_audits(reports, request, names, &ids, now).await?;
+        let mut earlier_audits =
+            super::read_earlier_audits(reports, request, names, &ids, now).await?;
 
-        let mut template = history.resumable_report.take().unwrap_or_else(|| {
+        let mut template = earlier_audits.resumable_report.take().unwrap_or_else(|| {
             let mut settings = request.selection.audit_settings(request.seed);
             settings.level = request.selection.level.unwrap_or(Level::Structure);
-            let pending = choose::select_snapshots(&ids, &settings, &history.last_verified_at);
+            let pending =
+                choose::select_snapshots(&ids, &settings, &earlier_audits.last_verified_at);
             AuditReport { pending, ..baseline::new_report(reports, request, settings, now) }
         });
 
@@ -202,7 +204,7 @@ impl<'a> ExternalSnapshotAudit<'a> {
             Self {
                 request,
                 listing,
-                earlier_audits: history,
+                earlier_audits,
                 report_template: template,
                 notes,
                 cluster_findings: Vec::new(),

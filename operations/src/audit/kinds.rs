@@ -27,7 +27,7 @@ macro_rules! kinds {
             LEDGER_UNREADABLE,
             REVISION_BACK,
             SUSPECT,
-            PIECES_UNUSABLE,
+            CHUNKS_UNUSABLE,
             verify::FILES_UNUSABLE,
             verify::REVISION_MISMATCH,
             $($name),*
@@ -46,7 +46,7 @@ pub const SUSPECT: FindingKind = verify::SUSPECT;
 /// A page of the deletion log is unusable.
 pub(crate) const LEDGER_UNREADABLE: FindingKind = verify::LEDGER_UNREADABLE;
 /// A snapshot's chunk list is unusable.
-pub(crate) const PIECES_UNUSABLE: FindingKind = verify::PIECES_UNUSABLE;
+pub(crate) const CHUNKS_UNUSABLE: FindingKind = verify::CHUNKS_UNUSABLE;
 
 kinds! {
     /// The storage backend does not support conditional writes, so two agents can acquire the same
@@ -105,7 +105,7 @@ kinds! {
     SIGNATURE_ORPHAN = "manifest.signature.orphan", Warning,
         "Find out whether a backup was interrupted or its manifest was deleted.";
     /// Chunk checksums older than `--grace` have no manifest.
-    PIECES_ORPHAN = "pieces.orphan", Notice,
+    CHUNKS_ORPHAN = "pieces.orphan", Notice,
         "No action is needed. Pruning deletes the chunk list after the grace period.";
     /// Two manifests have the same predecessor, although their saves did not overlap.
     CHAIN_FORK = "manifest.chain.fork", Warning,

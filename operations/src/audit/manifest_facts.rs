@@ -89,7 +89,7 @@ impl AuditedManifest {
             Some(details) if !details.is_taken_by_etcdr => {
                 SnapshotTime::imported(details.taken_at, now)
             }
-            _ => SnapshotTime::captured(&self.id, self.stored_at, now),
+            _ => SnapshotTime::saved(&self.id, self.stored_at, now),
         }
     }
 
@@ -176,7 +176,7 @@ fn extract_details(manifest: &Manifest) -> ManifestDetails {
         state: Some(Box::new(state)),
         data_object_key: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
-        chunk_list_size: manifest.image.pieces.as_ref().map(|list| list.size),
+        chunk_list_size: manifest.image.chunk_list.as_ref().map(|list| list.size),
         previous_manifest_sha256: manifest.previous_manifest_sha256,
         replaced_snapshot: manifest.replaces,
         repository_id: manifest.repository_id.as_deref().map(Into::into),

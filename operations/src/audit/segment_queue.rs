@@ -27,7 +27,7 @@ const MAX_VERIFIED_RANGES: usize = 10_000;
 /// The changes of a timeline after a snapshot, which a recovery point needs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NeededChanges {
-    pub(super) history: TimelineId,
+    pub(super) timeline: TimelineId,
     /// The revision of the snapshot.
     pub(super) after: Revision,
 }
@@ -61,7 +61,7 @@ enum Status {
 
 #[derive(Debug)]
 struct Entry {
-    history: TimelineId,
+    timeline: TimelineId,
     listed: ListedSegment,
     last: Revision,
     /// The time at which the last change was received.
@@ -76,7 +76,7 @@ struct Entry {
 
 impl Entry {
     const fn sort_key(&self) -> (TimelineId, SegmentKind, Revision) {
-        (self.history, self.listed.kind, self.listed.first)
+        (self.timeline, self.listed.kind, self.listed.first)
     }
 }
 
@@ -151,26 +151,26 @@ impl SegmentQueue {
     }
 
     fn add_segments(&mut self, headers: ArchiveHeaders, needs: &Needs) {
-        let spliced = headers.histories.iter().flat_map(check::find_splices);
+        let spliced = headers.timelines.iter().flat_map(check::find_splices);
         let spliced: BTreeSet<_> = spliced.map(ListedSegment::key).collect();
-        for (history, segment) in headers.segments() {
-            let Ok(head) = &segment.head else {
-                self.damaged_headers.push((history, segment.listed.first));
+        for (timeline, segment) in headers.segments() {
+            let Ok(header) = &segment.header else {
+                self.damaged_headers.push((timeline, segment.listed.first));
                 continue;
             };
-            let needs_it = |it: &NeededChanges| it.history == history && it.after < head.last;
+            let needs_it = |it: &NeededChanges| it.timeline == timeline && it.after < header.last;
             let priority = if needs.now.as_ref().is_some_and(|(now, _)| needs_it(now)) {
                 Priority::Now
-            } else if history.is_fork() || needs.lost_ends.iter().any(needs_it) {
+            } else if timeline.is_fork() || needs.lost_ends.iter().any(needs_it) {
                 Priority::LostEnd
             } else {
                 Priority::Rest
             };
             self.entries.push(Entry {
-                history,
+                timeline,
                 listed: segment.listed.clone(),
-                last: head.last,
-                to: head.to,
+                last: header.last,
+                to: header.to,
                 is_spliced: spliced.contains(segment.listed.key()),
                 priority,
                 status: Status::Pending,
@@ -183,7 +183,7 @@ impl SegmentQueue {
 
     fn inherit_results(&mut self, EarlierPass { archive, findings, .. }: EarlierPass) {
         for range in archive.verified.iter().take(MAX_VERIFIED_RANGES) {
-            let key = |revision| (range.history, range.kind, revision);
+            let key = |revision| (range.timeline, range.kind, revision);
             let start = self.entries.partition_point(|it| it.sort_key() < key(range.first));
             let end = self.entries.partition_point(|it| it.sort_key() <= key(range.last));
             for entry in self.entries.get_mut(start..end).unwrap_or_default() {
@@ -301,11 +301,11 @@ impl SegmentQueue {
     }
 
     fn verified_ranges(&self) -> Vec<SegmentRange> {
-        let group = |it: &Entry| (it.history, it.listed.kind, it.status == Status::Valid);
+        let group = |it: &Entry| (it.timeline, it.listed.kind, it.status == Status::Valid);
         let to_range = |entries: &[Entry]| {
             let first = entries.first().filter(|first| first.status == Status::Valid)?;
             let last = entries.last()?.listed.first;
-            Some(SegmentRange::new(first.history, first.listed.kind, first.listed.first, last))
+            Some(SegmentRange::new(first.timeline, first.listed.kind, first.listed.first, last))
         };
         let groups = self.entries.chunk_by(|left, right| group(left) == group(right));
         groups.filter_map(to_range).take(MAX_VERIFIED_RANGES).collect()
@@ -314,14 +314,14 @@ impl SegmentQueue {
     /// Returns the time up to which the changes that `now` needs can be replayed, if damage that no
     /// other segment makes up for stops the replay.
     fn last_time_before_damage(&self) -> Option<DateTime<Utc>> {
-        let (NeededChanges { history, after }, snapshot_at) = self.now?;
+        let (NeededChanges { timeline, after }, snapshot_at) = self.now?;
         let is_cold = |segment: &ListedSegment| segment.first > after;
-        if self.unavailable.get(&history).is_some_and(|cold| cold.iter().any(is_cold)) {
+        if self.unavailable.get(&timeline).is_some_and(|cold| cold.iter().any(is_cold)) {
             return None;
         }
 
         let needed = self.entries.iter().enumerate().filter(|(_, it)| it.priority == Priority::Now);
-        let headless = self.damaged_headers.iter().filter(|(id, _)| *id == history);
+        let headless = self.damaged_headers.iter().filter(|(id, _)| *id == timeline);
         let ends = needed.clone().map(|(_, entry)| entry.last).chain(headless.map(|it| it.1));
         let end = ends.max()?;
 

@@ -88,7 +88,7 @@ pub(super) async fn find_needs(
         Lineages::with_timelines(&facts.restore_candidates(now), &states, &facts.timelines);
     let lost_ends = lineages.ends().into_iter().filter(|end| end.is_lost).flat_map(|end| {
         let after = end.last_snapshot.revision();
-        end.timelines.into_iter().map(move |history| NeededChanges { history, after })
+        end.timelines.into_iter().map(move |timeline| NeededChanges { timeline, after })
     });
 
     let no_identities = Identities::none();
@@ -101,7 +101,10 @@ pub(super) async fn find_needs(
     };
 
     let now = newest.ok().flatten().map(|point| {
-        (NeededChanges { history: point.history, after: point.base.revision() }, point.base.time())
+        (
+            NeededChanges { timeline: point.timeline, after: point.base.revision() },
+            point.base.time(),
+        )
     });
     Needs { now, lost_ends: lost_ends.collect() }
 }

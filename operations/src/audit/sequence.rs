@@ -235,12 +235,13 @@ fn consecutive_snapshot_findings(
     manifest_key: &dyn Fn(&AuditedManifest) -> String,
 ) -> Vec<Finding> {
     let dated = facts.iter().filter(|fact| fact.snapshot_time(now).time().is_some());
-    let captured = dated.filter_map(|fact| Some((fact, fact.details()?)));
-    let captured: Vec<_> = captured.filter(|(_, details)| details.is_taken_by_etcdr).collect();
+    let not_imported = dated.filter_map(|fact| Some((fact, fact.details()?)));
+    let not_imported: Vec<_> =
+        not_imported.filter(|(_, details)| details.is_taken_by_etcdr).collect();
 
     let mut newer = BTreeMap::new();
     let mut findings = Vec::new();
-    for (index, (fact, details)) in captured.iter().enumerate() {
+    for (index, (fact, details)) in not_imported.iter().enumerate() {
         let next = newer.insert(details.cluster_id, (fact, details));
         if let Some((next, ManifestDetails { revision, saving, .. })) = next
             && *revision < details.revision
@@ -256,7 +257,7 @@ fn consecutive_snapshot_findings(
             findings.push(kinds::REVISION_BACK.at(manifest_key(next), message));
         }
 
-        let previous = captured.get(index + 1);
+        let previous = not_imported.get(index + 1);
         if let (Some(new_id), Some((previous, ManifestDetails { cluster_id: Some(old_id), .. }))) =
             (details.cluster_id, previous)
             && new_id != *old_id

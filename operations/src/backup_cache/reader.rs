@@ -159,19 +159,19 @@ impl ObjectSource<'_> {
                 ObjectContent::SnapshotListing(Arc::new(repository.list(cluster).await?))
             }
             ObjectRequest::TimelineListing => {
-                ObjectContent::TimelineListing(repository.histories(cluster).await?)
+                ObjectContent::TimelineListing(repository.timelines(cluster).await?)
             }
             ObjectRequest::DeletionLog => {
                 ObjectContent::DeletionLog(repository.ledger(cluster).await?)
             }
             ObjectRequest::SegmentListing(query) => {
-                let SegmentQuery { history, kind, starts, limit } = query.clone();
-                let listed = repository.list_segments(cluster, history, kind, starts, limit);
+                let SegmentQuery { timeline, kind, starts, limit } = query.clone();
+                let listed = repository.list_segments(cluster, timeline, kind, starts, limit);
                 ObjectContent::SegmentListing(query, listed.await?)
             }
             ObjectRequest::MergedSegment(start) => self.find_merged_segment(start).await?,
             ObjectRequest::TimelineRecord(id) => {
-                let record = match repository.history(cluster, id).await {
+                let record = match repository.timeline(cluster, id).await {
                     // A missing record is not fatal, because the segments contain the same
                     // information.
                     Err(error) if is_missing(&error) => Err(Arc::new(error)),
@@ -231,11 +231,11 @@ impl ObjectSource<'_> {
 
     async fn find_merged_segment(
         &self,
-        start @ (history, first): (TimelineId, Revision),
+        start @ (timeline, first): (TimelineId, Revision),
     ) -> Result<ObjectContent, RepositoryError> {
         let Self { repository, cluster, .. } = *self;
         let (kind, encrypted) = (SegmentKind::Pack, !repository.info().unencrypted);
-        let found = repository.find_segment(cluster, history, kind, first, encrypted).await;
+        let found = repository.find_segment(cluster, timeline, kind, first, encrypted).await;
         Ok(ObjectContent::MergedSegment(start, keep_unavailable(found)?.unwrap_or_default()))
     }
 
@@ -248,10 +248,12 @@ impl ObjectSource<'_> {
             Err(error) if is_missing(&error) && segment.kind == SegmentKind::Pack => {
                 Ok(ObjectContent::DeletedSegment(segment))
             }
-            Ok((head, Some(whole))) => Ok(ObjectContent::PrefetchedSegment(whole, Box::new(head))),
+            Ok((header, Some(whole))) => {
+                Ok(ObjectContent::PrefetchedSegment(whole, Box::new(header)))
+            }
             read => {
-                let head = Box::new(keep_unavailable(read.map(|(head, _)| head))?);
-                Ok(ObjectContent::SegmentHeader(segment.key().to_owned(), head))
+                let header = Box::new(keep_unavailable(read.map(|(header, _)| header))?);
+                Ok(ObjectContent::SegmentHeader(segment.key().to_owned(), header))
             }
         }
     }

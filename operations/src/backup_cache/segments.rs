@@ -42,7 +42,7 @@ const STORAGE_CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(30);
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SegmentQuery {
-    pub(crate) history: TimelineId,
+    pub(crate) timeline: TimelineId,
     pub(crate) kind: SegmentKind,
     pub(crate) starts: RangeInclusive<Revision>,
     /// The number of earliest segments that are wanted, or `None` for all.
@@ -62,11 +62,11 @@ impl ClusterBackupCache {
     /// Adds the listings that `archive` has, so that only earlier segments are listed again.
     pub(crate) fn add_tails(&mut self, archive: ArchiveTails) {
         self.timeline_ids = archive.timelines();
-        for &history in self.timeline_ids.iter().flatten() {
+        for &timeline in self.timeline_ids.iter().flatten() {
             for kind in [SegmentKind::Pack, SegmentKind::Live] {
-                let (start, listed) = archive.tail(history, kind);
+                let (start, listed) = archive.tail(timeline, kind);
                 let starts = start..=Revision(i64::MAX);
-                self.segments.push((SegmentQuery { history, kind, starts, limit: None }, listed));
+                self.segments.push((SegmentQuery { timeline, kind, starts, limit: None }, listed));
             }
         }
     }
@@ -75,24 +75,24 @@ impl ClusterBackupCache {
     /// ones. They are sorted by first revision, with a merged segment before a short one.
     pub(crate) fn segments_around(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         revisions: RangeInclusive<Revision>,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
-        self.cover(history, revisions, UnavailableSegments::Replace)
+        self.cover(timeline, revisions, UnavailableSegments::Replace)
     }
 
     /// Returns all segments of a timeline that have been listed so far.
-    pub(crate) fn listed_segments(&self, history: TimelineId) -> Vec<ListedSegment> {
-        let listings = self.segments.iter().filter(|(query, _)| query.history == history);
+    pub(crate) fn listed_segments(&self, timeline: TimelineId) -> Vec<ListedSegment> {
+        let listings = self.segments.iter().filter(|(query, _)| query.timeline == timeline);
         merge(listings.map(|(_, listed)| listed.as_slice()))
     }
 
     /// Returns the segments at the end of a timeline.
     pub(crate) fn last_segments(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
-        self.segments_around(history, Revision(i64::MAX)..=Revision(i64::MAX))
+        self.segments_around(timeline, Revision(i64::MAX)..=Revision(i64::MAX))
     }
 
     /// Returns the intact headers of the segments that may contain the last change of a timeline,
@@ -102,28 +102,29 @@ impl ClusterBackupCache {
     /// after the other one's changes were made.
     pub(crate) fn final_headers(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<&SegmentHeader>, UncachedObjects> {
-        let listed = self.last_segments(history)?;
+        let listed = self.last_segments(timeline)?;
         let of_kind = |kind| listed.iter().rev().filter(move |segment| segment.kind == kind);
         let last_intact = |(kind, least, _)| {
             let last = of_kind(kind).take(least).map(|segment| self.segment_header(segment));
             UncachedObjects::collect_all(last)?;
             for segment in of_kind(kind) {
-                if let Ok(head) = self.segment_header(segment)? {
-                    return Ok(Some((segment, head)));
+                if let Ok(header) = self.segment_header(segment)? {
+                    return Ok(Some((segment, header)));
                 }
             }
             Ok(None)
         };
         let last = UncachedObjects::collect_all(FINAL_HEADER_LIMITS.map(last_intact))?;
-        let Some(&(last, head)) = last.iter().flatten().max_by_key(|(_, head)| head.last) else {
+        let Some(&(last, header)) = last.iter().flatten().max_by_key(|(_, header)| header.last)
+        else {
             return Ok(Vec::new());
         };
 
-        let made_at = head.to.min(last.modified);
+        let made_at = header.to.min(last.modified);
         let may_be_later = |segment: &ListedSegment| {
-            head.late || made_at - segment.modified <= STORAGE_CLOCK_MARGIN
+            header.late || made_at - segment.modified <= STORAGE_CLOCK_MARGIN
         };
         let candidates = FINAL_HEADER_LIMITS.into_iter().flat_map(|(kind, least, most)| {
             let is_candidate = move |(index, segment): &(usize, &ListedSegment)| {
@@ -131,36 +132,39 @@ impl ClusterBackupCache {
             };
             of_kind(kind).enumerate().filter(is_candidate).take(most)
         });
-        let heads = candidates.map(|(_, segment)| self.segment_header(segment));
-        Ok(UncachedObjects::collect_all(heads)?.into_iter().flatten().chain([head]).collect())
+        let headers = candidates.map(|(_, segment)| self.segment_header(segment));
+        Ok(UncachedObjects::collect_all(headers)?.into_iter().flatten().chain([header]).collect())
     }
 
     /// Returns the header of the shortest intact segment that ends with a timeline's last change.
     pub(crate) fn last_segment_header(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Option<&SegmentHeader>, UncachedObjects> {
-        Ok(self.final_headers(history)?.into_iter().max_by_key(|head| (head.last, head.first)))
+        Ok(self
+            .final_headers(timeline)?
+            .into_iter()
+            .max_by_key(|header| (header.last, header.first)))
     }
 
     /// Returns the segments that make up a whole timeline. This reads every merged segment's
     /// header.
     pub(crate) fn all_segments(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
-        self.segments_within(history, ALL_REVISIONS)
+        self.segments_within(timeline, ALL_REVISIONS)
     }
 
     /// Returns the segments that make up these revisions of a timeline, starting with the merged
     /// segment that contains the first one. This reads the header of each merged segment.
     pub(crate) fn segments_within(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         revisions: RangeInclusive<Revision>,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         let from = *revisions.start();
-        let mut listed = self.cover(history, revisions, UnavailableSegments::Trust)?;
+        let mut listed = self.cover(timeline, revisions, UnavailableSegments::Trust)?;
         let started = listed.partition_point(|segment| segment.first <= from);
         let is_pack = |segment: &ListedSegment| segment.kind == SegmentKind::Pack;
         let pack = listed.iter().take(started).rposition(is_pack);
@@ -177,7 +181,7 @@ impl ClusterBackupCache {
         let spans = listed.iter().enumerate().map(|(index, segment)| {
             let last = match self.segment_header(segment)? {
                 _ if self.damaged_segments.contains(segment.key()) => return Ok(None),
-                Ok(head) => head.last,
+                Ok(header) => header.last,
                 Err(error) if is_unavailable(error) => {
                     let next = listed.iter().skip(index + 1).find(|next| next.kind == segment.kind);
                     next.map_or(Revision(i64::MAX), |next| Revision(next.first.0 - 1))
@@ -192,15 +196,15 @@ impl ClusterBackupCache {
     /// Returns the segments at the start of a timeline.
     pub(crate) fn first_segments(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         // In a young timeline, this lists the start too.
-        self.last_segments(history)?;
-        if let Ok((record, true)) = self.timeline_record(history)? {
+        self.last_segments(timeline)?;
+        if let Ok((record, true)) = self.timeline_record(timeline)? {
             let start = Revision(record.base.revision().0.saturating_add(1));
-            let first = match self.segments_starting(history, SegmentKind::Pack, start..=start) {
+            let first = match self.segments_starting(timeline, SegmentKind::Pack, start..=start) {
                 Ok(listed) => listed.first(),
-                Err(_) => self.merged_segment((history, start))?,
+                Err(_) => self.merged_segment((timeline, start))?,
             };
             if let Some(first) = first
                 && self.segment_header(first)?.is_ok()
@@ -208,41 +212,42 @@ impl ClusterBackupCache {
                 return Ok(vec![first.clone()]);
             }
         }
-        self.next_segments(history, Revision(0))
+        self.next_segments(timeline, Revision(0))
     }
 
     /// Returns the first few segments of each kind that start at or after `revision`.
     pub(crate) fn next_segments(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         revision: Revision,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
         let (starts, limit) = (revision..=Revision(i64::MAX), Some(NEIGHBORING_SEGMENTS));
-        let list = |kind| self.query(SegmentQuery { history, kind, starts: starts.clone(), limit });
+        let list =
+            |kind| self.query(SegmentQuery { timeline, kind, starts: starts.clone(), limit });
         Ok(merge(UncachedObjects::collect_all([SegmentKind::Pack, SegmentKind::Live].map(list))?))
     }
 
     /// Returns all segments of one kind whose first revision is in `starts`, in order.
     pub(crate) fn segments_starting(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         starts: RangeInclusive<Revision>,
     ) -> Result<&[ListedSegment], UncachedObjects> {
-        self.query(SegmentQuery { history, kind, starts, limit: None })
+        self.query(SegmentQuery { timeline, kind, starts, limit: None })
     }
 
     /// Returns the revisions that a timeline went through in the hours around `time`, if the clocks
     /// were right.
     pub(crate) fn revisions_around_time(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         time: DateTime<Utc>,
     ) -> Result<RangeInclusive<Revision>, UncachedObjects> {
-        if self.is_young(history)? {
+        if self.is_young(timeline)? {
             return Ok(ALL_REVISIONS);
         }
-        let snapshots = self.timeline_snapshots(history)?;
+        let snapshots = self.timeline_snapshots(timeline)?;
         let next = snapshots.partition_point(|id| id.time() <= time);
         let revision_at = |index: Option<usize>| Some(snapshots.get(index?)?.revision());
 
@@ -256,8 +261,8 @@ impl ClusterBackupCache {
         let (start, end) = (*query.starts.start(), *query.starts.end());
         let includes_query = |earlier: &SegmentQuery| {
             *earlier == query
-                || (earlier.history, earlier.kind, earlier.limit)
-                    == (query.history, query.kind, None)
+                || (earlier.timeline, earlier.kind, earlier.limit)
+                    == (query.timeline, query.kind, None)
                     && earlier.starts.contains(&start)
                     && earlier.starts.contains(&end)
         };
@@ -285,11 +290,11 @@ impl ClusterBackupCache {
 
     fn cover(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         revisions: RangeInclusive<Revision>,
         unavailable: UnavailableSegments,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
-        let packs = self.list_back(history, SegmentKind::Pack, Revision(0), &revisions)?;
+        let packs = self.list_back(timeline, SegmentKind::Pack, Revision(0), &revisions)?;
         let earlier = packs.partition_point(|pack| pack.first <= *revisions.start());
         let anchor = self.last_merged(packs.get(..earlier).unwrap_or_default())?;
         let needed =
@@ -298,15 +303,15 @@ impl ClusterBackupCache {
         for (first, last) in &mut spans {
             let is_trusted = unavailable == UnavailableSegments::Trust && last.0 < i64::MAX;
             let pack = needed.get(needed.partition_point(|pack| pack.first < *first));
-            let head = pack.map(|pack| self.segment_header(pack)).transpose()?;
-            if !is_trusted && head.is_some_and(Result::is_err) {
+            let header = pack.map(|pack| self.segment_header(pack)).transpose()?;
+            if !is_trusted && header.is_some_and(Result::is_err) {
                 *last = Revision(first.0 - 1);
             }
         }
 
         let gaps = find_uncovered(spans.into_iter(), &revisions);
         let short = gaps.into_iter().flat_map(|(floor, gap)| {
-            let list_from = |floor| self.list_back(history, SegmentKind::Live, floor, &gap);
+            let list_from = |floor| self.list_back(timeline, SegmentKind::Live, floor, &gap);
             // The floor is rarely lowered, so the listing does not wait for that decision.
             [list_from(floor), self.lowered_floor(packs, floor).and_then(list_from)]
         });
@@ -328,8 +333,8 @@ impl ClusterBackupCache {
         }
 
         let Some(previous) = earlier.last() else { return Ok(Revision(0)) };
-        let head = self.segment_header(previous)?.as_ref();
-        let leaves_gap = head.is_ok_and(|head| head.last.0.saturating_add(1) < floor.0);
+        let header = self.segment_header(previous)?.as_ref();
+        let leaves_gap = header.is_ok_and(|header| header.last.0.saturating_add(1) < floor.0);
         Ok(if leaves_gap { previous.first } else { floor })
     }
 
@@ -337,17 +342,17 @@ impl ClusterBackupCache {
     /// none that start before `floor`.
     fn list_back(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         floor: Revision,
         revisions: &RangeInclusive<Revision>,
     ) -> Result<&[ListedSegment], UncachedObjects> {
         let (from, to) = (*revisions.start(), *revisions.end());
         let mut landmarks = Vec::new();
-        if self.is_young(history)? {
-            self.segments_starting(history, kind, ALL_REVISIONS)?;
+        if self.is_young(timeline)? {
+            self.segments_starting(timeline, kind, ALL_REVISIONS)?;
         } else if from > floor {
-            landmarks.extend(self.timeline_snapshots(history)?.iter().map(SnapshotId::revision));
+            landmarks.extend(self.timeline_snapshots(timeline)?.iter().map(SnapshotId::revision));
             landmarks.retain(|revision| (floor..=from).contains(revision));
             landmarks.sort_unstable_by(|left, right| right.cmp(left));
             landmarks.dedup();
@@ -355,18 +360,18 @@ impl ClusterBackupCache {
 
         let mut distance = FIRST_SNAPSHOT_DISTANCE;
         while let Some(start) = landmarks.get(distance) {
-            let listed = self.segments_starting(history, kind, *start..=to)?;
+            let listed = self.segments_starting(timeline, kind, *start..=to)?;
             let (earlier, _) = listed.split_at(listed.partition_point(|it| it.first <= from));
             if earlier.len() >= NEIGHBORING_SEGMENTS && self.last_undamaged(earlier)?.is_some() {
                 return Ok(listed);
             }
             distance = distance.saturating_mul(SNAPSHOT_DISTANCE_FACTOR);
         }
-        self.segments_starting(history, kind, floor..=to)
+        self.segments_starting(timeline, kind, floor..=to)
     }
 
-    fn is_young(&self, history: TimelineId) -> Result<bool, UncachedObjects> {
-        let record = self.timeline_record(history)?.as_ref();
+    fn is_young(&self, timeline: TimelineId) -> Result<bool, UncachedObjects> {
+        let record = self.timeline_record(timeline)?.as_ref();
         let age = record.map(|(record, _)| self.now - record.base.time());
         Ok(age.is_ok_and(|age| age.abs() < YOUNG_TIMELINE_AGE))
     }
@@ -409,14 +414,14 @@ impl ClusterBackupCache {
 
     /// Returns the snapshots that were taken between the start of a timeline and that of the next,
     /// oldest first. They only show where to start a listing, so a wrong one costs only requests.
-    fn timeline_snapshots(&self, history: TimelineId) -> Result<Vec<SnapshotId>, UncachedObjects> {
+    fn timeline_snapshots(&self, timeline: TimelineId) -> Result<Vec<SnapshotId>, UncachedObjects> {
         let start_of = |id| {
             let record = self.timeline_record(id)?.as_ref().ok();
             Ok(record.map(|(record, _)| record.base.time()))
         };
         let starts =
             UncachedObjects::collect_all(self.timeline_ids()?.iter().copied().map(start_of))?;
-        let start = start_of(history)?;
+        let start = start_of(timeline)?;
         let end = starts.into_iter().filter(|other| start.is_some() && *other > start).min();
 
         let is_within = |id: &&SnapshotId| {

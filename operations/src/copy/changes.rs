@@ -32,7 +32,7 @@ pub struct CopyChanges<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopiedUntil {
     /// The ID of the timeline.
-    pub history: TimelineId,
+    pub timeline: TimelineId,
     /// The last revision that has been copied.
     pub last: Revision,
     /// Whether the newest segment is encrypted, which determines the object key of the next
@@ -77,14 +77,14 @@ impl CopyChanges<'_> {
             let first = Revision(until.last.0.saturating_add(1));
             let next = self.from.live_segment(
                 self.cluster,
-                until.history,
+                until.timeline,
                 first,
                 until.is_newest_segment_encrypted,
             );
             let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
             let result = self.copy_segment(&next, &mut copied).await;
-            let head = result.map_err(|error| self.map_transfer_error(error))?;
-            until.last = head.last;
+            let header = result.map_err(|error| self.map_transfer_error(error))?;
+            until.last = header.last;
         }
     }
 
@@ -96,41 +96,41 @@ impl CopyChanges<'_> {
         let Self { from, to, cluster } = *self;
         let mut copied = CopiedChanges::default();
         let mut until = None;
-        let histories = from.histories(cluster).await.map_err(TransferError::Source)?;
-        if histories.is_empty() {
+        let timelines = from.timelines(cluster).await.map_err(TransferError::Source)?;
+        if timelines.is_empty() {
             return Ok((copied, None));
         }
 
         let source_log = from.ledger(cluster).await.map_err(TransferError::Source)?;
         let target_log = to.ledger(cluster).await.map_err(TransferError::Target)?;
-        for history in histories {
-            let source_record = read_timeline_record(from, cluster, history)
+        for timeline in timelines {
+            let source_record = read_timeline_record(from, cluster, timeline)
                 .await
                 .map_err(TransferError::Source)?;
             let Some(ResolvedTimelineRecord { record, .. }) = source_record else { continue };
 
             // Once a timeline differs between the repositories, so do all later timelines of that
             // etcd cluster.
-            if copied.apart.iter().any(|diverged| diverged.cluster_id == history.cluster_id) {
-                copied.apart.push(history);
+            if copied.apart.iter().any(|diverged| diverged.cluster_id == timeline.cluster_id) {
+                copied.apart.push(timeline);
                 continue;
             }
             // An existing timeline record in the destination is never overwritten.
             if dry_run || !to.begin_timeline(&record).await.map_err(TransferError::Target)? {
-                let target_record = read_timeline_record(to, cluster, history)
+                let target_record = read_timeline_record(to, cluster, timeline)
                     .await
                     .map_err(TransferError::Target)?;
                 if target_record.is_some_and(|existing| existing.record.base != record.base) {
-                    copied.apart.push(history);
+                    copied.apart.push(timeline);
                     continue;
                 }
             }
 
             if !dry_run {
-                self.log_expired_changes(history, &source_log, &target_log).await?;
+                self.log_expired_changes(timeline, &source_log, &target_log).await?;
             }
 
-            let last = self.copy_timeline(history, should_continue, dry_run, &mut copied).await?;
+            let last = self.copy_timeline(timeline, should_continue, dry_run, &mut copied).await?;
             let Some(last) = last else { return Ok((copied, None)) };
             until = Some(CopiedUntil { last: last.last.max(record.base.revision()), ..last });
         }
@@ -155,7 +155,7 @@ impl CopyChanges<'_> {
             else {
                 continue;
             };
-            if record.after.as_ref().is_some_and(|after| copied.apart.contains(&after.history)) {
+            if record.after.as_ref().is_some_and(|after| copied.apart.contains(&after.timeline)) {
                 continue;
             }
 
@@ -163,9 +163,9 @@ impl CopyChanges<'_> {
             if dry_run || !to.begin_timeline(&record).await.map_err(TransferError::Target)? {
                 let target = read_timeline_record(to, cluster, fork).await;
                 let target = target.map_err(TransferError::Target)?;
-                let start = record.after.as_ref().map(|after| (after.history, after.agreed_until));
+                let start = record.after.as_ref().map(|after| (after.timeline, after.agreed_until));
                 if target.is_some_and(|ResolvedTimelineRecord { record: other, .. }| {
-                    let other_start = other.after.map(|after| (after.history, after.agreed_until));
+                    let other_start = other.after.map(|after| (after.timeline, after.agreed_until));
                     other.by != record.by || other_start != start
                 }) {
                     copied.apart.push(fork);
@@ -183,20 +183,20 @@ impl CopyChanges<'_> {
     /// `should_continue` stopped the copy.
     async fn copy_timeline(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         should_continue: &(dyn Fn() -> bool + Send + Sync),
         dry_run: bool,
         copied: &mut CopiedChanges,
     ) -> Result<Option<CopiedUntil>, TransferError> {
         let Self { from, cluster, .. } = *self;
-        let packs = from.segments_of(cluster, history, SegmentKind::Pack).await;
+        let packs = from.segments_of(cluster, timeline, SegmentKind::Pack).await;
         let packs = packs.map_err(TransferError::Source)?;
         let mut last_short = None;
 
-        let mut passes = ShortSegmentPasses::new(from, cluster, history);
+        let mut passes = ShortSegmentPasses::new(from, cluster, timeline);
         while let Some(pass) = passes.next().await.map_err(TransferError::Source)? {
             let listed = merge_listings([pass.own_packs(&packs), &pass.short]);
-            let missing = self.segments_to_copy(history, &listed).await?;
+            let missing = self.segments_to_copy(timeline, &listed).await?;
             let short: Vec<_> =
                 missing.iter().copied().filter(|it| it.kind == SegmentKind::Live).collect();
             let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
@@ -225,7 +225,7 @@ impl CopyChanges<'_> {
 
         let last = merge_listings([last_short.as_slice(), packs.last().cloned().as_slice()]);
         Ok(Some(CopiedUntil {
-            history,
+            timeline,
             last: last_revision(from, &last).await?,
             is_newest_segment_encrypted: last.last().is_some_and(ListedSegment::is_encrypted),
         }))
@@ -246,8 +246,8 @@ impl CopyChanges<'_> {
             // merged segment.
             Err(TransferError::Source(error))
                 if error.store_fault() == Some(StoreFault::Missing) => {}
-            Ok(head) if head.kind == SegmentKind::Pack => {
-                let (timeline, pack) = ((self.cluster, head.history), (segment, head.last));
+            Ok(header) if header.kind == SegmentKind::Pack => {
+                let (timeline, pack) = ((self.cluster, header.timeline), (segment, header.last));
                 // A leftover short segment is harmless.
                 let _ = delete_merged_segments(self.to, timeline, pack, &BTreeMap::new()).await;
             }
@@ -282,31 +282,31 @@ impl CopyChanges<'_> {
             received => received,
         };
 
-        let (head, written) = received?;
+        let (header, written) = received?;
         if written {
             add_to_totals(copied, segment);
         }
-        Ok(head)
+        Ok(header)
     }
 
     /// Copies the deletion log entry for a timeline's expired changes, so that they are not
     /// reported as missing in the destination.
     async fn log_expired_changes(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         source_log: &Ledger,
         target_log: &Ledger,
     ) -> Result<(), TransferError> {
         let Self { to, cluster, .. } = *self;
-        let Some(mut changes) = source_log.changes_of(history).cloned() else { return Ok(()) };
+        let Some(mut changes) = source_log.changes_of(timeline).cloned() else { return Ok(()) };
         // Do not log changes as expired if the destination still has them.
         let in_target = BackupCacheLoader::decide(to, cluster, |cache| {
-            cache.next_segments(history, Revision(0))
+            cache.next_segments(timeline, Revision(0))
         });
         let in_target = in_target.await.map_err(TransferError::Target)?;
         let first = in_target.first().map_or(Revision(i64::MAX), |first| first.first);
         changes.until = changes.until.min(Revision(first.0 - 1));
-        if changes.until > target_log.changes_until(history).unwrap_or_default() {
+        if changes.until > target_log.changes_until(timeline).unwrap_or_default() {
             to.record_old_changes(cluster, changes).await.map_err(TransferError::Target)?;
         }
         Ok(())
@@ -315,7 +315,7 @@ impl CopyChanges<'_> {
     /// Returns the segments that the destination lacks, or has with outdated recipients.
     async fn segments_to_copy<'s>(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         listed: &'s [ListedSegment],
     ) -> Result<Vec<&'s ListedSegment>, TransferError> {
         let mut in_target = BTreeSet::new();
@@ -324,7 +324,7 @@ impl CopyChanges<'_> {
             let of_kind = || listed.iter().filter(|it| it.kind == kind).map(|it| it.first);
             let Some((first, last)) = of_kind().min().zip(of_kind().max()) else { continue };
             let starts = first..=last;
-            let stored = self.to.list_segments(self.cluster, history, kind, starts, None).await;
+            let stored = self.to.list_segments(self.cluster, timeline, kind, starts, None).await;
             in_target
                 .extend(stored.map_err(TransferError::Target)?.iter().map(|it| (kind, it.first)));
         }
@@ -349,12 +349,13 @@ impl CopyChanges<'_> {
         &self,
         segment: &ListedSegment,
     ) -> Result<bool, TransferError> {
-        let source_head = match self.from.segment_header(segment).await {
+        let source_header = match self.from.segment_header(segment).await {
             Err(error) if error.is_permanent() => return Ok(false),
-            source_head => source_head.map_err(TransferError::Source)?,
+            source_header => source_header.map_err(TransferError::Source)?,
         };
-        let target_head = self.to.segment_header(segment).await;
-        Ok(target_head.is_ok_and(|target_head| self.from.is_rotated(&source_head, &target_head)))
+        let target_header = self.to.segment_header(segment).await;
+        Ok(target_header
+            .is_ok_and(|target_header| self.from.is_rotated(&source_header, &target_header)))
     }
 
     fn map_transfer_error(&self, error: TransferError) -> Error {
@@ -379,7 +380,7 @@ async fn last_revision(
     for segment in segments {
         match from.segment_header(segment).await {
             Err(error) if is_corruption(&error) => {}
-            head => last = last.max(head.map_err(TransferError::Source)?.last),
+            header => last = last.max(header.map_err(TransferError::Source)?.last),
         }
     }
     Ok(last)

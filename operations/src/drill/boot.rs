@@ -5,9 +5,10 @@ use std::time::Duration;
 use etcdr_node::{
     ClusterOptions, ConnectOptions, Error as NodeError, EtcdBinary, LocalCluster, MemberSpec,
 };
+use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::wal::read_log;
-use etcdr_restore_engine::{buckets, quote};
 use etcdr_schemas::Diagnose as _;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::DrillStage;
 

@@ -175,7 +175,7 @@ impl ScenarioRunner<'_> {
             stored_size: facts.db_size,
             stored_sha256: source.sha256,
             codec: Codec::default(),
-            pieces: None,
+            chunk_list: None,
         };
         let id = SnapshotId::new(file.id.time(), facts.revision, file.id.nonce());
         let cluster = self.request.cluster.clone();
@@ -224,7 +224,7 @@ fn file_open_abort(error: Error) -> ScenarioAbort {
 fn to_drilled_snapshot(FoundFile { facts, .. }: &FoundFile) -> DrilledSnapshot {
     DrilledSnapshot {
         id: facts.id,
-        moment: None,
+        point: None,
         file: Some(facts.name.clone()),
         revision: facts.id.revision(),
         taken_at: facts.taken_at,

@@ -128,8 +128,8 @@ fn summarize_verdict(
         if let Some(file) = &snapshot.file {
             return format!("file {file:.300}");
         }
-        match (&snapshot.moment, snapshot.taken_at) {
-            (Some(moment), _) => format!("recovery point {moment}"),
+        match (&snapshot.point, snapshot.taken_at) {
+            (Some(point), _) => format!("recovery point {point}"),
             (None, Some(taken)) => {
                 format!("snapshot from {}", taken.format("%Y-%m-%d %H:%M UTC"))
             }

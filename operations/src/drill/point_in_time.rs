@@ -37,7 +37,7 @@ impl ScenarioRunner<'_> {
         now: DateTime<Utc>,
     ) -> Result<ResolvedPoint, Error> {
         let mut notices = Vec::new();
-        let query = Query::new(name, !self.request.moments);
+        let query = Query::new(name, !self.request.points);
         let finder_with_state =
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
 
@@ -74,7 +74,7 @@ impl ScenarioRunner<'_> {
         &self,
         now: DateTime<Utc>,
     ) -> Result<Option<DateTime<Utc>>, Error> {
-        if !self.request.moments {
+        if !self.request.points {
             return Ok(None);
         }
 
@@ -102,10 +102,10 @@ impl ScenarioRunner<'_> {
             progress: self.progress(),
         };
         let finder = self.recovery_point_finder(now).without_summary();
-        let mut opened = restore::open(&finder, Restorable::Moment(point, build)).await;
+        let mut opened = restore::open(&finder, Restorable::Point(point, build)).await;
         // An agent has merged the short segments since they were located.
         if opened.as_ref().is_err_and(Error::is_outdated) {
-            let name = SnapshotName::in_timeline(point.revision, point.history);
+            let name = SnapshotName::in_timeline(point.revision, point.timeline);
             opened = Box::pin(restore::open(&finder, Restorable::Name(&name, build))).await;
         }
         let is_hash_mismatch = |error: &Error| match error {

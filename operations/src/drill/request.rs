@@ -22,7 +22,7 @@ pub struct DrillRequest {
     /// The snapshot to restore.
     pub snapshot: Choice,
     /// Whether the drill may restore a point in time from the change archive.
-    pub moments: bool,
+    pub points: bool,
     /// The scenarios to run, in order.
     pub scenarios: Vec<DrillScenario>,
     /// The number of members in the restored cluster: 1 or 3. Scenarios that lose members always

@@ -211,7 +211,7 @@ impl ScenarioRunner<'_> {
         // Record the snapshot first, so that the report names it even if its data is corrupt.
         self.observations.snapshot = Some(DrilledSnapshot {
             id,
-            moment: self.point_in_time.as_ref().map(|point| point.lasting_name().to_string()),
+            point: self.point_in_time.as_ref().map(|point| point.lasting_name().to_string()),
             file: None,
             revision: manifest.revision,
             taken_at: snapshot_taken_at(&manifest),

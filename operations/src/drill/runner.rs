@@ -171,7 +171,7 @@ impl ScenarioRunner<'_> {
 
 /// Returns the path of the database in a data directory.
 pub(super) fn database_path(data_dir: &Path) -> PathBuf {
-    data_dir.join(crate::lookup::DATABASE)
+    data_dir.join(crate::platform::layout::DATABASE)
 }
 
 /// Creates the abort for a blocking task that panicked or was canceled.

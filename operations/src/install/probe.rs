@@ -21,11 +21,11 @@ use super::units::{AGENT_UNIT, Program, unit_path};
 use super::{Context, Request, Sandbox};
 use crate::Error;
 use crate::platform::agent_config::CONFIG_PATH;
+use crate::platform::collection::{FileSelection, collect};
 use crate::platform::member::LocalMember;
 use crate::platform::observed::record::RECORD_PATH;
 use crate::platform::program::run_program;
 use crate::platform::systemd::units::unit_using_port;
-use crate::save::host_files::{FileSelection, collect};
 use crate::setup::settings::Settings;
 
 /// The facts about this host, and the contents of the files that the request names.

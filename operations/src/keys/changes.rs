@@ -31,7 +31,7 @@ impl<'a> SegmentsToRotate<'a> {
         wanted: &'a Recipients,
     ) -> Result<Self, Error> {
         let (timelines, forks) =
-            tokio::try_join!(repository.histories(cluster), repository.forks(cluster))?;
+            tokio::try_join!(repository.timelines(cluster), repository.forks(cluster))?;
         let later_timelines = [timelines, forks].concat().into_iter();
         Ok(Self { repository, cluster, wanted, later_timelines, current: None })
     }
@@ -49,9 +49,9 @@ impl<'a> SegmentsToRotate<'a> {
                 return Ok(Some(due.into_iter().flatten().collect()));
             }
 
-            let Some(history) = self.later_timelines.next() else { return Ok(None) };
-            let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
-            self.current = Some((packs, ShortSegmentPasses::new(repository, cluster, history)));
+            let Some(timeline) = self.later_timelines.next() else { return Ok(None) };
+            let packs = repository.segments_of(cluster, timeline, SegmentKind::Pack).await?;
+            self.current = Some((packs, ShortSegmentPasses::new(repository, cluster, timeline)));
         }
     }
 
@@ -60,8 +60,8 @@ impl<'a> SegmentsToRotate<'a> {
             return Ok(None);
         }
         match self.repository.segment_header(&segment).await {
-            Ok(head)
-                if recipient_set(&head.body.recipients) == recipient_set(self.wanted.texts()) =>
+            Ok(header)
+                if recipient_set(&header.body.recipients) == recipient_set(self.wanted.texts()) =>
             {
                 Ok(None)
             }

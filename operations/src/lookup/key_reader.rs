@@ -30,8 +30,6 @@ mod saved_keys;
 
 pub use saved_keys::find_saved_encryption_configs;
 
-pub use crate::support::at_rest::EncryptionConfig;
-
 /// The maximum number of bytes of keys and values to hold in memory.
 pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.
@@ -440,13 +438,13 @@ impl KeySource {
     ///
     /// # Errors
     /// Fails in the same cases as [`KeySource::snapshot`].
-    pub async fn moment(finder: &Finder<'_>, moment: &FoundPoint) -> Result<Self, Error> {
-        let segments = Mutex::new(finder.segment_record_source(moment));
+    pub async fn point(finder: &Finder<'_>, point: &FoundPoint) -> Result<Self, Error> {
+        let segments = Mutex::new(finder.segment_record_source(point));
         let source = Arc::new(move |up_to, take: &mut TakeRow<'_>| {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
-        let changes = Changes { source, after: moment.base.revision(), up_to: moment.revision };
-        Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &moment.base).await? })
+        let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
+        Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &point.base).await? })
     }
 
     /// Computes, for each kind, how restoring `selection` from this source would change the keys in

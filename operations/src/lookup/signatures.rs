@@ -79,10 +79,10 @@ pub(super) async fn find_unverified(
         }
     };
     let mut segments = Vec::new();
-    for (segment, head) in used.segments {
+    for (segment, header) in used.segments {
         segments.push(async move {
             match repository.segment_header(segment).await {
-                Ok(verified) if verified == *head => Ok(()),
+                Ok(verified) if verified == *header => Ok(()),
                 Ok(_) => Err(format!("{} changed while it was read", segment.key())),
                 Err(RepositoryError::Damaged { key, reason, .. }) => {
                     Err(format!("{key}: {reason}"))

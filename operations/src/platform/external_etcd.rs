@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use super::SavedFiles;
-use super::kubeadm::host::{API_SERVER, StaticPod};
+use super::kubeadm::host::StaticPod;
 use super::kubeadm::pods::StaticPods;
 use super::kubeadm::{control_plane_files, find_pod};
 use super::layout::host_file_error;
 use crate::Error;
+use crate::platform::layout::API_SERVER;
 use crate::platform::this_host;
 
 /// The way in which this host's API server reaches etcd.

@@ -25,12 +25,13 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
 
-use self::host::{API_SERVER, ETCD, Host, StaticPod};
+use self::host::{Host, StaticPod};
 use self::pods::{StaticPods, pod_for_existing_cluster};
 use self::status::POD_LOGS_DIR;
 use super::SavedFiles;
 use super::control::{Admission, Learner, Platform, Recovered};
 use super::health::HostHealth;
+use super::layout::{API_SERVER, ETCD};
 use super::member::LocalMember;
 use super::profile::{ControlPlane, Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use etcdr_repository::HostFile;
 
 use super::agent_config;
-use super::kubeadm::host::{API_SERVER, ETCD, Host};
+use super::kubeadm::host::Host;
 use super::kubeadm::saved_host;
 use super::readdress::first_address;
 use super::relocation::{MoveObstacle, text_of, with_text};
 use super::saved::regular_file_content;
+use crate::platform::layout::{API_SERVER, ETCD};
 
 mod api_server;
 mod kms;

@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::accounts::{Accounts, translate_owners};
 use super::detect::saved_member;
-use super::kubeadm::host::{API_SERVER, ETCD, Host};
+use super::kubeadm::host::Host;
 use super::kubeadm::{named_files, saved_host};
 use super::member::LocalMember;
 use super::observed::record::{Record, is_record};
@@ -22,6 +22,7 @@ use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use super::systemd::search::saved_unit;
 use super::{SavedFiles, agent_config};
+use crate::platform::layout::{API_SERVER, ETCD};
 use crate::platform::this_host;
 
 /// A host that a new machine can take over.

@@ -22,7 +22,7 @@ pub async fn snapshots_of_etcd_cluster(
 ) -> Result<Vec<SnapshotId>, Error> {
     let repository = &repository.with_confirmed_listings();
     let candidates = read_prune_input(repository, cluster, now).await?.candidates;
-    let timelines = repository.histories(cluster).await?;
+    let timelines = repository.timelines(cluster).await?;
     let has_timeline = timelines.iter().any(|timeline| timeline.cluster_id == cluster_id);
     select_snapshots(&candidates, cluster_id, has_timeline)
 }

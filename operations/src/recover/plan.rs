@@ -210,7 +210,7 @@ impl RecoveryTask {
             Self::ResumeInterrupted(journal) if facts.journal_state == JournalState::Pending => {
                 match journal.origin {
                     Origin::Cluster(_) => Omissions::of_join(facts, database, journal.join),
-                    Origin::Moment(_) | Origin::Database { .. } => {
+                    Origin::Point(_) | Origin::Database { .. } => {
                         let revision = journal.highest_revision;
                         Omissions::of_restore(&request.action, facts, revision, in_source)
                     }
@@ -243,7 +243,7 @@ impl RestoreSource {
     /// Returns the source of an interrupted restore, or `None` for a join.
     pub(crate) fn from_journal(journal: &Journal) -> Option<Self> {
         let location = match &journal.origin {
-            Origin::Moment(name) => SourceLocation::Backup(name.parse().ok()?),
+            Origin::Point(name) => SourceLocation::Backup(name.parse().ok()?),
             Origin::Database { path, .. } => {
                 let replay = journal.replay.clone();
                 let directory = match &replay {

@@ -60,7 +60,7 @@ pub(super) fn of_preview(
         has_doubts = true;
     }
     if matches!(plan.task, RecoveryTask::Restore(_)) {
-        report.moments = facts.backups.offered_recovery_points();
+        report.points = facts.backups.offered_recovery_points();
         report.survivors = describe_local_databases(facts);
     }
     if is_dry_run && facts.is_automated() {

@@ -719,7 +719,7 @@ fn later_outage_is_not_a_repetition() {
         if let Action::RestoreDirectory(path) = &action {
             facts.requested_database = Some(database(&path.to_string_lossy(), 100));
         }
-        let (origin, began) = (Origin::Moment(String::new()), DateTime::UNIX_EPOCH);
+        let (origin, began) = (Origin::Point(String::new()), DateTime::UNIX_EPOCH);
         let journal = Journal::for_data_dir(
             &facts.data_dir,
             action.journal_key(),

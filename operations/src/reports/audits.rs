@@ -67,7 +67,7 @@ pub async fn read_snapshot_results(
     let query = EarlierAuditsQuery { snapshot_ids: &objects.ids, may_resume: None, now };
     let names = objects.reports.iter().rev().copied();
     match read(repository, cluster, names, query).await {
-        Ok(history) => Ok(history.verification_statuses()),
+        Ok(audits) => Ok(audits.verification_statuses()),
         Err(error) if error.store_fault().is_some_and(StoreFault::is_denied) => Ok(BTreeMap::new()),
         Err(error) => Err(error),
     }
@@ -84,7 +84,7 @@ pub(crate) async fn read(
     names: impl Iterator<Item = AuditReportName>,
     query: EarlierAuditsQuery<'_>,
 ) -> Result<EarlierAudits, RepositoryError> {
-    let mut history = EarlierAudits::default();
+    let mut audits = EarlierAudits::default();
     let mut is_resume_decided = query.may_resume.is_none();
     let mut last_audit: Option<AuditId> = None;
     let mut remaining = MAX_REPORTS_TO_READ;
@@ -93,7 +93,7 @@ pub(crate) async fn read(
         let has_read_enough =
             is_resume_decided && remaining <= MAX_REPORTS_TO_READ - MIN_REPORTS_TO_READ;
         let is_settled = |id: &SnapshotId| {
-            history.last_verified_at.contains_key(id) || is_saved_after(id, name.audit, query.now)
+            audits.last_verified_at.contains_key(id) || is_saved_after(id, name.audit, query.now)
         };
         if remaining == 0 || (has_read_enough && query.snapshot_ids.iter().all(is_settled)) {
             break;
@@ -108,7 +108,7 @@ pub(crate) async fn read(
             Ok(None) => continue,
             Err(ReportReadError::Store(error)) => return Err(error),
             Err(error) => {
-                history.invalid_reports.push((name, error));
+                audits.invalid_reports.push((name, error));
                 continue;
             }
         };
@@ -117,19 +117,19 @@ pub(crate) async fn read(
         if let Some(archive) = report.archive.take() {
             let started_at = report.started_at;
             let pass = || EarlierPass { archive, findings: report.findings.clone(), started_at };
-            history.archive_passes.entry(report.settings.level).or_insert_with(pass);
+            audits.archive_passes.entry(report.settings.level).or_insert_with(pass);
         }
         let damaged = report.findings.iter().filter(|finding| finding.code == check::DAMAGED.code);
-        history.damaged_segments.extend(damaged.map(|finding| finding.place.clone()));
-        history.record_passed_results(&report, query.now);
+        audits.damaged_segments.extend(damaged.map(|finding| finding.place.clone()));
+        audits.record_passed_results(&report, query.now);
         record_latest_result_times(
-            &mut history.last_verified_at,
+            &mut audits.last_verified_at,
             &report,
             query.now,
             passed_data_verification,
         );
         record_latest_result_times(
-            &mut history.last_found_corrupt_at,
+            &mut audits.last_found_corrupt_at,
             &report,
             query.now,
             is_damaged,
@@ -138,10 +138,10 @@ pub(crate) async fn read(
             && query.may_resume.is_some_and(|may_resume| may_resume(&report.settings))
         {
             is_resume_decided = true;
-            history.resumable_report = (report.state != AuditState::Complete).then_some(report);
+            audits.resumable_report = (report.state != AuditState::Complete).then_some(report);
         }
     }
-    Ok(history)
+    Ok(audits)
 }
 
 /// Returns `true` if the snapshot did not exist when `audit` selected its snapshots, so that

@@ -9,9 +9,9 @@ use etcdr_schemas::{Notice, Revision};
 
 use crate::archive::{ForkedChanges, forked_changes};
 use crate::lookup::{
-    Alternative, AlternativeKind, LeftBehind, Locate, Lookup, PinnedPoint, Query, Reference,
-    Resolver, Selection, Source, Unverified,
+    LeftBehind, Locate, Lookup, Query, Reference, Resolver, Selection, Source, Unverified,
 };
+use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 /// The data that a name has resolved to, and the other data that it could have meant.
 #[derive(Debug, Clone)]

@@ -12,7 +12,8 @@ use etcdr_schemas::{Revision, SnapshotId};
 use super::open_source;
 use crate::archive::BuiltPoint;
 use crate::export::{Destination, Exported, local_file};
-use crate::lookup::{DATABASE, Resolver, Source};
+use crate::lookup::{Resolver, Source};
+use crate::platform::layout::DATABASE;
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
 

@@ -31,7 +31,7 @@ pub enum Restorable<'a> {
     /// Corrupt objects are skipped if the point can be reached without them.
     Name(&'a SnapshotName, BuildOptions<'a>),
     /// A point in time that has already been located. It is rebuilt from exactly the objects found.
-    Moment(&'a FoundPoint, BuildOptions<'a>),
+    Point(&'a FoundPoint, BuildOptions<'a>),
 }
 
 /// Opens a resolved source. For a point in time, also returns the rebuilt database, which must be
@@ -76,11 +76,11 @@ pub async fn open(
         Restorable::Name(name, options) => {
             Query::new(name, false).build(finder, options, &mut notices).await?
         }
-        Restorable::Moment(moment, BuildOptions { history, file, progress, .. }) => {
-            let written = finder.write(moment, history, file()?, Arc::clone(progress)).await?;
-            let built = BuiltPoint::new(moment.clone(), written);
+        Restorable::Point(point, BuildOptions { history, file, progress, .. }) => {
+            let written = finder.write(point, history, file()?, Arc::clone(progress)).await?;
+            let built = BuiltPoint::new(point.clone(), written);
             notices =
-                [base_snapshot_warnings(finder, moment).await?, built.notices.clone()].concat();
+                [base_snapshot_warnings(finder, point).await?, built.notices.clone()].concat();
             Stored::PointInTime(built)
         }
     };
@@ -172,7 +172,7 @@ impl Fallback {
         let is_point_in_time = PointName::from_snapshot_name(&self.name).is_some()
             && !self.snapshot_only
             && (matches!(error, Error::Gone { .. })
-                || !repository.histories(cluster).await?.is_empty());
+                || !repository.timelines(cluster).await?.is_empty());
         let identities = Identities::none();
         let finder = Finder::new(&repository, cluster, &identities, now);
         let name = finder.snapshot_name(&self.name).await?;

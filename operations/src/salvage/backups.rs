@@ -103,7 +103,7 @@ impl NewestBackups {
         let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
         let read = async {
             let source = match self.point_after_snapshot() {
-                Some(point) => KeySource::moment(&finder, point).await?,
+                Some(point) => KeySource::point(&finder, point).await?,
                 None => KeySource::snapshot(&finder, &self.snapshot.id).await?,
             };
             RecordSummary::read(source).await
@@ -164,12 +164,12 @@ impl NewestBackups {
         let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
         let opened = async {
             let is_archived = last_revision > self.snapshot.revision;
-            let moment = match is_archived.then_some(PointName::Revision(last_revision)) {
+            let point = match is_archived.then_some(PointName::Revision(last_revision)) {
                 Some(name) => finder.find(name, self.cluster_id).await?,
                 None => None,
             };
             let image = self.repository.open_image(&self.snapshot.image, &self.identities).await?;
-            Ok((image.random(), moment.map(|moment| finder.segment_record_source(&moment))))
+            Ok((image.random(), point.map(|point| finder.segment_record_source(&point))))
         };
         let (image, changes) = match opened.await {
             Ok(opened) => opened,

@@ -10,10 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::platform::accounts::to_archive;
 use crate::platform::agent_config;
-pub use crate::platform::collection::FileSelection;
-pub(crate) use crate::platform::collection::collect;
-use crate::platform::collection::host_name;
-pub use crate::platform::host_file::export;
+use crate::platform::collection::{FileSelection, collect, host_name};
 
 pub mod coverage;
 pub(crate) mod needs;

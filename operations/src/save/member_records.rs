@@ -72,12 +72,12 @@ pub(crate) enum RecordComparison {
 pub(crate) async fn read_last_segments(
     repository: &Repository,
     cluster: &ClusterName,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<(Vec<ListedSegment>, Option<SegmentHeader>), Error> {
     let (segments, furthest, is_unreadable) =
         BackupCacheLoader::decide(repository, cluster, |cache| {
-            let segments = cache.last_segments(history)?;
-            let furthest = cache.last_segment_header(history)?.cloned();
+            let segments = cache.last_segments(timeline)?;
+            let furthest = cache.last_segment_header(timeline)?.cloned();
             let last = segments.last().map(|last| cache.segment_header(last)).transpose()?;
             Ok((segments, furthest, last.is_some_and(Result::is_err)))
         })

@@ -16,7 +16,7 @@ const MAX_COMPARED_TIMELINES: usize = 4;
 /// What a save saw of one timeline, and of the member that it takes the snapshot from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimelineObservation {
-    pub(crate) history: TimelineId,
+    pub(crate) timeline: TimelineId,
     /// The snapshot that the timeline starts from, if its record is trusted.
     pub(crate) base: Option<SnapshotId>,
     /// The last archived revision, or that of the base snapshot.
@@ -40,7 +40,8 @@ pub(crate) fn select_timelines(
     timelines: &[TimelineId],
     previous: &[TimelineCheck],
 ) -> Vec<TimelineId> {
-    let mut answers = timelines.iter().rev().map(|id| previous.iter().find(|it| it.history == *id));
+    let mut answers =
+        timelines.iter().rev().map(|id| previous.iter().find(|it| it.timeline == *id));
     let lacks = |check: &&TimelineCheck| check.answer == TimelineAnswer::Lacks;
     let Some(newest) = answers.next().flatten() else {
         return timelines.iter().rev().take(MAX_COMPARED_TIMELINES).copied().collect();
@@ -62,13 +63,13 @@ pub(crate) fn decide_answers(
     checks.extend(inherited_answers(snapshot, recent));
 
     // The sort is stable, so a new answer precedes an inherited one unless it is unknown.
-    checks.sort_by_key(|check| (Reverse(check.history), check.answer == TimelineAnswer::Unknown));
-    checks.dedup_by_key(|check| check.history);
+    checks.sort_by_key(|check| (Reverse(check.timeline), check.answer == TimelineAnswer::Unknown));
+    checks.dedup_by_key(|check| check.timeline);
     checks
 }
 
 fn answer(snapshot: &State, recent: &[State], observed: &TimelineObservation) -> TimelineCheck {
-    let TimelineObservation { history, end, position, .. } = *observed;
+    let TimelineObservation { timeline, end, position, .. } = *observed;
     let is_shared = |revision| {
         revision <= Revision::FIRST || shared_until(snapshot, recent, observed) >= Some(revision)
     };
@@ -84,9 +85,9 @@ fn answer(snapshot: &State, recent: &[State], observed: &TimelineObservation) ->
 
     if answer == TimelineAnswer::Contains && snapshot.revision < end {
         // The cluster went on after the snapshot, which merely precedes the end.
-        return TimelineCheck::new(history, snapshot.revision, None, answer);
+        return TimelineCheck::new(timeline, snapshot.revision, None, answer);
     }
-    TimelineCheck::new(history, end, position, answer)
+    TimelineCheck::new(timeline, end, position, answer)
 }
 
 /// Returns the revision up to which `snapshot` has the records of a timeline because it shares them
@@ -105,7 +106,7 @@ fn shared_until(
 
     let mut known = BTreeMap::from_iter(observed.base.map(|base| (base, base.revision())));
     for state in recent.iter().rev() {
-        let check = state.timeline_checks.iter().find(|check| check.history == observed.history);
+        let check = state.timeline_checks.iter().find(|check| check.timeline == observed.timeline);
         let contained = check.filter(|check| check.answer == TimelineAnswer::Contains);
         let revision = contained.map(|check| check.revision).max(shared_with(state, &known));
         if let Some(((id, _), revision)) = state.snapshot.as_ref().zip(revision) {
@@ -189,7 +190,7 @@ mod tests {
     /// Returns an observation of timeline 0, which runs from revision 20 to 40.
     fn observed(cluster_revision: i64, records: RecordComparison) -> TimelineObservation {
         TimelineObservation {
-            history: timeline(0),
+            timeline: timeline(0),
             base: Some(id(20)),
             end: Revision(40),
             position: None,

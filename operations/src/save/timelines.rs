@@ -68,7 +68,7 @@ impl ObservedTimelines {
         // Without a leader there is no linearizable read, and waiting for one would delay the save.
         let Some(status) = source.status().filter(|status| status.leader.is_some()) else { return };
         let Ok(mut timelines) = repository.recorded_timelines(cluster).await else { return };
-        timelines.retain(|history| history.cluster_id == status.cluster_id);
+        timelines.retain(|timeline| timeline.cluster_id == status.cluster_id);
 
         let previous = recent.iter().find(|it| it.cluster_id == Some(status.cluster_id));
         let previous = previous.map(Manifest::timeline_checks).unwrap_or_default();
@@ -98,12 +98,16 @@ impl ObservedTimelines {
         gate: &mut WatchGate<'_>,
         timelines: Vec<TimelineId>,
     ) {
-        for history in timelines {
-            let observing = observe_timeline(repository, cluster, gate, history);
+        for timeline in timelines {
+            let observing = observe_timeline(repository, cluster, gate, timeline);
             match response_timeout(COMPARISON_TIMEOUT, observing).await {
                 Ok(Ok(observation)) => self.observations.extend(observation),
-                Ok(Err(error)) => tracing::debug!(%error, %history, "cannot compare the timeline"),
-                Err(_) => tracing::debug!(%history, "the comparison with the timeline timed out"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, history = %timeline, "cannot compare the timeline");
+                }
+                Err(_) => {
+                    tracing::debug!(history = %timeline, "the comparison with the timeline timed out");
+                }
             }
         }
     }
@@ -121,7 +125,7 @@ impl ObservedTimelines {
         checks.retain(|check| {
             self.listed
                 .as_ref()
-                .is_none_or(|it| check.history.is_fork() || it.contains(&check.history))
+                .is_none_or(|it| check.timeline.is_fork() || it.contains(&check.timeline))
         });
         manifest.set_timeline_checks(&checks);
     }
@@ -133,17 +137,17 @@ async fn observe_timeline(
     repository: &Repository,
     cluster: &ClusterName,
     gate: &mut WatchGate<'_>,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<Option<TimelineObservation>, Error> {
     let read_record = BackupCacheLoader::decide(repository, cluster, |cache| {
-        let record = cache.timeline_record(history)?.as_ref().ok();
+        let record = cache.timeline_record(timeline)?.as_ref().ok();
         Ok(record.filter(|(_, is_trusted)| *is_trusted).map(|(record, _)| record.clone()))
     });
     let (record, last) =
-        tokio::join!(read_record, read_last_segments(repository, cluster, history));
+        tokio::join!(read_record, read_last_segments(repository, cluster, timeline));
     let (record, (segments, last)) = (record?, last?);
     let base = record.as_ref().map(|record| record.base);
-    let fork_start = record.and_then(|it| it.after?.agreed_until).filter(|_| history.is_fork());
+    let fork_start = record.and_then(|it| it.after?.agreed_until).filter(|_| timeline.is_fork());
 
     // The read must follow the listing. It returns once the member has caught up, so a member that
     // lags lacks nothing.
@@ -153,18 +157,18 @@ async fn observe_timeline(
     let floor = compacted.max(Revision(cluster_revision.0.saturating_sub(MAX_CATCH_UP_REVISIONS)));
 
     let position = last.as_ref().and_then(SegmentHeader::end_position);
-    let end = last.as_ref().map(|head| head.last).or(base.map(|base| base.revision()));
+    let end = last.as_ref().map(|header| header.last).or(base.map(|base| base.revision()));
     let Some(end) = end else { return Ok(None) };
 
     let mut records = RecordComparison::Impossible;
     if let Some(last) = last.filter(|last| last.first > floor && end <= cluster_revision) {
-        let mut heads = read_earlier_headers(repository, &segments, last.first, floor).await?;
-        heads.push(last);
-        records = compare_with_member(gate, heads).await?;
+        let mut headers = read_earlier_headers(repository, &segments, last.first, floor).await?;
+        headers.push(last);
+        records = compare_with_member(gate, headers).await?;
     }
     // However few the writes of a fork are, the member has them if all were compared.
     if let RecordComparison::Same { after, is_conclusive } = &mut records {
         *is_conclusive |= Some(*after) == fork_start;
     }
-    Ok(Some(TimelineObservation { history, base, end, position, cluster_revision, records }))
+    Ok(Some(TimelineObservation { timeline, base, end, position, cluster_revision, records }))
 }

@@ -111,7 +111,8 @@ pub struct SeenChanges {
     /// The cluster name in the repository.
     pub cluster: ClusterName,
     /// The ID of the timeline.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
     /// The revision of the latest change.
@@ -129,7 +130,7 @@ impl SeenChanges {
     /// because the ID of a deleted timeline can be reused.
     #[must_use]
     pub(crate) const fn timeline_key(&self) -> (TimelineId, SnapshotId) {
-        (self.history, self.base)
+        (self.timeline, self.base)
     }
 }
 

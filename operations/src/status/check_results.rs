@@ -108,7 +108,7 @@ impl DrillAndAuditResults {
         // base snapshot.
         let failed = failed
             .filter_map(|run| run.snapshot.as_ref())
-            .filter(|snapshot| snapshot.moment.is_none());
+            .filter(|snapshot| snapshot.point.is_none());
         self.corrupt_snapshots
             .extend(failed.map(|snapshot| (snapshot.id, ended_at, "it failed a drill")));
         self.newest_drill.get_or_insert(report);

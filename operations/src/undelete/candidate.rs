@@ -7,7 +7,7 @@ use etcdr_schemas::Sha256Digest;
 
 use super::Object;
 use super::keys::RegistryRoot;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The workload resources, whose controllers create pods or other workloads.
 const WORKLOAD_RESOURCES: [&str; 7] = [

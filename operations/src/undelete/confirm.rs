@@ -17,7 +17,7 @@ use super::live::LiveObject;
 use super::plan::PendingWrite;
 use super::reads::get_each_key;
 use super::write::Outcome;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 use crate::support::stop::StopFlag;
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -19,8 +19,9 @@ use serde::{Deserialize, Serialize};
 
 use super::reads::get_key_value;
 use crate::Error;
-use crate::lookup::key_reader::{DatabaseReader, EncryptionConfig, KeyMatches};
+use crate::lookup::key_reader::{DatabaseReader, KeyMatches};
 use crate::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
+use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum length of a UID.
 const MAX_UID_BYTES: usize = 256;

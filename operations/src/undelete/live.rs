@@ -20,7 +20,7 @@ use super::keys::{
 use super::options::Options;
 use super::reads::{get_each_key, list_keys};
 use super::restart::ControllerManager;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The resources that hold addresses, each with a directory that is read to check for conflicts.
 const ADDRESS_DIRECTORIES: [(&str, &str); 4] = [

@@ -15,7 +15,7 @@ use super::live::LiveClusterState;
 use super::options::Options;
 use super::preflight::{self, CandidateDecision};
 use super::{Object, Objects, schedule};
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 
 /// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]

@@ -21,9 +21,8 @@ use crate::archive::{
     Finder, FoundPoint, PointName, Position, SearchScope, deleted_keys_created_after,
     read_object_lifecycle_history, start_of_last_deletion,
 };
-use crate::lookup::key_reader::{
-    self, EncryptionConfig, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
-};
+use crate::lookup::key_reader::{self, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values};
+use crate::support::at_rest::EncryptionConfig;
 use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
@@ -118,7 +117,7 @@ impl RecoveryPointSearch<'_> {
         // The short names of custom kinds can only be resolved by reading their CRDs.
         let mut selector = self.selector.clone();
         if selector.needs_definitions() {
-            let source = KeySource::moment(finder, &end).await?;
+            let source = KeySource::point(finder, &end).await?;
             selector = key_reader::read(source, selector, Values::Single).await?.selector;
         }
 
@@ -277,13 +276,13 @@ impl RecoveryPointSearch<'_> {
         point: &FoundPoint,
     ) -> Result<(RequestedNamesFound, RevisionsByKey), Error> {
         let coverage =
-            async { self.names_found_in(KeySource::moment(self.finder, point).await?).await };
+            async { self.names_found_in(KeySource::point(self.finder, point).await?).await };
         let coverage = coverage.await;
         self.skip_if_corrupt(point.pinned_name(), coverage)
     }
 
     async fn restorable_keys_at(&mut self, point: &FoundPoint) -> Result<RevisionsByKey, Error> {
-        let found = async { self.search_keys(KeySource::moment(self.finder, point).await?).await };
+        let found = async { self.search_keys(KeySource::point(self.finder, point).await?).await };
         let found = found.await;
         Ok(self.skip_if_corrupt(point.pinned_name(), found)?.1)
     }

@@ -8,7 +8,7 @@ use etcdr_schemas::{Notice, NoticeKind};
 use super::Objects;
 use super::options::Options;
 use super::plan::Plan;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The objects to restore, and the cluster to restore them into.
 #[derive(Clone, Copy)]

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use super::candidate::ObjectContent;
 use super::keys::RegistryRoot;
 use super::reads::{get_at_revision, get_key_value};
-use crate::lookup::key_reader::EncryptionConfig;
 use crate::save::watch_gate::WatchGate;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum number of revisions to read after a restart, which limits the load on etcd.
 const MAX_REVISIONS_SINCE_RESTART: i64 = 100_000;

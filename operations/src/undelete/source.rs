@@ -14,8 +14,9 @@ use super::keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefix
 use super::{InclusionReason, Object, Objects, skip};
 use crate::Error;
 use crate::lookup::key_reader::{
-    DatabaseReader, EncryptionConfig, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
+    DatabaseReader, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
 };
+use crate::support::at_rest::EncryptionConfig;
 use crate::support::key_prefix::resource_kind_prefix;
 
 /// Reads the selected objects, their namespaces and CRDs, and the PersistentVolumeClaims of

@@ -414,7 +414,7 @@ async fn report_size_is_bounded_for_ten_thousand_manifests() {
             stored_size: 4_128,
             stored_sha256: Sha256Digest::of(b"x"),
             codec,
-            pieces: None,
+            chunk_list: None,
         };
         let manifest = Manifest {
             previous_manifest_sha256: previous,

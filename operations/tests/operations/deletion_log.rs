@@ -20,11 +20,11 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
     let repository = Repository::init(&location, &StoreOptions::default(), info).await.unwrap();
 
     let cluster = ClusterName::default();
-    let history = TimelineId { cluster_id: ClusterId(7), number: 0 };
+    let timeline = TimelineId { cluster_id: ClusterId(7), number: 0 };
     let start = time_at_hour(0);
     for hour in 1..=72 {
         let (until, noted_at) = (Revision(hour), start + TimeDelta::hours(hour));
-        let changes = LedgerChanges { history, until, noted_at, extra: serde_json::Map::new() };
+        let changes = LedgerChanges { timeline, until, noted_at, extra: serde_json::Map::new() };
         assert!(repository.record_old_changes(&cluster, changes).await.unwrap());
     }
     let pages = || {
@@ -45,5 +45,5 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
 
     assert!(pages().len() <= 25, "only the last day's pages and a merged one: {:?}", pages());
     let log = repository.ledger(&cluster).await.unwrap();
-    assert_eq!(log.changes_until(history), Some(Revision(72)));
+    assert_eq!(log.changes_until(timeline), Some(Revision(72)));
 }

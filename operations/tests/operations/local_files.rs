@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use etcdr_operations::node::{MemberRecord, Order};
+use etcdr_operations::platform::member_record::{MemberRecord, Order};
 use etcdr_operations::status::Survey;
 use etcdr_schemas::report::{NodeStatus, Report, RestoreReceipt, UndeleteReport};
 use serde::Serialize;

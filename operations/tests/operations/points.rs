@@ -61,7 +61,7 @@ fn summarize(result: Result<Option<FoundPoint>, Error>) -> String {
     match result {
         Ok(None) => "a snapshot".to_owned(),
         Ok(Some(point)) => {
-            let (cluster, number) = (point.history.cluster_id, point.history.number);
+            let (cluster, number) = (point.timeline.cluster_id, point.timeline.number);
             let (base, count) = (point.base.revision(), point.segments());
             let mut text = format!("{} of {cluster}-{number}: {base} + {count}", point.revision);
             text.extend(point.at.map(|time| format!(", at {}", to_seconds(time))));
@@ -792,10 +792,10 @@ async fn revisions_are_not_compared_across_a_restore() {
         vec![Save(BUMPED, 60, 1_000_000_040, 0), BeginTimeline(BUMPED, 0, after(7, 0, true))];
     let fixture = TestRepository::build(&[one_timeline(), restore].concat()).await;
 
-    let histories = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
+    let timelines = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
 
     let restored = vec![Revision(1_000_000_040)];
-    assert_eq!(Gaps::of_revisions(&histories), Gaps { missing: Vec::new(), restored });
+    assert_eq!(Gaps::of_revisions(&timelines), Gaps { missing: Vec::new(), restored });
 }
 
 #[tokio::test]
@@ -836,10 +836,10 @@ async fn expired_timeline_is_neither_listed_nor_offered() {
             assert_eq!(summarize(fixture.find(name).await), *expected, "{ends:?}: {name}");
         }
 
-        let histories = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
-        let parts = histories.iter().flat_map(archive::SurveyedTimeline::parts);
+        let timelines = archive::survey(&fixture.repository, &fixture.cluster).await.unwrap();
+        let parts = timelines.iter().flat_map(archive::SurveyedTimeline::parts);
         assert_eq!(parts.map(|part| part.last.0).collect::<Vec<_>>(), ends);
-        let Gaps { missing, restored } = Gaps::of_revisions(&histories);
+        let Gaps { missing, restored } = Gaps::of_revisions(&timelines);
         assert_eq!(missing.len() + restored.len(), interruptions, "{ends:?}");
     }
 }

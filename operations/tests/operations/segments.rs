@@ -74,12 +74,12 @@ fn encode(rows: &[Vec<u8>], one_revision: bool, side: &str) -> Result<EncodedSeg
     Ok(encoder.finish(&[], side.as_bytes()))
 }
 
-fn head(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> SegmentHeader {
+fn header(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> SegmentHeader {
     SegmentHeader {
         format: STREAM_FORMAT,
         kind: SegmentKind::Live,
         cluster: ClusterName::default(),
-        history: HISTORY,
+        timeline: HISTORY,
         repository_id: repository_id.map(str::to_owned),
         first: Revision(9),
         last: Revision(last),
@@ -154,10 +154,10 @@ async fn largest_changes_round_trip_through_a_segment() {
         assert!(blocks.clone().max().unwrap() <= limit, "{name}: {:?}", blocks.collect::<Vec<_>>());
 
         let last = if one_revision { 9 } else { 8 + i64::try_from(rows.len()).unwrap() };
-        let head = head(Some(destination.id()), last, &encoded);
+        let header = header(Some(destination.id()), last, &encoded);
         let recipients = Some(keys.recipients.clone());
         let sealed = SealedSegment::seal(
-            head,
+            header,
             PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
             recipients,
             None,
@@ -167,7 +167,7 @@ async fn largest_changes_round_trip_through_a_segment() {
         assert!(destination.write_segment(&sealed).await.unwrap());
 
         let listed = destination.segments(&ClusterName::default(), HISTORY).await.unwrap();
-        let (stored_head, blocks) =
+        let (stored_header, blocks) =
             destination.read_segment(&listed[0], &keys.identities).await.unwrap();
         let mut decoder = Decoder::default();
         let mut decoded_rows = Vec::new();
@@ -186,7 +186,7 @@ async fn largest_changes_round_trip_through_a_segment() {
         assert!(decoded_rows == rows && lines == side, "{name}");
         assert_eq!(
             decoder.finish(),
-            (Some(stored_head.last), stored_head.rows, stored_head.sum),
+            (Some(stored_header.last), stored_header.rows, stored_header.sum),
             "{name}"
         );
     }
@@ -226,9 +226,9 @@ impl RepositoryPair {
     async fn segment(&self, repository_id: Option<&str>) -> SealedSegment {
         let encoded = encode(&[put(9, b"a", b"staging")], false, "").unwrap();
         let no_recipients: Option<Recipients> = None;
-        let head = head(repository_id, 9, &encoded);
+        let header = header(repository_id, 9, &encoded);
         SealedSegment::seal(
-            head,
+            header,
             PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
             no_recipients,
             Some(&self.signer),
@@ -283,8 +283,8 @@ async fn foreign_segment_is_trusted_only_with_a_signed_copy_record() {
         }
 
         let listed = pair.to.segments(&cluster, HISTORY).await.unwrap();
-        let head = pair.to.segment_header(&listed[0]).await.map(drop);
-        for result in [head, pair.to.check_segment(&listed[0]).await] {
+        let header = pair.to.segment_header(&listed[0]).await.map(drop);
+        for result in [header, pair.to.check_segment(&listed[0]).await] {
             match result {
                 Ok(()) => assert!(is_trusted, "{name}"),
                 Err(error @ Error::OtherRepository { .. }) => {
@@ -313,7 +313,7 @@ async fn foreign_deletion_log_is_rejected() {
     let cluster = ClusterName::default();
     let until = Revision(50);
     let changes = LedgerChanges {
-        history: HISTORY,
+        timeline: HISTORY,
         until,
         noted_at: time_at_hour(3),
         extra: serde_json::Map::new(),

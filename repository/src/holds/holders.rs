@@ -49,7 +49,7 @@ pub fn merge_holds(existing: Hold, requested: Hold) -> Hold {
     let needed_until = existing.stream.and_then(|stream| stream.needed_until);
     let mut merged = list_holders(&existing);
     let added = list_holders(&requested);
-    let identity = |holder: &Holder| (holder.by.clone(), holder.moments);
+    let identity = |holder: &Holder| (holder.by.clone(), holder.points);
     merged.retain(|old| added.iter().all(|new| identity(new) != identity(old)));
     merged.extend(added);
     extend_hold_for_archive(combine_holders(merged, &requested).unwrap_or(requested), needed_until)
@@ -66,7 +66,7 @@ pub fn list_holders(hold: &Hold) -> Vec<Holder> {
         by: hold.by.clone(),
         created_at: hold.created_at,
         expires_at: hold.expires_at,
-        moments: hold.stream.and_then(|stream| stream.moments),
+        points: hold.stream.and_then(|stream| stream.points),
     }]
 }
 
@@ -90,14 +90,13 @@ pub fn combine_holders(holders: Vec<Holder>, hold: &Hold) -> Option<Hold> {
     let by = newest.by.clone().filter(|_| !has_several);
     let created_at = newest.created_at;
     let expiries: Option<Vec<_>> = holders.iter().map(|holder| holder.expires_at).collect();
-    let moments =
-        holders.iter().filter_map(|holder| holder.moments).max_by_key(|moments| moments.last);
+    let points = holders.iter().filter_map(|holder| holder.points).max_by_key(|points| points.last);
     Some(Hold {
         reason,
         by,
         created_at,
         expires_at: expiries.and_then(|expiries| expiries.into_iter().max()),
-        stream: moments.map(|moments| StreamHold { moments: Some(moments), needed_until: None }),
+        stream: points.map(|points| StreamHold { points: Some(points), needed_until: None }),
         of_archive: Some(!has_several && is_archive_hold(hold)),
         holders: if has_several { holders } else { Vec::new() },
         ..hold.clone()

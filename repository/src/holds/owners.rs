@@ -85,7 +85,7 @@ impl Repository {
 
 /// Returns the name of a holder's part. One user has a part for each range of recovery points.
 fn owner_name(holder: &Holder) -> String {
-    let range = holder.moments.map(|moments| format!("{}@{}", moments.last, moments.history));
+    let range = holder.points.map(|points| format!("{}@{}", points.last, points.timeline));
     let by = holder.by.as_ref().map(|by| format!("/{by}"));
     let identity = range.unwrap_or_default() + &by.unwrap_or_default();
     Sha256Digest::of(identity.as_bytes()).to_string()

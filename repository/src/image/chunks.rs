@@ -1,4 +1,4 @@
-//! Checksums for the chunks (*pieces*) of snapshot data, which verify each chunk before it is
+//! Checksums for the chunks of snapshot data, which verify each chunk before it is
 //! parsed.
 //!
 //! The checksums are stored as text in the format of `sha256sum`; see `docs/format.md`. The list
@@ -38,12 +38,9 @@ pub(crate) struct ChunkLayout {
 impl ChunkLayout {
     /// Returns the chunk layout that a manifest specifies, after validating it.
     pub(crate) fn from_manifest(image: &Image, list: &ChunkList) -> Result<Self> {
-        let &ChunkList { header_size, piece_size, .. } = list;
-        let division = Self {
-            age_header_size: header_size,
-            chunk_size: piece_size,
-            stored_size: image.stored_size,
-        };
+        let &ChunkList { header_size, chunk_size, .. } = list;
+        let division =
+            Self { age_header_size: header_size, chunk_size, stored_size: image.stored_size };
         let fail = |reason: &str| {
             Err(Error::damaged(&image.key, format!("invalid chunk layout: {reason}")))
         };
@@ -58,7 +55,7 @@ impl ChunkLayout {
                  {MAX_AGE_HEADER_BYTES} bytes"
             ));
         }
-        if !SUPPORTED_CHUNK_SIZES.contains(&piece_size) || division.chunk_count() > MAX_CHUNKS {
+        if !SUPPORTED_CHUNK_SIZES.contains(&chunk_size) || division.chunk_count() > MAX_CHUNKS {
             return fail("the chunk size in the manifest is not supported");
         }
         if list.size != division.checksum_list_size() {
@@ -82,9 +79,9 @@ impl ChunkLayout {
     /// Returns the range to fetch for `offset`, which is the chunk that contains it. The header is
     /// fetched together with the first chunk, to save a request.
     pub(crate) fn fetch_range_at(self, offset: u64) -> Range<u64> {
-        let piece = self.chunk_range_at(offset.max(self.age_header_size));
-        let is_first = piece.start <= self.age_header_size;
-        if is_first { 0..piece.end } else { piece }
+        let chunk = self.chunk_range_at(offset.max(self.age_header_size));
+        let is_first = chunk.start <= self.age_header_size;
+        if is_first { 0..chunk.end } else { chunk }
     }
 
     /// Returns the zero-based index of the range to fetch for `offset`.
@@ -132,8 +129,8 @@ impl ChunkLayout {
     }
 
     /// Returns the position of `piece` in the checksum list.
-    fn digest_index(self, piece: &Range<u64>) -> usize {
-        let Some(payload_offset) = piece.start.checked_sub(self.age_header_size) else { return 0 };
+    fn digest_index(self, chunk: &Range<u64>) -> usize {
+        let Some(payload_offset) = chunk.start.checked_sub(self.age_header_size) else { return 0 };
         let number = payload_offset / u64::from(self.chunk_size.max(1));
         let number = usize::try_from(number).unwrap_or(usize::MAX);
         number.saturating_add(usize::from(self.age_header_size > 0))
@@ -165,26 +162,26 @@ impl ChunkChecksumList {
         let digests = lines.filter_map(|line| {
             std::str::from_utf8(line.get(..Sha256Digest::LEN * 2)?).ok()?.parse().ok()
         });
-        let pieces = Self { layout, digests: digests.collect() };
+        let chunk_list = Self { layout, digests: digests.collect() };
 
         // A valid list is reproduced exactly when it is encoded again.
-        if pieces.to_text() != text {
+        if chunk_list.to_text() != text {
             return Err(Error::damaged(
                 &list.key,
                 "it is not a valid checksum list for these chunks",
             ));
         }
-        Ok(pieces)
+        Ok(chunk_list)
     }
 
     /// Encodes the checksums in the stored `sha256sum` format.
     pub(crate) fn to_text(&self) -> Vec<u8> {
         let mut text = String::new();
-        for (piece, digest) in
+        for (chunk, digest) in
             self.layout.consecutive_ranges(ChunkLayout::chunk_range_at).zip(self.digests.iter())
         {
             // Writing to a string never fails.
-            let _ = match piece.start.checked_sub(self.layout.age_header_size) {
+            let _ = match chunk.start.checked_sub(self.layout.age_header_size) {
                 None => writeln!(text, "{digest}  header"),
                 Some(payload_offset) => {
                     let number = payload_offset / u64::from(self.layout.chunk_size.max(1));
@@ -202,7 +199,7 @@ impl ChunkChecksumList {
             size: text.len() as u64,
             sha256: Sha256Digest::of(text),
             header_size: self.layout.age_header_size,
-            piece_size: self.layout.chunk_size,
+            chunk_size: self.layout.chunk_size,
         }
     }
 
@@ -213,11 +210,11 @@ impl ChunkChecksumList {
 
     /// Returns `true` if both objects have identical bytes after their age headers.
     pub(crate) fn has_same_payload(&self, other: &Self) -> bool {
-        let payload = |pieces: &Self| {
-            let ChunkLayout { age_header_size: header_size, chunk_size: piece_size, stored_size } =
-                pieces.layout;
-            let digests = pieces.digests.get(usize::from(header_size > 0)..).map(<[_]>::to_vec);
-            (stored_size.saturating_sub(header_size), piece_size, digests)
+        let payload = |chunk_list: &Self| {
+            let ChunkLayout { age_header_size: header_size, chunk_size, stored_size } =
+                chunk_list.layout;
+            let digests = chunk_list.digests.get(usize::from(header_size > 0)..).map(<[_]>::to_vec);
+            (stored_size.saturating_sub(header_size), chunk_size, digests)
         };
         payload(self) == payload(other)
     }
@@ -230,12 +227,12 @@ impl ChunkChecksumList {
         let mut rest = bytes;
 
         while offset < range.end {
-            let piece = self.layout.chunk_range_at(offset);
-            let size = usize::try_from(piece.end - piece.start).unwrap_or(usize::MAX);
-            let (piece_bytes, remaining) = rest.split_at(size.min(rest.len()));
+            let chunk = self.layout.chunk_range_at(offset);
+            let size = usize::try_from(chunk.end - chunk.start).unwrap_or(usize::MAX);
+            let (chunk_bytes, remaining) = rest.split_at(size.min(rest.len()));
             let expected =
-                *self.digests.get(self.layout.digest_index(&piece)).ok_or_else(missing)?;
-            let found = digest_expecting(piece_bytes, expected);
+                *self.digests.get(self.layout.digest_index(&chunk)).ok_or_else(missing)?;
+            let found = digest_expecting(chunk_bytes, expected);
             if expected != found {
                 return Err(Error::DigestMismatch {
                     key: key.to_owned(),
@@ -245,7 +242,7 @@ impl ChunkChecksumList {
                 });
             }
 
-            offset = piece.end;
+            offset = chunk.end;
             rest = remaining;
         }
         Ok(())
@@ -326,7 +323,7 @@ mod tests {
             stored_size: stored.len() as u64,
             stored_sha256: Sha256Digest::of(stored),
             codec: Codec { compression: None, encryption },
-            pieces: None,
+            chunk_list: None,
         }
     }
 
@@ -345,34 +342,34 @@ mod tests {
 
     #[test]
     fn checksums_round_trip_regardless_of_write_size() {
-        let piece_size = DATA_CHUNK_BYTES as usize;
+        let chunk_size = DATA_CHUNK_BYTES as usize;
         for encrypted in [false, true] {
-            for payload in [1, piece_size - 1, piece_size, piece_size + 1, 2 * piece_size + 7] {
+            for payload in [1, chunk_size - 1, chunk_size, chunk_size + 1, 2 * chunk_size + 7] {
                 let stored = stored_bytes(encrypted, payload);
-                let pieces = hash_in_steps(&stored, encrypted, piece_size / 3);
-                assert_eq!(pieces, hash_in_steps(&stored, encrypted, stored.len()));
+                let chunk_list = hash_in_steps(&stored, encrypted, chunk_size / 3);
+                assert_eq!(chunk_list, hash_in_steps(&stored, encrypted, stored.len()));
 
-                let text = pieces.to_text();
-                let list = pieces.to_manifest_reference("l".into(), &text);
+                let text = chunk_list.to_text();
+                let list = chunk_list.to_manifest_reference("l".into(), &text);
                 let image = manifest_image(&stored, encrypted);
-                assert_eq!(ChunkChecksumList::parse(&image, &list, &text).unwrap(), pieces);
+                assert_eq!(ChunkChecksumList::parse(&image, &list, &text).unwrap(), chunk_list);
 
                 let mut offset = 0;
-                for range in pieces.layout().fetch_ranges() {
+                for range in chunk_list.layout().fetch_ranges() {
                     assert_eq!(range.start, offset);
                     offset = range.end;
                     let indices =
                         usize::try_from(range.start).unwrap()..usize::try_from(offset).unwrap();
                     let bytes = &stored[indices];
-                    pieces.verify("k", &range, bytes).unwrap();
+                    chunk_list.verify("k", &range, bytes).unwrap();
                     for flipped_index in [0, bytes.len() / 2, bytes.len() - 1] {
                         let mut corrupt = bytes.to_vec();
                         corrupt[flipped_index] ^= 1;
-                        assert!(pieces.verify("k", &range, &corrupt).is_err());
+                        assert!(chunk_list.verify("k", &range, &corrupt).is_err());
                     }
-                    assert!(pieces.verify("k", &range, &bytes[1..]).is_err());
+                    assert!(chunk_list.verify("k", &range, &bytes[1..]).is_err());
                     for offset in [range.start, range.end - 1] {
-                        assert_eq!(pieces.layout().fetch_range_at(offset), range);
+                        assert_eq!(chunk_list.layout().fetch_range_at(offset), range);
                     }
                 }
                 assert_eq!(offset, stored.len() as u64);
@@ -383,9 +380,9 @@ mod tests {
     #[test]
     fn invalid_checksum_lists_are_rejected() {
         let stored = stored_bytes(true, 5 << 20);
-        let pieces = hash_in_steps(&stored, true, 1 << 20);
-        let text = pieces.to_text();
-        let valid_list = pieces.to_manifest_reference("l".into(), &text);
+        let chunk_list = hash_in_steps(&stored, true, 1 << 20);
+        let text = chunk_list.to_text();
+        let valid_list = chunk_list.to_manifest_reference("l".into(), &text);
         let image = manifest_image(&stored, true);
 
         let corruptions: [fn(&mut ChunkList); 9] = [
@@ -395,9 +392,9 @@ mod tests {
             |list| list.header_size += 1,
             |list| list.header_size = u64::MAX,
             |list| list.header_size = MAX_AGE_HEADER_BYTES as u64 + 1,
-            |list| list.piece_size = 0,
-            |list| list.piece_size = 1,
-            |list| list.piece_size = u32::MAX,
+            |list| list.chunk_size = 0,
+            |list| list.chunk_size = 1,
+            |list| list.chunk_size = u32::MAX,
         ];
         for (number, corrupt_list) in corruptions.into_iter().enumerate() {
             let mut list = valid_list.clone();

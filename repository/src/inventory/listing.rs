@@ -48,7 +48,7 @@ pub struct ClusterObjects {
     /// The snapshot data objects by key, including those under a staging key.
     pub images: BTreeMap<Box<str>, StoredObject>,
     /// The chunk checksum lists.
-    pub pieces: BTreeMap<SnapshotId, StoredObject>,
+    pub chunk_list: BTreeMap<SnapshotId, StoredObject>,
     /// The host file tarballs.
     pub host_files: BTreeMap<SnapshotId, StoredObject>,
     /// The manifest copies of deleted snapshots, which are kept until the snapshot data is deleted.
@@ -209,12 +209,12 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::Store`] if the request fails.
-    pub async fn stored_pieces(
+    pub async fn stored_chunk_list(
         &self,
         cluster: &ClusterName,
         id: &SnapshotId,
     ) -> Result<Option<StoredObject>> {
-        self.stat_object(&layout::pieces(cluster, id)).await
+        self.stat_object(&layout::chunk_list(cluster, id)).await
     }
 
     /// Calls `visit` with each of a cluster's objects in `scope`. The caller must retry a failure.
@@ -286,7 +286,7 @@ fn check_object_counts(objects: &ClusterObjects, cluster: &ClusterName) -> Resul
         objects.ids.len(),
         objects.signatures.len(),
         objects.images.len(),
-        objects.pieces.len(),
+        objects.chunk_list.len(),
         objects.host_files.len(),
         objects.tombstones.len(),
         objects.tombstone_signatures.len(),
@@ -321,7 +321,7 @@ pub(super) fn add_object(objects: &mut ClusterObjects, cluster: &ClusterName, en
             objects.shown.entry(id).or_default().signature = Some(Stamp::from_metadata(entry));
         }
         KeyKind::Image => drop(objects.images.insert(entry.location.as_ref().into(), object)),
-        KeyKind::Pieces(id) => drop(objects.pieces.insert(id, object)),
+        KeyKind::ChunkList(id) => drop(objects.chunk_list.insert(id, object)),
         KeyKind::HostFiles(id) => drop(objects.host_files.insert(id, object)),
         KeyKind::CopyRecord => objects.has_copies = true,
         // Nothing deletes reports, and only the newest ones are needed.
@@ -478,7 +478,7 @@ impl ManifestEntry {
         now: DateTime<Utc>,
     ) -> SnapshotTime {
         match self.kind {
-            ImageKind::Full => SnapshotTime::captured(id, stored_at, now),
+            ImageKind::Full => SnapshotTime::saved(id, stored_at, now),
             ImageKind::Imported => SnapshotTime::imported(self.taken_at, now),
         }
     }

@@ -140,7 +140,7 @@ impl Inventory {
 fn named_snapshots(objects: &ClusterObjects) -> BTreeSet<SnapshotId> {
     let companions = [
         &objects.signatures,
-        &objects.pieces,
+        &objects.chunk_list,
         &objects.host_files,
         &objects.tombstones,
         &objects.tombstone_signatures,

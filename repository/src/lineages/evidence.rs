@@ -91,7 +91,7 @@ impl Placement {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchivedChange {
     /// The timeline that contains the change.
-    pub history: TimelineId,
+    pub timeline: TimelineId,
     /// The revision of the change.
     pub revision: Revision,
     /// The time at which the change was received.
@@ -102,7 +102,7 @@ impl ArchivedChange {
     /// Returns the name that selects this change on every host and at any later time.
     #[must_use]
     pub fn pinned_name(&self) -> String {
-        format!("@r{}@{}", self.revision, self.history)
+        format!("@r{}@{}", self.revision, self.timeline)
     }
 }
 
@@ -133,7 +133,7 @@ impl ArchivedTimeline {
     ) -> Self {
         let last_change = last_change
             .filter(|(revision, _)| *revision > base.revision())
-            .map(|(revision, at)| ArchivedChange { history: id, revision, at });
+            .map(|(revision, at)| ArchivedChange { timeline: id, revision, at });
         Self { id, base, is_apart, last_change, last_valid_revision: Revision(i64::MAX) }
     }
 
@@ -185,7 +185,7 @@ impl ArchivedTimeline {
     /// The changes of an outvoted member are not expected in any other member's snapshot.
     #[must_use]
     pub fn answer(&self, snapshot: &State, answer: TimelineAnswer) -> Option<Revision> {
-        let check = snapshot.timeline_checks.iter().find(|check| check.history == self.id)?;
+        let check = snapshot.timeline_checks.iter().find(|check| check.timeline == self.id)?;
         let is_expected = answer != Lacks || check.revision <= self.last_valid_revision;
         (check.answer == answer && is_expected).then_some(check.revision)
     }

@@ -292,7 +292,7 @@ impl Run {
         let mut checks = self.tip().state.timeline_checks.iter();
         self.timelines.is_empty()
             && checks.any(|it| {
-                it.history == timeline.id
+                it.timeline == timeline.id
                     && it.answer != TimelineAnswer::Lacks
                     && it.revision < timeline.end()
             })

@@ -168,7 +168,7 @@ impl Lineages {
 
         let is_same_cluster = !first.state.is_other_cluster(&parent.tip().state);
         // The newest timeline may belong to another branch than the data that was restored.
-        let newest = first.state.timeline_checks.iter().find(|check| !check.history.is_fork());
+        let newest = first.state.timeline_checks.iter().find(|check| !check.timeline.is_fork());
         let lacks_newest = is_same_cluster && newest.is_some_and(|it| it.answer == Lacks);
         // The restored data may predate a lineage that took over since.
         let is_overtaken = !is_bumped(&origin)

@@ -32,7 +32,7 @@ pub struct ArchiveTails {
 struct Entry {
     modified: DateTime<Utc>,
     first: Revision,
-    history: TimelineId,
+    timeline: TimelineId,
     key: Path,
     size: u64,
 }
@@ -55,12 +55,12 @@ impl ArchiveTails {
     /// Returns a revision, and all segments of one kind that start at or after it, in order.
     /// `history` must be one of the [`Self::timelines`].
     #[must_use]
-    pub fn tail(&self, history: TimelineId, kind: SegmentKind) -> (Revision, Vec<ListedSegment>) {
-        let dropped = self.dropped.get(&(history, kind));
+    pub fn tail(&self, timeline: TimelineId, kind: SegmentKind) -> (Revision, Vec<ListedSegment>) {
+        let dropped = self.dropped.get(&(timeline, kind));
         let start = Revision(dropped.map_or(0, |first| first.0.saturating_add(1)));
 
         let entries = self.newest.get(&kind).into_iter().flatten().map(|entry| &entry.0);
-        let entries = entries.filter(|entry| entry.history == history && entry.first >= start);
+        let entries = entries.filter(|entry| entry.timeline == timeline && entry.first >= start);
         let mut segments: Vec<_> = entries.map(|entry| entry.to_segment(kind)).collect();
         segments.sort_unstable_by(|a, b| (a.first, &a.key).cmp(&(b.first, &b.key)));
         (start, segments)
@@ -73,24 +73,24 @@ impl ArchiveTails {
 
     pub(super) fn add_object(&mut self, cluster: &ClusterName, object: ObjectMeta) {
         let ObjectMeta { location: key, last_modified: modified, size, .. } = object;
-        let Some((history, kind)) = self.parse_directory(cluster, &key) else {
-            if let Some(history) = layout::parse_timeline(&key)
-                && key.prefix_matches(&layout::histories(cluster))
+        let Some((timeline, kind)) = self.parse_directory(cluster, &key) else {
+            if let Some(timeline) = layout::parse_timeline(&key)
+                && key.prefix_matches(&layout::timelines(cluster))
             {
-                self.add_timeline(history);
+                self.add_timeline(timeline);
             }
             return;
         };
-        self.add_timeline(history);
+        self.add_timeline(timeline);
         let Some(first) = layout::parse_stream_segment(&key) else { return };
 
         let newest = self.newest.entry(kind).or_default();
-        newest.push(Reverse(Entry { modified, first, history, key, size }));
+        newest.push(Reverse(Entry { modified, first, timeline, key, size }));
         if newest.len() > MAX_SEGMENTS_PER_KIND
             && let Some(Reverse(oldest)) = newest.pop()
-            && self.timelines.contains(&oldest.history)
+            && self.timelines.contains(&oldest.timeline)
         {
-            let dropped = self.dropped.entry((oldest.history, kind)).or_default();
+            let dropped = self.dropped.entry((oldest.timeline, kind)).or_default();
             *dropped = oldest.first.max(*dropped);
         }
     }
@@ -108,9 +108,9 @@ impl ArchiveTails {
         self.last_directory.as_ref().map(|(_, parsed)| *parsed)
     }
 
-    fn add_timeline(&mut self, history: TimelineId) {
-        if !history.is_fork() && self.has_all_timelines() {
-            self.timelines.insert(history);
+    fn add_timeline(&mut self, timeline: TimelineId) {
+        if !timeline.is_fork() && self.has_all_timelines() {
+            self.timelines.insert(timeline);
         }
     }
 
@@ -125,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    fn history(cluster_id: u64) -> TimelineId {
+    fn timeline(cluster_id: u64) -> TimelineId {
         TimelineId { cluster_id: ClusterId(cluster_id), number: 0 }
     }
 
@@ -149,15 +149,16 @@ mod tests {
         for (stored_at, expected) in cases {
             let mut tails = ArchiveTails::default();
             for first in (0..3000).map(|index| index * 7 % 3000) {
-                let key = layout::stream_segment(&cluster, history(1), kind, Revision(first), true);
+                let key =
+                    layout::stream_segment(&cluster, timeline(1), kind, Revision(first), true);
                 add(&mut tails, key, stored_at(first));
             }
 
-            let (start, segments) = tails.tail(history(1), kind);
+            let (start, segments) = tails.tail(timeline(1), kind);
             assert_eq!(start, Revision(expected));
             assert!(segments.iter().map(|segment| segment.first.0).eq(expected..3000));
-            assert_eq!(tails.tail(history(1), SegmentKind::Live), (Revision(0), Vec::new()));
-            assert_eq!(tails.timelines(), Some(vec![history(1)]));
+            assert_eq!(tails.tail(timeline(1), SegmentKind::Live), (Revision(0), Vec::new()));
+            assert_eq!(tails.timelines(), Some(vec![timeline(1)]));
         }
     }
 
@@ -165,7 +166,7 @@ mod tests {
     fn too_many_timelines_are_not_taken_for_all() {
         let mut tails = ArchiveTails::default();
         for count in 1..MAX_LISTED_TIMELINES + 9 {
-            add(&mut tails, layout::history(&ClusterName::default(), history(count as u64)), 0);
+            add(&mut tails, layout::timeline(&ClusterName::default(), timeline(count as u64)), 0);
             let expected = (count <= MAX_LISTED_TIMELINES).then_some(count);
             assert_eq!(tails.timelines().map(|ids| ids.len()), expected);
         }

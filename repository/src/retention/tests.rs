@@ -28,7 +28,7 @@ fn decide(
 ) -> Vec<RetentionVerdict> {
     let dated = |snapshot: &Candidate| match snapshot.taken {
         SnapshotTime::Unknown => *snapshot,
-        _ => Candidate { taken: SnapshotTime::captured(&snapshot.id, None, now), ..*snapshot },
+        _ => Candidate { taken: SnapshotTime::saved(&snapshot.id, None, now), ..*snapshot },
     };
     let snapshots: Vec<_> = snapshots.iter().map(dated).collect();
     super::decide(policy, &snapshots, holds)

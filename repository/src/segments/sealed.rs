@@ -134,7 +134,7 @@ impl SealedSegment {
         signing_key: Option<&SigningKey>,
     ) -> Result<Self> {
         let begun = Some(TimelineBeginning { base: record.base, after: record.after.clone() });
-        let header = SegmentHeader { history: record.history, begun, ..self.header.clone() };
+        let header = SegmentHeader { timeline: record.timeline, begun, ..self.header.clone() };
         self.with_header(header, signing_key)
     }
 
@@ -157,12 +157,12 @@ impl SealedSegment {
     /// by revision.
     #[must_use]
     pub fn file_name(&self) -> String {
-        format!("{}-{}", self.header.history, self.key.filename().unwrap_or_default())
+        format!("{}-{}", self.header.timeline, self.key.filename().unwrap_or_default())
     }
 
     /// Returns the segment's header.
     #[must_use]
-    pub const fn head(&self) -> &SegmentHeader {
+    pub const fn header(&self) -> &SegmentHeader {
         &self.header
     }
 
@@ -178,8 +178,8 @@ impl SealedSegment {
     }
 }
 
-fn segment_key(head: &SegmentHeader, encrypted: bool) -> Path {
-    layout::stream_segment(&head.cluster, head.history, head.kind, head.first, encrypted)
+fn segment_key(header: &SegmentHeader, encrypted: bool) -> Path {
+    layout::stream_segment(&header.cluster, header.timeline, header.kind, header.first, encrypted)
 }
 
 /// The four text lines before a segment's body: magic, JSON header, signature and checksum.
@@ -207,7 +207,7 @@ impl<'a> SegmentPreamble<'a> {
                 .ok_or_else(|| corrupt("its header is truncated"))
         };
         let magic_end = next_line_end()?;
-        let head_end = next_line_end()?;
+        let header_end = next_line_end()?;
         let signature_end = next_line_end()?;
         let body_offset = next_line_end()?;
 
@@ -215,7 +215,7 @@ impl<'a> SegmentPreamble<'a> {
         if slice(0, magic_end) != SEGMENT_MAGIC.as_bytes() {
             return Err(corrupt("it is not in a recognized segment format"));
         }
-        let header: SegmentHeader = serde_json::from_slice(slice(magic_end, head_end))
+        let header: SegmentHeader = serde_json::from_slice(slice(magic_end, header_end))
             .map_err(|error| corrupt(&format!("cannot parse its header: {error}")))?;
 
         // Older versions left the checksum line empty.
@@ -224,8 +224,8 @@ impl<'a> SegmentPreamble<'a> {
             return Err(corrupt("its header checksum does not match"));
         }
 
-        let signed_bytes = slice(0, head_end);
-        let signature = slice(head_end, signature_end).trim_ascii();
+        let signed_bytes = slice(0, header_end);
+        let signature = slice(header_end, signature_end).trim_ascii();
         Ok(Self { header, signed_bytes, signature, body_offset })
     }
 }
@@ -244,22 +244,21 @@ fn header_recipients(recipients: &Recipients) -> Vec<String> {
     if fits_in_header { texts.to_vec() } else { Vec::new() }
 }
 
-/// Builds the stored form of a segment, after recording the size and checksum of `body` in `head`.
+/// Builds the stored form of a segment, after recording the size and checksum of `body` in `header`.
 fn assemble_segment(
-    head: &mut SegmentHeader,
+    header: &mut SegmentHeader,
     body: &[u8],
     signing_key: Option<&SigningKey>,
 ) -> Result<Bytes> {
-    head.body.stored_size = body.len() as u64;
-    head.body.stored_sha256 = Sha256Digest::of(body);
+    header.body.stored_size = body.len() as u64;
+    header.body.stored_sha256 = Sha256Digest::of(body);
 
-    let json = serde_json::to_string(head);
+    let json = serde_json::to_string(header);
     let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;
     let signed = format!("{SEGMENT_MAGIC}{json}\n");
     let signature = match signing_key {
-        Some(signing_key) => {
-            STANDARD.encode(signing_key.sign(&segment_signature_subject(head), signed.as_bytes())?)
-        }
+        Some(signing_key) => STANDARD
+            .encode(signing_key.sign(&segment_signature_subject(header), signed.as_bytes())?),
         None => UNSIGNED_PLACEHOLDER.to_owned(),
     };
 
@@ -278,13 +277,13 @@ fn assemble_segment(
 }
 
 /// Returns the subject that a segment's signature is bound to.
-pub(super) fn segment_signature_subject(head: &SegmentHeader) -> SignatureSubject {
-    let kind = match head.kind {
+pub(super) fn segment_signature_subject(header: &SegmentHeader) -> SignatureSubject {
+    let kind = match header.kind {
         SegmentKind::Live => "live",
         SegmentKind::Pack => "pack",
     };
-    let description = format!("{} {} {} {kind}", head.cluster, head.history, head.first);
-    SignatureSubject::segment(&description, head.to)
+    let description = format!("{} {} {} {kind}", header.cluster, header.timeline, header.first);
+    SignatureSubject::segment(&description, header.to)
 }
 
 /// Returns the error for a new segment that readers would reject. Such a segment is never written.
@@ -519,7 +518,7 @@ impl Repository {
         if read.as_ref().is_err_and(|error| error.store_fault() == Some(StoreFault::Missing)) {
             return Ok(false);
         }
-        let (mut head, old, body_offset) = read?;
+        let (mut header, old, body_offset) = read?;
 
         let signature = SegmentPreamble::read(&segment.key, &old)?.signature;
         if signer.is_none() && signature != UNSIGNED_PLACEHOLDER.as_bytes() {
@@ -533,7 +532,7 @@ impl Repository {
         let header_prefix = body.get(..MAX_AGE_HEADER_BYTES).unwrap_or(&body);
         let header_error = || Error::damaged(&segment.key, AgeHeaderError.to_string());
         let header_len = age_header_len(header_prefix).ok_or_else(header_error)?;
-        let encryption = Encryption::Age { recipients: head.body.recipients };
+        let encryption = Encryption::Age { recipients: header.body.recipients };
         let key = decrypt_file_key(
             &body.slice(..header_len),
             segment.key.as_ref(),
@@ -546,10 +545,10 @@ impl Repository {
         let wrapping = bridge::spawn_blocking(&Handle::current(), move || {
             build_age_header(&new_recipients, &key)
         });
-        let header = wrapping.join().await?;
-        head.body.recipients = header_recipients(recipients);
+        let age_header = wrapping.join().await?;
+        header.body.recipients = header_recipients(recipients);
         let payload = body.get(header_len..).unwrap_or_default();
-        let new = assemble_segment(&mut head, &[&header, payload].concat(), signer)?;
+        let new = assemble_segment(&mut header, &[&age_header, payload].concat(), signer)?;
 
         if self.head_object(&segment.key).await?.is_none() {
             return Ok(false);

@@ -257,14 +257,14 @@ impl Repository {
         let mut changes = ledger.pruned_changes.clone();
         if !changes.is_empty() {
             // A host that saw a fully pruned timeline needs its entry to rule out data loss.
-            let is_recent = |history: &TimelineId| {
-                let noted_at = ledger.changes_of(*history).map(|changes| changes.noted_at);
+            let is_recent = |timeline: &TimelineId| {
+                let noted_at = ledger.changes_of(*timeline).map(|changes| changes.noted_at);
                 noted_at >= Some(grace.now - TIMELINE_DELETION_LOG_RETENTION)
             };
             let logged = ledger.pages.iter().flat_map(|page| &page.pruned_changes);
-            let mut histories = self.histories(cluster).await?;
-            histories.extend(logged.map(|(history, _)| *history).filter(is_recent));
-            changes.retain_timelines(&histories);
+            let mut timelines = self.timelines(cluster).await?;
+            timelines.extend(logged.map(|(timeline, _)| *timeline).filter(is_recent));
+            changes.retain_timelines(&timelines);
         }
 
         let old_pages =

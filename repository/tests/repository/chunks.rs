@@ -88,7 +88,7 @@ async fn corrupt_chunk_is_rejected_before_parsing() {
     for (hour, encrypted) in [(0, true), (1, false)] {
         let (image, data) = fixture.save(hour, encrypted).await;
         let good = fixture.get(&image.key).await;
-        let header_size = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
+        let header_size = usize::try_from(image.chunk_list.as_ref().unwrap().header_size).unwrap();
         assert_eq!(header_size > 0, encrypted);
         assert!(fixture.read(&image).await.unwrap() == data);
 
@@ -112,7 +112,7 @@ async fn corrupt_chunk_is_rejected_before_parsing() {
 async fn image_without_chunk_checksums_is_verified_as_a_whole_first() {
     let fixture = Fixture::new().await;
     let (image, data) = fixture.save(0, true).await;
-    let list = image.pieces.clone().unwrap();
+    let list = image.chunk_list.clone().unwrap();
     let good_list = fixture.get(&list.key).await;
     let good = fixture.get(&image.key).await;
 
@@ -156,7 +156,7 @@ async fn image_replaced_by_one_for_another_key_is_reported_as_corruption() {
 
     // The replacement must also be detected if the stored size matches the manifest.
     let replaced = Image { stored_size: other.stored_size, ..image.clone() };
-    let without_checksums = Image { pieces: None, ..replaced.clone() };
+    let without_checksums = Image { chunk_list: None, ..replaced.clone() };
     for (number, image) in [image, replaced, without_checksums].iter().enumerate() {
         let error = fixture.repository.open_image(image, &fixture.keys.identities).await;
         let error = error.map(drop).unwrap_err();
@@ -166,7 +166,7 @@ async fn image_replaced_by_one_for_another_key_is_reported_as_corruption() {
     // An intact image that is encrypted to another key does cause a wrong-key error.
     let error = fixture.repository.open_image(&other, &fixture.keys.identities).await;
     assert!(matches!(error.map(drop), Err(Error::WrongIdentity { .. })));
-    let without_checksums = Image { pieces: None, ..other };
+    let without_checksums = Image { chunk_list: None, ..other };
     let error = fixture.repository.open_image(&without_checksums, &fixture.keys.identities).await;
     assert!(matches!(error.map(drop), Err(Error::WrongIdentity { .. })));
 }
@@ -185,21 +185,21 @@ async fn manifest_with_tampered_chunk_fields_is_rejected() {
         |list| list.header_size += 1,
         |list| list.header_size = 0,
         |list| list.header_size = u64::MAX,
-        |list| list.piece_size = 1,
+        |list| list.chunk_size = 1,
         |list| list.size = u64::MAX,
         |list| list.key = "default/images/x".to_owned(),
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let mut tampered = image.clone();
-        change(tampered.pieces.as_mut().unwrap());
+        change(tampered.chunk_list.as_mut().unwrap());
         assert!(fixture.read(&tampered).await.is_err(), "lie {number}");
     }
 
     // A manifest must not reference another snapshot's chunk checksums, which would be deleted with
     // that snapshot.
     let key = layout::manifest(&ClusterName::default(), &id_at_hour(0)).to_string();
-    let own_key = image.pieces.unwrap().key;
-    let other_key = other.pieces.unwrap().key;
+    let own_key = image.chunk_list.unwrap().key;
+    let other_key = other.chunk_list.unwrap().key;
     let manifest = String::from_utf8(fixture.get(&key).await).unwrap();
     fixture.put(&key, manifest.replace(&own_key, &other_key).into_bytes()).await;
     let error =
@@ -215,7 +215,7 @@ async fn huge_age_header_is_rejected_before_age_parses_it() {
     let (image, _) = fixture.save(0, true).await;
 
     let good = fixture.get(&image.key).await;
-    let header_size = usize::try_from(image.pieces.as_ref().unwrap().header_size).unwrap();
+    let header_size = usize::try_from(image.chunk_list.as_ref().unwrap().header_size).unwrap();
     let last_line =
         good[..header_size].windows(5).position(|window| window == b"\n--- ").unwrap() + 1;
     let x25519_stanza = format!("-> X25519 {}\n{}\n", "A".repeat(43), "A".repeat(43));
@@ -235,7 +235,7 @@ async fn huge_age_header_is_rejected_before_age_parses_it() {
         let mut tampered = image.clone();
         tampered.stored_size = bad.len() as u64;
         tampered.stored_sha256 = Sha256Digest::of(&bad);
-        tampered.pieces = None;
+        tampered.chunk_list = None;
         fixture.put(&image.key, bad).await;
 
         let error = fixture.read(&tampered).await.unwrap_err();

@@ -121,7 +121,7 @@ impl DownloadCache for MemoryCache {
 #[tokio::test(start_paused = true)]
 async fn concurrency_rises_only_on_request_and_on_a_fast_link() {
     let fixture = Fixture::new(14).await;
-    let without_checksums = Image { pieces: None, ..fixture.image.clone() };
+    let without_checksums = Image { chunk_list: None, ..fixture.image.clone() };
     let bucket = "s3://bucket/backups";
     let cases = [
         (bucket, false, FAST_LINK, &fixture.image, 3, 8),
@@ -256,7 +256,7 @@ async fn cache_limits_each_segment_to_one_download() {
         let packed = PackedBlocks::from_blocks(&blocks).unwrap();
         let sealed = SealedSegment::seal(head.clone(), packed, None, None).await.unwrap();
         repository.write_segment(&sealed).await.unwrap();
-        let listed = repository.segments(&head.cluster, head.history).await.unwrap().remove(0);
+        let listed = repository.segments(&head.cluster, head.timeline).await.unwrap().remove(0);
         let read = async || {
             let read = repository.read_segment(&listed, &fixture.keys.identities).await;
             assert!(read.unwrap().1 == blocks);

@@ -387,7 +387,7 @@ async fn decompression_bomb_is_limited_to_the_size_in_the_manifest() {
                 compression: Some(Compression::Zstd { level: 3, frame_size: 4 << 20 }),
                 encryption: None,
             },
-            pieces: None,
+            chunk_list: None,
         };
         fixture.put(&image.key, stored).await;
         let expected = vec![0; frame_size_bytes];

@@ -417,11 +417,11 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
     let fixture = Fixture::new(0..1).await;
     let repository = &fixture.repository;
     let [first, second] = [0, 1].map(|number| TimelineId { cluster_id: ClusterId(7), number });
-    for history in [first, second] {
+    for timeline in [first, second] {
         let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: cluster(),
-            history,
+            timeline,
             begun_at: time_at_hour(0),
             base: id_at_hour(0),
             after: None,
@@ -430,15 +430,15 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
         assert!(repository.begin_timeline(&record).await.unwrap());
     }
 
-    let record_changes = async |history, until, seconds| {
+    let record_changes = async |timeline, until, seconds| {
         let noted_at = time_at_hour(1) + Duration::seconds(seconds);
         let extra = serde_json::Map::new();
-        let changes = LedgerChanges { history, until: Revision(until), noted_at, extra };
+        let changes = LedgerChanges { timeline, until: Revision(until), noted_at, extra };
         assert!(repository.record_old_changes(&cluster(), changes).await.unwrap());
     };
     let deleted_until = async || {
         let ledger = repository.ledger(&cluster()).await.unwrap();
-        [first, second].map(|history| ledger.changes_until(history).map(|until| until.0))
+        [first, second].map(|timeline| ledger.changes_until(timeline).map(|until| until.0))
     };
 
     assert_eq!(deleted_until().await, [None, None]);

@@ -163,7 +163,7 @@ async fn votes_are_deleted_after_a_day_however_short_the_grace_period() {
 fn snapshot_keys(id: &SnapshotId, signed: bool) -> Vec<String> {
     let mut keys = vec![
         format!("default/images/{id}.db.zst.age"),
-        layout::pieces(&cluster(), id).to_string(),
+        layout::chunk_list(&cluster(), id).to_string(),
         layout::manifest(&cluster(), id).to_string(),
     ];
     keys.extend(signed.then(|| layout::signature(&cluster(), id).to_string()));
@@ -507,8 +507,8 @@ async fn grace_period_applies_to_an_image_under_its_staging_key() {
     assert_eq!(swept.gone.0, 3, "{swept:?}");
 
     let manifest = layout::manifest(&cluster(), &id_at_hour(1));
-    let pieces = layout::pieces(&cluster(), &id_at_hour(1));
-    let remaining = [manifests[1].image.key.as_str(), manifest.as_ref(), pieces.as_ref()];
+    let chunk_list = layout::chunk_list(&cluster(), &id_at_hour(1));
+    let remaining = [manifests[1].image.key.as_str(), manifest.as_ref(), chunk_list.as_ref()];
     assert_eq!(split_off_ledger_pages(storage.keys().await), (expected_keys(&[], &remaining), 1));
 }
 

@@ -9,9 +9,9 @@ use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::report::{MemberCommand, Placeholder, RestorePlan};
 
 use super::{Plan, RestoreOptions, Target, selection};
-use crate::error::quote;
 use crate::format::facts::FormerMember;
 use crate::format::membership::{Member, NewCluster, PeerUrl};
+use etcdr_schemas::message::quote;
 
 /// The placeholder for a member's client URLs, and its description.
 const CLIENT_URLS_PLACEHOLDER: (&str, &str) =

@@ -6,8 +6,9 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use etcdr_schemas::report::{History, PlannedExpiry, PlannedRebuild};
 use etcdr_schemas::{Notice, NoticeKind};
 
-use crate::error::{Error, Result, quote};
+use crate::error::{Error, Result};
 use crate::kubernetes;
+use etcdr_schemas::message::quote;
 
 /// The maximum number of prefixes in each list of a request.
 const MAX_KEY_PREFIXES: usize = 1000;

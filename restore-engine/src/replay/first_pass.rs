@@ -233,15 +233,16 @@ mod tests {
 
         for compacted in [None, Some(Revision(15)), Some(Revision(19))] {
             for hashed in [None, Some((Revision(18), -1)), Some((Revision(18), 17))] {
-                let moment =
+                let replay_target =
                     ReplayTarget { at: Revision(19), compacted, snapshot: Revision(9), hashed };
                 let [in_turn, overlapped] = [false, true].map(|is_small| {
                     let mut source = Changes { is_small, ..Changes::default() };
                     let out = Cursor::new(Vec::new());
-                    let replayed = replay(&base, &mut source, moment, out, &NoProgress).unwrap();
+                    let replayed =
+                        replay(&base, &mut source, replay_target, out, &NoProgress).unwrap();
                     (replayed.out.into_inner(), replayed.hash, source.passes)
                 });
-                assert!(in_turn == overlapped, "{moment:?}");
+                assert!(in_turn == overlapped, "{replay_target:?}");
             }
         }
     }

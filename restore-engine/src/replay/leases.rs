@@ -84,13 +84,13 @@ impl LeaseUsage {
         }
     }
 
-    /// Chooses the leases to add for `moment`, given the `lease` bucket of the base snapshot.
+    /// Chooses the leases to add for `point`, given the `lease` bucket of the base snapshot.
     pub(super) fn choose_leases_to_add<R: ReadAt>(
         &self,
         base: &IndexedDb<'_, R>,
         bucket: &Bucket,
         source: &dyn RowSource,
-        moment: ReplayTarget,
+        replay_target: ReplayTarget,
     ) -> Result<LeasesToAdd> {
         let mut missing = self.referenced_lease_ids.clone();
         let mut longest = 0;
@@ -104,7 +104,8 @@ impl LeaseUsage {
         })?;
 
         // A snapshot taken after the target revision contains every lease that was still alive.
-        let has_ended = |id| moment.at < moment.snapshot || source.has_lease_ended(id);
+        let has_ended =
+            |id| replay_target.at < replay_target.snapshot || source.has_lease_ended(id);
         Ok(self.choose_ttls(&missing, source.leases(), longest, &has_ended))
     }
 

@@ -17,8 +17,9 @@ use crate::disk::durable::{
     sibling_path,
 };
 use crate::disk::local::{FileAttributes, FileLock, FileOwner, sorted_children, unless_damaged};
-use crate::error::{Error, Result, quote};
+use crate::error::{Error, Result};
 use crate::plan::{Plan, commands};
+use etcdr_schemas::message::quote;
 
 /// A target directory together with its staging directory.
 #[derive(Debug)]

@@ -15,10 +15,11 @@ use crate::disk::local::{
     FileAttributes, FileLock, FileOwner, LocalFile, MountIdentity, has_selinux_label,
     is_locked_for_writing, mount_of, sorted_children, unless_damaged,
 };
-use crate::error::{Error, Obstacle, Result, quote};
+use crate::error::{Error, Obstacle, Result};
 use crate::format::bolt::Db;
 use crate::format::{facts, wal};
 use crate::plan::{Plan, Target};
+use etcdr_schemas::message::quote;
 
 /// Examines all targets, and fails if one cannot be written or replaced. Returns the layout of each
 /// target, and warnings and notes for the user.

@@ -328,11 +328,11 @@ impl Replay {
         let compacted = Some(Revision(self.state.compact_revision)).filter(|compacted| {
             compacted.0 >= 0 && Some(*compacted) > self.base.facts().compact_revision
         });
-        let moment = ReplayTarget { at, compacted, snapshot: at, hashed: None };
+        let replay_target = ReplayTarget { at, compacted, snapshot: at, hashed: None };
         let mut changes = ReplayedChanges { state: &self.state, empty_lease_ttls: BTreeMap::new() };
 
         let (out, ()) = write_in_background(out, |pipe| {
-            replay(self.base.db(), &mut changes, moment, pipe, progress).map(drop)
+            replay(self.base.db(), &mut changes, replay_target, pipe, progress).map(drop)
         })?;
         Ok((out, self.digest()))
     }

@@ -88,7 +88,8 @@ pub struct ArchiveAudit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SegmentRange {
     /// The timeline.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The kind of the segments.
     pub kind: SegmentKind,
     /// The revision at which the first segment starts.
@@ -101,12 +102,12 @@ impl SegmentRange {
     /// Creates the range of the segments that start from `first` to `last`.
     #[must_use]
     pub const fn new(
-        history: TimelineId,
+        timeline: TimelineId,
         kind: SegmentKind,
         first: Revision,
         last: Revision,
     ) -> Self {
-        Self { history, kind, first, last }
+        Self { timeline, kind, first, last }
     }
 }
 

@@ -95,8 +95,8 @@ pub struct DrilledSnapshot {
     /// The restored recovery point, such as `@2026-11-29T02:41:07Z` or `@r190411`. If set, `id` is
     /// the base snapshot and the other fields describe the recovery point. Absent if only a
     /// snapshot was restored.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moment: Option<String>,
+    #[serde(rename = "moment", default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<String>,
     /// The file name, for an external snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,

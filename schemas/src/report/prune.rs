@@ -171,7 +171,8 @@ pub enum SweptKind {
     /// Snapshot data that no manifest refers to.
     Image,
     /// The chunk checksums of snapshot data that no manifest refers to.
-    Pieces,
+    #[serde(rename = "pieces")]
+    ChunkList,
     /// The host files of a deleted snapshot.
     Files,
     /// An upload that was never committed.

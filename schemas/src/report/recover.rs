@@ -47,7 +47,8 @@ pub struct RecoverReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instead: Option<Instead>,
     /// The recovery points in the repository, starting with the default source.
-    pub moments: Vec<RecoverPoint>,
+    #[serde(rename = "moments")]
+    pub points: Vec<RecoverPoint>,
     /// The databases on this host that a recovery can start from, one sentence each.
     pub survivors: Vec<String>,
     /// The data that is restored, or would be restored with `--yes`.

@@ -36,7 +36,8 @@ pub struct StreamReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamPart {
     /// The timeline ID.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The first revision.
     pub first: Revision,
     /// The last revision.
@@ -55,12 +56,12 @@ pub struct StreamPart {
 impl StreamPart {
     /// Creates the range of a timeline that has only its base snapshot and no segments.
     #[must_use]
-    pub fn from_base_snapshot(history: TimelineId, base: SnapshotId) -> Self {
+    pub fn from_base_snapshot(timeline: TimelineId, base: SnapshotId) -> Self {
         let revision = base.revision();
         let time = base.time();
 
         Self {
-            history,
+            timeline,
             first: revision,
             last: revision,
             from: time,

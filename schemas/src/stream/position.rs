@@ -82,7 +82,8 @@ impl SegmentHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TimelineCheck {
     /// The timeline.
-    pub history: TimelineId,
+    #[serde(rename = "history")]
+    pub timeline: TimelineId,
     /// The last revision of the timeline that was compared.
     pub revision: Revision,
     /// The position at `revision`, if the segments have positions.
@@ -109,12 +110,12 @@ impl TimelineCheck {
     /// Creates the result of a comparison with `history` up to `revision`.
     #[must_use]
     pub const fn new(
-        history: TimelineId,
+        timeline: TimelineId,
         revision: Revision,
         position: Option<Position>,
         answer: TimelineAnswer,
     ) -> Self {
-        Self { history, revision, position, answer }
+        Self { timeline, revision, position, answer }
     }
 }
 

@@ -87,7 +87,7 @@ impl RepositoryCopy<'_> {
     }
 
     /// Returns the path of the chunk checksums of the snapshot at `index`.
-    fn pieces(&self, index: usize) -> PathBuf {
+    fn chunk_list(&self, index: usize) -> PathBuf {
         self.root.join(format!("default/pieces/{}.sha256", self.base.ids[index]))
     }
 
@@ -102,16 +102,16 @@ impl RepositoryCopy<'_> {
     /// manifest, and removes its signature.
     fn rename_snapshot(&self, index: usize, id: &str, change: impl FnOnce(&mut Value)) {
         let image = format!("default/images/{id}.db.zst.age");
-        let pieces = format!("default/pieces/{id}.sha256");
+        let chunk_list = format!("default/pieces/{id}.sha256");
         self.edit_manifest(index, |value| {
             value["id"] = json!(id);
             value["image"]["key"] = json!(image);
-            value["image"]["pieces"]["key"] = json!(pieces);
+            value["image"]["pieces"]["key"] = json!(chunk_list);
             change(value);
         });
 
         std::fs::rename(self.image(index), self.root.join(&image)).unwrap();
-        std::fs::rename(self.pieces(index), self.root.join(&pieces)).unwrap();
+        std::fs::rename(self.chunk_list(index), self.root.join(&chunk_list)).unwrap();
         let manifest = self.root.join(format!("default/manifests/{id}.json"));
         std::fs::rename(self.manifest(index), manifest).unwrap();
         std::fs::remove_file(self.signature(index)).unwrap();
@@ -328,10 +328,10 @@ fn object_cases() -> Vec<DefectCase> {
             repo.age_existing_objects();
         }),
         DefectCase("pieces.unusable", ALL_LEVELS, 3, &[], |repo| {
-            std::fs::remove_file(repo.pieces(1)).unwrap();
+            std::fs::remove_file(repo.chunk_list(1)).unwrap();
         }),
         DefectCase("pieces.unusable", OBJECT_AND_DEEPER, 3, &[], |repo| {
-            flip_middle_bit(&repo.pieces(1));
+            flip_middle_bit(&repo.chunk_list(1));
         }),
         DefectCase("files.unusable", OBJECT_AND_DEEPER, 3, &[], |repo| {
             let key = format!("default/files/{}.tar.age", repo.base.ids[2]);

@@ -14,7 +14,8 @@ use etcdr_schemas::{ClusterId, Quorum};
 use super::super::conditions as kinds;
 use super::super::conditions::WarningCause;
 use super::{MAX_LIST_ENTRIES, ObservedState, member_display_name};
-use crate::event::{ListedSnapshot, ObservedMember, cluster_of};
+use crate::event::{ListedSnapshot, cluster_of};
+use etcdr_operations::maintenance::ObservedMember;
 
 impl ObservedState {
     /// Records the result of polling the members, and raises or clears the conditions of each

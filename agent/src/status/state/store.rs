@@ -156,7 +156,7 @@ impl ObservedState {
                 until,
                 writes,
                 compared,
-                history: _,
+                timeline: _,
             }) => StreamStatus {
                 durable: Some(*durable),
                 behind: u64::try_from(*behind).unwrap_or_default(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 use etcdr_node::{
     Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls,
 };
+use etcdr_operations::platform::collection::FileSelection;
 use etcdr_operations::restore as operation;
-use etcdr_operations::save::host_files::FileSelection;
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};

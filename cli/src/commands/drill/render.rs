@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use etcdr_restore_engine::quote;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillDefects, DrillOutcome, DrillReport, DrillRun, DrillStage,
@@ -40,9 +40,9 @@ fn render_scenario(run: &DrillRun) -> Vec<String> {
 
     if let Some(snapshot) = &run.snapshot {
         let size = format_bytes(snapshot.db_size);
-        match &snapshot.moment {
-            Some(moment) => {
-                let text = format!("{moment}, revision {}, {size}", snapshot.revision);
+        match &snapshot.point {
+            Some(point) => {
+                let text = format!("{point}, revision {}, {size}", snapshot.revision);
                 lines.push(labeled_line("recovery point", &text));
                 lines.push(labeled_line("based on", &format!("snapshot {}", snapshot.id)));
             }

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_agent::format::{moment, seconds};
 use etcdr_agent::pages;
-use etcdr_agent::pages::format::{moment, seconds};
 use etcdr_operations::exit_code;
 use etcdr_operations::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;

@@ -13,8 +13,8 @@ use etcdr_operations::node::point_import::PointInTimeImport;
 use etcdr_operations::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::node::{NodeFolder, Order};
 use etcdr_operations::platform::join::OtherMembers;
+use etcdr_operations::platform::member_record::{NodeFolder, Order};
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;

@@ -37,10 +37,10 @@ fn render_sources_and_plan(report: &RecoverReport, briefing: &Briefing) -> Vec<S
     }
     lines.extend(briefing.other_databases.iter().map(|database| format_list_item(database)));
 
-    if !report.moments.is_empty() {
+    if !report.points.is_empty() {
         lines.push("Backups".to_owned());
     }
-    for point in &report.moments {
+    for point in &report.points {
         let revision = match point.revision {
             Some(revision) => format!("revision {revision}, "),
             None => String::new(),

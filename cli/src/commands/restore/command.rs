@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use etcdr_restore_engine::quote;
 use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
+use etcdr_schemas::message::quote;
 
 use crate::context::absolute_path;
 use crate::failure::Result;

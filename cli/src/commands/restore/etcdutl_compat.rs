@@ -148,7 +148,7 @@ impl From<Args> for RestoreArgs {
             force: false,
             owner: None,
             fallback: false,
-            moment: PointFlags::default(),
+            point: PointFlags::default(),
             like_etcdutl: true,
         }
     }

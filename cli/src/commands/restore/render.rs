@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
-use etcdr_agent::pages::format::span;
+use etcdr_agent::format::span;
 use etcdr_restore_engine::restore::{receipt_path_in_volume, receipt_paths};
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::plural::counted;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_operations::salvage::ReplayOptions;
-use etcdr_restore_engine::quote;
+use etcdr_schemas::message::quote;
 
 use crate::context::absolute_path;
 use crate::failure::Result;

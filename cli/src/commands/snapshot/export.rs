@@ -7,8 +7,8 @@ use std::sync::Arc;
 use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::export::{self, Destination, Exported};
 use etcdr_operations::lookup::{Reference, Source, StoredSnapshot};
+use etcdr_operations::platform::host_file;
 use etcdr_operations::restore::{Choice, export_with_bumped_revision};
-use etcdr_operations::save::host_files;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -56,7 +56,7 @@ pub(in crate::commands) struct Args {
     bump_revision: bool,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 }
 
 impl Args {
@@ -101,7 +101,7 @@ impl Args {
         })?;
 
         let files = repository.host_archive(&manifest, &global.load_identities()?).await?.files;
-        host_files::export(&files, directory).map_err(|error| CliError {
+        host_file::export(&files, directory).map_err(|error| CliError {
             what: format!("cannot write {}: {error}", directory.display()),
             safe: "No existing files were overwritten.".into(),
             next: "Set --files to a directory that does not exist yet. Its parent directory must \
@@ -146,7 +146,7 @@ impl Args {
         let create_file = || {
             if to_stdout { scratch::create_file_in_temp_dir() } else { Ok(OutFile::create(path)?) }
         };
-        let lookup = RecoveryPointLookup::new(global, self.moment);
+        let lookup = RecoveryPointLookup::new(global, self.point);
         let reference = Reference::Name(self.name.clone());
         let found = lookup.look_up_and_build(&reference, &create_file).await?;
         let mut choice = Choice::new(self.name.clone());

@@ -4,9 +4,10 @@ use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
 use etcdr_operations::lookup::key_reader::{
-    EncryptionConfig, KeyMatches, Values, Version, find_saved_encryption_configs,
+    KeyMatches, Values, Version, find_saved_encryption_configs,
 };
 use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::units::format_bytes;
@@ -68,7 +69,7 @@ pub(in crate::commands) struct Args {
     encryption_config: Option<PathBuf>,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 }
 
 impl Args {
@@ -78,7 +79,7 @@ impl Args {
         let is_table = global.output == OutputFormat::Table && !self.decode;
         let values = if is_table { Values::Single } else { Values::All };
         let (search, code) =
-            objects::search_backup_keyspace(global, &self.from, self.moment, &selector, values)
+            objects::search_backup_keyspace(global, &self.from, self.point, &selector, values)
                 .await
                 .map_err(|failure| self.objects.explain_ambiguous_name(failure))?;
         name_cache::record_custom_resource_kinds(global, search.custom_kinds());

@@ -31,7 +31,7 @@ pub(in crate::commands) struct Args {
     name: SnapshotName,
 
     #[command(flatten)]
-    moment: PointFlags,
+    point: PointFlags,
 
     /// Reason for the hold; shown by prune, list and show
     #[arg(long, value_name = "TEXT", required_unless_present = "release")]
@@ -72,7 +72,7 @@ impl Args {
         };
         let cluster = &global.cluster;
 
-        let lookup = RecoveryPointLookup::in_one_repository(global, self.moment);
+        let lookup = RecoveryPointLookup::in_one_repository(global, self.point);
         let (id, point_in_time) =
             match lookup.find_source(&Reference::Name(self.name.clone())).await?.value {
                 Source::Snapshot(_, snapshot) => (snapshot.id, None),
@@ -176,8 +176,8 @@ fn describe_holds<'a>(holds: impl Iterator<Item = &'a HoldEntry>) -> String {
 
 fn render_text(report: &HoldReport) -> String {
     let Some(hold) = &report.hold else { return format!("{} is not held", report.id) };
-    let subject = match hold.stream.and_then(|stream| stream.moments) {
-        Some(moments) => format!("{}, with all changes up to @r{},", report.id, moments.last),
+    let subject = match hold.stream.and_then(|stream| stream.points) {
+        Some(points) => format!("{}, with all changes up to @r{},", report.id, points.last),
         None => report.id.to_string(),
     };
 

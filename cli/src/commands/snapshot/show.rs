@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use chrono::{DateTime, Utc};
-use etcdr_agent::pages::format::span;
+use etcdr_agent::format::span;
 use etcdr_repository::{HoldState, LoadedManifest, SnapshotName};
 use etcdr_schemas::manifest::{Agreement, AgreementKind, Encryption, ImageKind, Manifest};
 use etcdr_schemas::report::{SignatureState, SnapshotReport};

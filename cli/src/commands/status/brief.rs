@@ -1,7 +1,7 @@
 //! Renders a short status report that fits a terminal of 80 columns and 24 lines. The verdict and
 //! the next step come last, directly above the prompt.
 
-use etcdr_agent::pages::format::relative;
+use etcdr_agent::format::relative;
 use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, MemberStatus, StatusReport, StatusWarning,
 };

@@ -2,7 +2,7 @@
 //! latest recovery point, and the decryption key that a restore needs.
 
 use etcdr_agent::admin;
-use etcdr_agent::pages::format::{moment, span};
+use etcdr_agent::format::{moment, span};
 use etcdr_operations::install::upkeep;
 use etcdr_operations::list::timeline;
 use etcdr_operations::maintenance::{Members, Probe, quorum_of};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use etcdr_node::{Client, ConnectOptions, Status};
 use etcdr_operations::platform::LocalControlPlane;
-use etcdr_restore_engine::quote;
 use etcdr_schemas::config::Config;
+use etcdr_schemas::message::quote;
 
 use crate::context;
 use crate::exit::CliError;

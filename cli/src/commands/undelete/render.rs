@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_restore_engine::quote;
 use etcdr_schemas::escape::shortened;
+use etcdr_schemas::message::quote;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{
     ClusterRelation, ObjectVerdict, UndeleteTarget, UndeleteVerdict, WriteResult,

@@ -6,8 +6,9 @@ use std::path::Path;
 use etcdr_node::Client;
 use etcdr_operations::exit_code;
 use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::key_reader::EncryptionConfig;
-use etcdr_operations::lookup::{DATABASE, Reference};
+use etcdr_operations::lookup::Reference;
+use etcdr_operations::platform::layout::DATABASE;
+use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_operations::undelete::{self, Objects};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
@@ -65,7 +66,7 @@ pub(super) async fn read_objects_to_restore(
             .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
     let (Keys { source, label, cluster_id, .. }, code, notices) =
-        objects::open_backup_keyspace(global, &name, args.moment).await?;
+        objects::open_backup_keyspace(global, &name, args.point).await?;
 
     let read = undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await;
     let (mut objects, search) = read.map_err(|error| flags.explain_ambiguous_name(error.into()))?;
@@ -146,7 +147,7 @@ async fn recovery_point_before_deletion(
         .into());
     }
 
-    let lookup = RecoveryPointLookup::new(global, args.moment);
+    let lookup = RecoveryPointLookup::new(global, args.point);
     lookup.require_repository(&Reference::Name(SnapshotName::now()))?;
     let selection = lookup.select_repository(&SnapshotName::now()).await?;
     let selected = &selection.global;
@@ -158,7 +159,7 @@ async fn recovery_point_before_deletion(
         target.await?,
         &finder,
         selector,
-        args.moment.snapshot_only,
+        args.point.snapshot_only,
         encryption,
     );
     // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.

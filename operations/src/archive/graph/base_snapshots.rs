@@ -110,7 +110,8 @@ pub(in crate::archive) fn find_base_snapshot(
             continue;
         }
         // Beyond the end, the records show only what the snapshot continues.
-        if find_timeline_end(cache, timeline.id)?.is_some_and(|end| id.revision() <= end.head.last)
+        if find_timeline_end(cache, timeline.id)?
+            .is_some_and(|end| id.revision() <= end.header.last)
             && timeline.place_by_records(cache, &id, id.revision())?.is_proved()
         {
             return found(id, true);

@@ -29,11 +29,11 @@ pub(super) struct SegmentChain<'a> {
 /// Selects the segments that lead from revision `base` to `to`, or as far as possible.
 pub(super) fn segments_between(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     base: Revision,
     to: Revision,
 ) -> Result<SegmentChain<'_>, UncachedObjects> {
-    let listed = &cache.segments_around(history, base..=to)?;
+    let listed = &cache.segments_around(timeline, base..=to)?;
     let undamaged = |indexes: Range<usize>| -> Vec<_> {
         let segments = listed.get(indexes).unwrap_or_default().iter();
         segments.filter(|segment| !cache.damaged_segments.contains(segment.key())).collect()
@@ -50,7 +50,7 @@ pub(super) fn segments_between(
     let earlier = likely.start.saturating_sub(MAX_SPANNED_SEGMENTS)..likely.end;
     let mut chain = read_chain(cache, &undamaged(earlier.clone()), base, to)?;
     if chain.reached < to {
-        let overlooked = overlooked_segments(cache, history, listed, chain.reached)?;
+        let overlooked = overlooked_segments(cache, timeline, listed, chain.reached)?;
         let all = merge_listings([listed.get(earlier).unwrap_or_default(), &overlooked]);
         let all = all.iter().filter(|segment| !cache.damaged_segments.contains(segment.key()));
         chain = read_chain(cache, &all.collect::<Vec<_>>(), base, to)?;
@@ -65,7 +65,7 @@ pub(super) fn segments_between(
 /// under a key that a merge has freed.
 fn overlooked_segments(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     listed: &[ListedSegment],
     reached: Revision,
 ) -> Result<Vec<ListedSegment>, UncachedObjects> {
@@ -74,7 +74,7 @@ fn overlooked_segments(
     let Some(earliest) = packs.take(MAX_SPANNED_SEGMENTS).last() else { return Ok(Vec::new()) };
 
     let starts = earliest.first..=reached;
-    let mut short = cache.segments_starting(history, SegmentKind::Live, starts)?.to_vec();
+    let mut short = cache.segments_starting(timeline, SegmentKind::Live, starts)?.to_vec();
     short.sort_by_key(|segment| Reverse(segment.modified));
     short.truncate(MAX_SPANNED_SEGMENTS);
     Ok(short)
@@ -110,7 +110,7 @@ fn without_merged_segments<'a>(
     let mut kept = Vec::new();
     for (index, segment) in listed.iter().enumerate() {
         if cache.is_merged(segment)? {
-            merged_until = cache.segment_header(segment)?.as_ref().ok().map(|head| head.last);
+            merged_until = cache.segment_header(segment)?.as_ref().ok().map(|header| header.last);
         } else if segment.kind == SegmentKind::Live
             && listed.get(index + 1).is_some_and(|next| Some(next.first) <= merged_until)
         {
@@ -127,25 +127,25 @@ fn read_chain<'a>(
     base: Revision,
     to: Revision,
 ) -> Result<SegmentChain<'a>, UncachedObjects> {
-    let heads = UncachedObjects::collect_all(
+    let headers = UncachedObjects::collect_all(
         candidates.iter().map(|segment| cache.segment_header(segment)),
     )?;
     // Skip corrupt segments, because another segment may contain the same changes.
     let intact: Vec<_> = candidates
         .iter()
-        .zip(heads)
-        .filter_map(|(segment, head)| Some((*segment, head.as_ref().ok()?)))
+        .zip(headers)
+        .filter_map(|(segment, header)| Some((*segment, header.as_ref().ok()?)))
         .collect();
-    let edges: Vec<_> = intact.iter().map(|(_, head)| Edge::from(*head)).collect();
+    let edges: Vec<_> = intact.iter().map(|(_, header)| Edge::from(*header)).collect();
     let chain = select_chain(&edges, base, to);
 
     let selected = chain.indexes.iter().filter_map(|index| intact.get(*index));
     Ok(SegmentChain {
         segments: selected
-            .map(|(segment, head)| (cache.prefetched(segment).clone(), *head))
+            .map(|(segment, header)| (cache.prefetched(segment).clone(), *header))
             .collect(),
         reached: chain.reached,
-        candidates: intact.into_iter().map(|(_, head)| head).collect(),
+        candidates: intact.into_iter().map(|(_, header)| header).collect(),
         unavailable: None,
     })
 }

@@ -41,7 +41,7 @@ pub(crate) fn find_path(
     to: Revision,
 ) -> Result<Vec<usize>, Revision> {
     let edges: Vec<_> =
-        ranges.iter().map(|&(first, last)| Edge { first, last, head: None }).collect();
+        ranges.iter().map(|&(first, last)| Edge { first, last, header: None }).collect();
     select_chain(&edges, base, to).into_path(to)
 }
 
@@ -51,7 +51,7 @@ pub(in crate::archive) struct Edge<'a> {
     first: Revision,
     last: Revision,
     /// The header of the segment, which may have its positions.
-    head: Option<&'a SegmentHeader>,
+    header: Option<&'a SegmentHeader>,
 }
 
 impl Edge<'_> {
@@ -62,14 +62,14 @@ impl Edge<'_> {
         is_rival: impl Fn(&SegmentHeader) -> bool,
     ) -> bool {
         let started = others.take_while(|other| other.first <= self.last);
-        let mut pairs = started.filter_map(|other| other.head.zip(self.head));
+        let mut pairs = started.filter_map(|other| other.header.zip(self.header));
         pairs.any(|(other, own)| outranks(other, own) && is_rival(other))
     }
 }
 
 impl<'a> From<&'a SegmentHeader> for Edge<'a> {
-    fn from(head: &'a SegmentHeader) -> Self {
-        Self { first: head.first, last: head.last, head: Some(head) }
+    fn from(header: &'a SegmentHeader) -> Self {
+        Self { first: header.first, last: header.last, header: Some(header) }
     }
 }
 
@@ -99,7 +99,8 @@ impl Chain {
 pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: Revision) -> Chain {
     // The edges that end at `base` show which history it belongs to.
     let before = edges.iter().take_while(|edge| edge.first <= base);
-    let at_base = before.filter(|edge| edge.last == base).filter_map(|it| it.head?.end_position());
+    let at_base =
+        before.filter(|edge| edge.last == base).filter_map(|it| it.header?.end_position());
     let mut passed = Positions::default();
     passed.extend(at_base);
 
@@ -113,7 +114,7 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
 
         let later = edges.get(edges.partition_point(|edge| edge.first <= next)..);
         let joins = started.iter().filter_map(|&(index, edge)| {
-            let start = edge.head.and_then(SegmentHeader::start_position);
+            let start = edge.header.and_then(SegmentHeader::start_position);
             let matches = start.and_then(|start| passed.contains(&start));
             let is_proved = matches == Some(true) && edge.first == next;
             let reachable = LazyCell::new(|| reachable_positions(edges, start, edge.last));
@@ -129,7 +130,7 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
             break;
         };
 
-        passed.extend(start.into_iter().chain(edge.head.and_then(SegmentHeader::end_position)));
+        passed.extend(start.into_iter().chain(edge.header.and_then(SegmentHeader::end_position)));
         chain.indexes.push(index);
         chain.reached = edge.last;
     }
@@ -143,9 +144,9 @@ fn reachable_positions(edges: &[Edge<'_>], start: Option<Position>, to: Revision
 
     let mut reachable = Positions::default();
     reachable.extend(start);
-    for head in following.filter_map(|edge| edge.head) {
-        if reachable.is_continued_by(head) {
-            reachable.extend(head.end_position());
+    for header in following.filter_map(|edge| edge.header) {
+        if reachable.is_continued_by(header) {
+            reachable.extend(header.end_position());
         }
     }
     reachable
@@ -167,8 +168,8 @@ impl Positions {
         self.0.get(&position.revision)?.iter().filter_map(|other| other.matches(position)).max()
     }
 
-    fn is_continued_by(&self, head: &SegmentHeader) -> bool {
-        head.start_position().is_some_and(|start| self.contains(&start) == Some(true))
+    fn is_continued_by(&self, header: &SegmentHeader) -> bool {
+        header.start_position().is_some_and(|start| self.contains(&start) == Some(true))
     }
 }
 
@@ -197,7 +198,7 @@ mod tests {
 
     use super::*;
     use crate::archive::reading::joins::fixtures::Side::*;
-    use crate::archive::reading::joins::fixtures::{Side, head};
+    use crate::archive::reading::joins::fixtures::{Side, header};
 
     #[test]
     fn path_prefers_longest_segments_and_detects_gaps() {
@@ -255,15 +256,15 @@ mod tests {
             ),
         ];
         for (name, segments, expected) in cases {
-            let to_head = |&(side, kind, first, last, minute): &Sent| {
-                let head = head((side, Some(1), first, last));
-                sent_header(&head, kind, head.to + TimeDelta::minutes(minute))
+            let to_header = |&(side, kind, first, last, minute): &Sent| {
+                let header = header((side, Some(1), first, last));
+                sent_header(&header, kind, header.to + TimeDelta::minutes(minute))
             };
-            let heads: Vec<_> =
-                [(East, Live, 2, 5, 0)].iter().chain(segments).map(to_head).collect();
-            let edges: Vec<_> = heads.iter().map(Edge::from).collect();
+            let headers: Vec<_> =
+                [(East, Live, 2, 5, 0)].iter().chain(segments).map(to_header).collect();
+            let edges: Vec<_> = headers.iter().map(Edge::from).collect();
             let chain = select_chain(&edges, Revision(1), Revision(*expected.last().unwrap()));
-            let ends: Vec<_> = chain.indexes.iter().map(|index| heads[*index].last.0).collect();
+            let ends: Vec<_> = chain.indexes.iter().map(|index| headers[*index].last.0).collect();
             assert_eq!(ends, expected, "{name}");
         }
     }

@@ -28,7 +28,7 @@ pub(crate) fn archived_timelines(
     cache: &ClusterBackupCache,
 ) -> Result<Vec<ArchivedTimeline>, UncachedObjects> {
     UncachedObjects::collect_all(Timeline::load_all(cache, None)?.iter().map(|timeline| {
-        Ok(timeline.archived(find_timeline_end(cache, timeline.id)?.map(|end| end.head)))
+        Ok(timeline.archived(find_timeline_end(cache, timeline.id)?.map(|end| end.header)))
     }))
 }
 

@@ -74,8 +74,8 @@ impl Timeline {
         let next = Revision(id.revision().0.saturating_add(1));
         let segments = cache.segments_around(self.id, next..=next)?;
         let Some(segment) = segments.iter().rfind(|it| it.first <= next) else { return Ok(false) };
-        let head = cache.segment_header(segment)?.as_ref();
-        let was_overtaken = head.is_ok_and(|head| head.last >= next && head.to < id.time());
+        let header = cache.segment_header(segment)?.as_ref();
+        let was_overtaken = header.is_ok_and(|header| header.last >= next && header.to < id.time());
         if was_overtaken && let Some(state) = cache.state(id)? {
             let later = cache.state(cache.snapshots()?.ids.first().unwrap_or(id))?;
             let findings = Findings { was_overtaken, later, ..Findings::default() };

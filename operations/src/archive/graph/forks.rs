@@ -40,22 +40,22 @@ impl Fork {
     ) -> Result<Option<Self>, UncachedObjects> {
         let Some(resolved) = read_or_rebuild_record(cache, id)? else { return Ok(None) };
         for segment in list_segments(cache, id)?.iter().rev() {
-            if let Ok(head) = cache.segment_header(segment)? {
-                return Ok(Self::new(resolved.record, head.clone()));
+            if let Ok(header) = cache.segment_header(segment)? {
+                return Ok(Self::new(resolved.record, header.clone()));
             }
         }
         Ok(None)
     }
 
     pub(crate) fn new(record: TimelineRecord, end: SegmentHeader) -> Option<Self> {
-        let after = record.after.as_ref().filter(|after| !after.history.is_fork())?;
-        let (timeline, shared_until, differs) = (after.history, after.agreed_until?, after.apart);
+        let after = record.after.as_ref().filter(|after| !after.timeline.is_fork())?;
+        let (timeline, shared_until, differs) = (after.timeline, after.agreed_until?, after.apart);
         Some(Self { record, timeline, shared_until, differs, end })
     }
 
     /// Returns the name that restores the end of the fork.
     pub(crate) fn name(&self) -> SnapshotName {
-        SnapshotName::in_timeline(self.end.last, self.record.history)
+        SnapshotName::in_timeline(self.end.last, self.record.timeline)
     }
 
     /// Returns the time at which the fork was stored.
@@ -63,18 +63,18 @@ impl Fork {
         self.record.begun_at
     }
 
-    /// Returns `true` if the spooled segment `head` is the fork's next one, or already its last.
-    pub(crate) fn takes(&self, head: &SegmentHeader) -> bool {
+    /// Returns `true` if the spooled segment `header` is the fork's next one, or already its last.
+    pub(crate) fn takes(&self, header: &SegmentHeader) -> bool {
         let end = &self.end;
         let is_match = |own: Option<_>| {
-            let positions = own.zip(head.start_position());
+            let positions = own.zip(header.start_position());
             // An agent that changes its anchor has joined the timeline again.
             let is_match = positions.map(|(own, other)| other == own);
-            is_match.unwrap_or(end.writer.agent == head.writer.agent)
+            is_match.unwrap_or(end.writer.agent == header.writer.agent)
         };
-        let is_next = end.last.0.checked_add(1) == Some(head.first.0);
-        let is_last = (end.first, end.last, end.sum) == (head.first, head.last, head.sum);
-        self.timeline == head.history
+        let is_next = end.last.0.checked_add(1) == Some(header.first.0);
+        let is_last = (end.first, end.last, end.sum) == (header.first, header.last, header.sum);
+        self.timeline == header.timeline
             && (is_next && is_match(end.end_position())
                 || is_last && is_match(end.start_position()))
     }
@@ -89,7 +89,7 @@ impl Fork {
         let loaded = UncachedObjects::collect_all(loaded)?;
         let mut checks = loaded.into_iter().flatten().flat_map(|it| it.manifest.timeline_checks());
         Ok(checks.any(|check| {
-            (check.history, check.answer) == (self.record.history, TimelineAnswer::Contains)
+            (check.timeline, check.answer) == (self.record.timeline, TimelineAnswer::Contains)
                 && check.revision >= self.end.last
         }))
     }
@@ -121,25 +121,25 @@ pub(in crate::archive) fn find_in_fork(
     }
 
     let mut segments = start.segments.clone();
-    for (_, head) in &mut segments {
-        head.hash_kv.take_if(|hash| hash.revision > shared);
+    for (_, header) in &mut segments {
+        header.hash_kv.take_if(|hash| hash.revision > shared);
     }
     let needed = list_segments(cache, id)?.iter().filter(|segment| segment.first <= revision);
     let needed = needed.filter(|segment| !cache.damaged_segments.contains(segment.key()));
-    let heads = needed.map(|segment| Ok((segment, cache.segment_header(segment)?)));
+    let headers = needed.map(|segment| Ok((segment, cache.segment_header(segment)?)));
     let mut reached = shared;
     let mut at = None;
-    for (segment, head) in UncachedObjects::collect_all(heads)? {
-        let head = head.as_ref().map_err(Clone::clone)?;
-        if reached.0.checked_add(1) != Some(head.first.0) {
+    for (segment, header) in UncachedObjects::collect_all(headers)? {
+        let header = header.as_ref().map_err(Clone::clone)?;
+        if reached.0.checked_add(1) != Some(header.first.0) {
             break;
         }
-        reached = head.last;
-        at = Some(head.to).filter(|_| head.last == revision);
-        segments.push((segment.clone(), head.clone()));
+        reached = header.last;
+        at = Some(header.to).filter(|_| header.last == revision);
+        segments.push((segment.clone(), header.clone()));
     }
     if reached < revision {
         return Err(not_covered(Some(reached)).into());
     }
-    Ok(FoundPoint { name, history: id, revision, at, newest: fork.end.last, segments, ..start })
+    Ok(FoundPoint { name, timeline: id, revision, at, newest: fork.end.last, segments, ..start })
 }

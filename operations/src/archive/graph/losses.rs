@@ -21,7 +21,7 @@ pub(super) fn add_preceding_loss(
 
     let has_revision = |timeline: &&Timeline| {
         Some(timeline.id.cluster_id) == loss.cluster_id
-            && timeline.id != point.history
+            && timeline.id != point.timeline
             && timeline.base_snapshot.time() <= loss.time()
             && (timeline.base_snapshot.revision()..loss.revision()).contains(&point.revision)
     };

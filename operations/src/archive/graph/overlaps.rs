@@ -38,8 +38,9 @@ pub(super) fn further_timelines<'a>(
     let Some(base) = cache.state(&reached.base)? else { return Ok(Vec::new()) };
     others.retain(|it| Some(it.id.cluster_id) == base.cluster_id);
     others.truncate(MAX_OVERLAPPING_TIMELINES);
-    let ends =
-        others.into_iter().map(|it| Ok(find_timeline_end(cache, it.id)?.map(|end| (it, end.head))));
+    let ends = others
+        .into_iter()
+        .map(|it| Ok(find_timeline_end(cache, it.id)?.map(|end| (it, end.header))));
 
     let mut further = Vec::new();
     for (timeline, end) in UncachedObjects::collect_all(ends)?.into_iter().flatten() {

@@ -38,10 +38,10 @@ impl RestorableRange {
         let (last, last_at, until) = match end {
             None => (base.revision(), None, base.time()),
             // Only the segment's first change is known to precede the invalid ones.
-            Some(TimelineEnd { head, .. }) if head.last > timeline.last_valid_revision => {
-                (timeline.last_valid_revision, Some(head.from), head.from)
+            Some(TimelineEnd { header, .. }) if header.last > timeline.last_valid_revision => {
+                (timeline.last_valid_revision, Some(header.from), header.from)
             }
-            Some(TimelineEnd { head, until }) => (head.last, Some(head.to), until),
+            Some(TimelineEnd { header, until }) => (header.last, Some(header.to), until),
         };
         // Nothing changed until the next timeline started at the same revision.
         let next = timeline.continuation_snapshot.filter(|next| next.revision() == last);
@@ -60,19 +60,19 @@ pub(in crate::archive) fn restorable_ranges(
     revisions: RangeInclusive<Revision>,
 ) -> Result<Vec<RestorableRange>, UncachedObjects> {
     let listed = cache.segments_within(timeline.id, revisions.clone())?;
-    let heads = UncachedObjects::collect_all(listed.iter().map(|it| cache.segment_header(it)))?;
+    let headers = UncachedObjects::collect_all(listed.iter().map(|it| cache.segment_header(it)))?;
     let mut snapshots = cache.snapshots()?.ids.clone();
     snapshots.retain(|id| revisions.contains(&id.revision()));
     let timeline = &with_proved_continuation(cache, timeline)?;
-    let heads = heads.into_iter().flatten();
+    let headers = headers.into_iter().flatten();
     let first = timeline.base_snapshot;
     let start = cache.snapshots()?.ids.contains(&first).then_some(first.revision());
-    find_ranges(timeline, &snapshots, heads.clone(), |id| {
+    find_ranges(timeline, &snapshots, headers.clone(), |id| {
         let is_base =
             |is_enough| first_base(cache, timeline, [id], is_enough).map(|it| it.is_some());
         // Without records to compare, a restore rejects a snapshot that the timeline had passed.
-        let has_records =
-            start == Some(id.revision()) || heads.clone().any(|head| head.first <= id.revision());
+        let has_records = start == Some(id.revision())
+            || headers.clone().any(|header| header.first <= id.revision());
         Ok(is_base(Placement::is_possible)?
             && (has_records
                 || is_base(Placement::is_proved)?
@@ -131,12 +131,13 @@ pub(in crate::archive) fn retained_ranges(
 pub(in crate::archive) fn find_ranges<'a, E>(
     timeline: &Timeline,
     snapshots: &[SnapshotId],
-    heads: impl Iterator<Item = &'a SegmentHeader>,
+    headers: impl Iterator<Item = &'a SegmentHeader>,
     is_base: impl Fn(&SnapshotId) -> Result<bool, E>,
 ) -> Result<Vec<RestorableRange>, E> {
     // A header does not show when the last valid change within its segment was received.
-    let heads: Vec<_> = heads.filter(|head| head.last <= timeline.last_valid_revision).collect();
-    let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
+    let headers: Vec<_> =
+        headers.filter(|header| header.last <= timeline.last_valid_revision).collect();
+    let edges: Vec<_> = headers.iter().copied().map(Edge::from).collect();
 
     let mut ranges = Vec::<RestorableRange>::new();
     for base in Candidates::new(timeline, snapshots, timeline.last_valid_revision).in_window {
@@ -144,9 +145,9 @@ pub(in crate::archive) fn find_ranges<'a, E>(
             continue;
         }
         let chain = select_chain(&edges, base.revision(), Revision(i64::MAX));
-        let last = chain.indexes.last().and_then(|index| heads.get(*index).copied());
-        let end = end_of_chain(last, chain.reached, &heads);
-        let is_only_range = heads.is_empty() && base == timeline.base_snapshot;
+        let last = chain.indexes.last().and_then(|index| headers.get(*index).copied());
+        let end = end_of_chain(last, chain.reached, &headers);
+        let is_only_range = headers.is_empty() && base == timeline.base_snapshot;
         if (end.is_some() || is_only_range) && is_base(&base)? {
             ranges.push(RestorableRange::new(timeline, base, end));
         }
@@ -169,14 +170,14 @@ pub(in crate::archive) fn newest_range(
         return Ok(None);
     };
 
-    let last = end.map(|end| end.head.last.min(timeline.last_valid_revision));
+    let last = end.map(|end| end.header.last.min(timeline.last_valid_revision));
     let Some(last) = last.filter(|last| *last >= base.revision()) else {
         return Ok(Some(RestorableRange::new(timeline, base, None)));
     };
     let chain = segments_between(cache, timeline.id, base.revision(), last)?;
-    let last = chain.segments.last().map(|(_, head)| *head);
-    let heads = [chain.candidates, cache.final_headers(timeline.id)?].concat();
-    Ok(Some(RestorableRange::new(timeline, base, end_of_chain(last, chain.reached, &heads))))
+    let last = chain.segments.last().map(|(_, header)| *header);
+    let headers = [chain.candidates, cache.final_headers(timeline.id)?].concat();
+    Ok(Some(RestorableRange::new(timeline, base, end_of_chain(last, chain.reached, &headers))))
 }
 
 /// Returns one range from the oldest to the newest restorable change of a timeline, or `None` if it
@@ -195,7 +196,7 @@ pub(in crate::archive) fn outer_range(
     // The oldest segments may be in cold storage.
     let oldest = cache.first_segments(timeline.id)?.into_iter().take(MAX_SEGMENT_READS);
     let recent = cache.last_segments(timeline.id)?.into_iter().take(MAX_SEGMENT_READS);
-    let mut first = end.head.first;
+    let mut first = end.header.first;
     for segment in oldest.chain(recent) {
         if cache.segment_header(&segment)?.is_ok() {
             first = segment.first;
@@ -205,7 +206,7 @@ pub(in crate::archive) fn outer_range(
 
     let mut candidates =
         Candidates::new(timeline, snapshots, timeline.last_valid_revision).in_window;
-    candidates.retain(|id| (first.0 - 1..=end.head.last.0).contains(&id.revision().0));
+    candidates.retain(|id| (first.0 - 1..=end.header.last.0).contains(&id.revision().0));
     let Some(base) = first_base(cache, timeline, candidates.iter(), Placement::is_possible)? else {
         return Ok(None);
     };
@@ -218,8 +219,8 @@ pub(in crate::archive) fn outer_range(
 fn end_of_chain<'a>(
     last: Option<&'a SegmentHeader>,
     reached: Revision,
-    heads: &[&'a SegmentHeader],
+    headers: &[&'a SegmentHeader],
 ) -> Option<TimelineEnd<'a>> {
-    let others = heads.iter().copied().filter(|head| head.last == reached);
+    let others = headers.iter().copied().filter(|header| header.last == reached);
     TimelineEnd::among(last.into_iter().chain(others))
 }

@@ -194,8 +194,8 @@ fn furthest_first<'a>(
     up_to: Revision,
 ) -> Result<Vec<&'a ListedSegment>, UncachedObjects> {
     let reach = |segment| {
-        let head = cache.segment_header(segment)?.as_ref().ok();
-        Ok::<_, UncachedObjects>(head.map(|head| head.last.min(up_to)))
+        let header = cache.segment_header(segment)?.as_ref().ok();
+        Ok::<_, UncachedObjects>(header.map(|header| header.last.min(up_to)))
     };
     if segments.first().copied().map(reach).transpose()?.is_none_or(|it| it == Some(up_to)) {
         return Ok(segments);

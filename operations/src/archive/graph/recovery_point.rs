@@ -62,14 +62,14 @@ impl SearchScope {
     pub(crate) const fn cluster_id(self) -> Option<ClusterId> {
         match self {
             Self::Cluster(cluster_id) => cluster_id,
-            Self::Timeline(history) => Some(history.cluster_id),
+            Self::Timeline(timeline) => Some(timeline.cluster_id),
         }
     }
 
-    pub(crate) fn includes(self, history: TimelineId) -> bool {
+    pub(crate) fn includes(self, timeline: TimelineId) -> bool {
         match self {
-            Self::Cluster(cluster_id) => cluster_id.is_none_or(|id| id == history.cluster_id),
-            Self::Timeline(own) => own == history,
+            Self::Cluster(cluster_id) => cluster_id.is_none_or(|id| id == timeline.cluster_id),
+            Self::Timeline(own) => own == timeline,
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct FoundPoint {
     /// The name by which the recovery point was requested.
     pub name: PointName,
     /// The timeline that contains the recovery point.
-    pub history: TimelineId,
+    pub timeline: TimelineId,
     /// The revision of the recovery point.
     pub revision: Revision,
     /// The snapshot from which the recovery point is rebuilt.
@@ -99,13 +99,13 @@ pub struct FoundPoint {
     pub(crate) segments: Vec<(ListedSegment, SegmentHeader)>,
     /// The manifest of `base`, if the search has kept it for a replay.
     pub(crate) base_manifest: Option<Arc<Manifest>>,
-    /// The position in `history` that the base snapshot is known to contain.
+    /// The position in `timeline` that the base snapshot is known to contain.
     pub(in crate::archive) base_position: Option<Position>,
-    /// Whether neither a save nor the records show that the base snapshot belongs to `history`.
+    /// Whether neither a save nor the records show that the base snapshot belongs to `timeline`.
     pub(crate) is_base_unproved: bool,
-    /// Whether the recovery point is a snapshot that is not known to belong to `history`.
+    /// Whether the recovery point is a snapshot that is not known to belong to `timeline`.
     pub(in crate::archive) is_outside_timeline: bool,
-    /// Whether nothing signed confirms the record of `history`, although a public key is set.
+    /// Whether nothing signed confirms the record of `timeline`, although a public key is set.
     pub(in crate::archive) is_record_unverified: bool,
     /// The data across a rollback or reset that the user may have meant, and whether the alarm for
     /// that loss is active.
@@ -144,13 +144,13 @@ pub(in crate::archive) enum OtherSide {
 impl FoundPoint {
     /// Creates the recovery point at the revision of snapshot `base`, which needs no segments.
     pub(in crate::archive) const fn from_snapshot(
-        history: TimelineId,
+        timeline: TimelineId,
         base: SnapshotId,
         name: PointName,
     ) -> Self {
         Self {
             name,
-            history,
+            timeline,
             revision: base.revision(),
             base,
             at: None,
@@ -177,9 +177,9 @@ impl FoundPoint {
             self.base.to_string()
         } else if matches!(self.accounts, AccountsEvidence::ChangedBy(_)) {
             // The revision would select the later snapshot's accounts.
-            format!("{}@{}", self.name, self.history.cluster_id)
+            format!("{}@{}", self.name, self.timeline.cluster_id)
         } else {
-            SnapshotName::in_timeline(self.revision, self.history).to_string()
+            SnapshotName::in_timeline(self.revision, self.timeline).to_string()
         }
     }
 
@@ -202,7 +202,7 @@ impl FoundPoint {
     /// Returns the total size in bytes of the records in the segments to replay.
     #[must_use]
     pub(crate) fn changed_bytes(&self) -> u64 {
-        self.segments.iter().map(|(_, head)| head.sum.bytes).fold(0, u64::saturating_add)
+        self.segments.iter().map(|(_, header)| header.sum.bytes).fold(0, u64::saturating_add)
     }
 
     /// Returns the source description for the manifest of a snapshot that is created from this
@@ -231,7 +231,7 @@ impl FoundPoint {
     /// Returns the warnings and notes about the timeline of this recovery point.
     pub(crate) fn notices(&self) -> Vec<Notice> {
         let unverified = self.is_record_unverified.then(|| {
-            NoticeKind::ArchiveRecordUnverified.with(describe_unverified_record(self.history))
+            NoticeKind::ArchiveRecordUnverified.with(describe_unverified_record(self.timeline))
         });
         self.rollback_notice().into_iter().chain(unverified).collect()
     }

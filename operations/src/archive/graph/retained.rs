@@ -51,7 +51,7 @@ pub struct KnownSnapshots<'a> {
 /// The part of a timeline that no retained plan needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::archive) struct ExpiredChanges {
-    pub(in crate::archive) history: TimelineId,
+    pub(in crate::archive) timeline: TimelineId,
     /// The revision up to which the changes have expired, unless a hold protects them.
     pub(in crate::archive) until: Revision,
     /// Whether the timeline has no changes left, and its record shows no break that still matters.
@@ -148,14 +148,14 @@ impl<'a> RetainedPlans<'a> {
 
         let mut expired = Vec::new();
         for (index, (own, (packs, stored_at))) in self.timelines.iter().zip(listings).enumerate() {
-            let Timeline { id: history, base_snapshot, replaced_at, .. } = own.timeline;
+            let Timeline { id: timeline, base_snapshot, replaced_at, .. } = own.timeline;
             let mut later = self.timelines.iter().zip(&old_bases).skip(index + 1);
 
             let is_superseded = later.any(|(later, old)| {
                 let is_past = |old: &BaseSnapshot| {
                     rules::supersedes_timeline(old.id.revision(), own.end, replaced_at.is_some())
                 };
-                later.timeline.id.cluster_id == history.cluster_id && old.is_some_and(is_past)
+                later.timeline.id.cluster_id == timeline.cluster_id && old.is_some_and(is_past)
             });
             // A fork may start where the timeline does.
             let has_start = own.bases.iter().any(|it| it.id.revision() == base_snapshot.revision());
@@ -171,7 +171,7 @@ impl<'a> RetainedPlans<'a> {
             };
             let is_referenced = has_start || rules::marks_break(&before, own.link(), &after);
             expired.push(ExpiredChanges {
-                history,
+                timeline,
                 until: rules::expired_until(bases, is_superseded, own.kept_after),
                 is_record_obsolete: rules::is_record_obsolete(
                     stored_at.is_some(),
@@ -211,8 +211,8 @@ impl<'a> RetainedPlans<'a> {
         });
 
         let mut required = UncachedObjects::collect_all(own_bases)?;
-        for (history, _) in unreadable_timelines(self.cache)? {
-            required.push(self.snapshots_around_start(history)?);
+        for (timeline, _) in unreadable_timelines(self.cache)? {
+            required.push(self.snapshots_around_start(timeline)?);
         }
         Ok(self.with_replacements(required.into_iter().flatten().collect()))
     }
@@ -255,7 +255,7 @@ impl<'a> RetainedPlans<'a> {
         // An agent may have extended a timeline beyond the end of the next one.
         let is_furthest = |own: &TimelineBases| {
             let end = end_of(own).and_then(|end| ends.get(end)?.last_change);
-            end.is_some_and(|change| change.history == own.timeline.id)
+            end.is_some_and(|change| change.timeline == own.timeline.id)
         };
         for index in (0..self.timelines.len()).rev() {
             let Some(own) = self.timelines.get(index) else { continue };
@@ -353,11 +353,12 @@ impl<'a> RetainedPlans<'a> {
     /// Returns the snapshots on either side of the start of an unreadable timeline's first segment.
     fn snapshots_around_start(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Vec<SnapshotId>, UncachedObjects> {
-        let first = self.cache.first_segments(history)?.first().map(|segment| segment.first);
+        let first = self.cache.first_segments(timeline)?.first().map(|segment| segment.first);
         let candidates = self.snapshots.candidates.iter();
-        let ids = candidates.filter(|it| it.cluster_id == Some(history.cluster_id)).map(|it| it.id);
+        let ids =
+            candidates.filter(|it| it.cluster_id == Some(timeline.cluster_id)).map(|it| it.id);
 
         let kept = rules::around_start(ids.clone().map(|id| id.revision()), first);
         Ok(ids.filter(|id| kept.contains(&Some(id.revision()))).collect())
@@ -503,12 +504,12 @@ fn find_contradiction<'a>(
 /// Returns the merged segments of a timeline, and the time at which its last segment was stored.
 fn list_stored(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<(&[ListedSegment], Option<DateTime<Utc>>), UncachedObjects> {
-    let packs = cache.segments_starting(history, SegmentKind::Pack, ALL_REVISIONS)?;
+    let packs = cache.segments_starting(timeline, SegmentKind::Pack, ALL_REVISIONS)?;
     let last_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
     let short = cache.query(SegmentQuery {
-        history,
+        timeline,
         kind: SegmentKind::Live,
         starts: last_merged..=LAST_REVISION,
         limit: Some(SHORT_SEGMENTS_PER_PASS),
@@ -520,10 +521,10 @@ fn list_stored(
 /// segment is assumed to extend to the next one, so that its base snapshot is kept.
 fn retained_ranges(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     expired: Option<&OldSegments>,
 ) -> Result<Vec<RevisionSpan>, UncachedObjects> {
-    let mut segments = cache.all_segments(history)?;
+    let mut segments = cache.all_segments(timeline)?;
     segments.retain(|segment| !expired.is_some_and(|expired| expired.contains(segment.key())));
 
     Ok(contiguous_ranges(cache.assumed_spans(&segments)?))

@@ -86,8 +86,8 @@ pub(super) fn last_revision_at_time(
                 return Ok((reached, Some(change)));
             }
             // A segment that starts earlier reaches farther.
-            RevisionReceiveTime::Known(change, (segment, head)) => {
-                let farther = revision_in_segment(cache, &segment, head, time)?;
+            RevisionReceiveTime::Known(change, (segment, header)) => {
+                let farther = revision_in_segment(cache, &segment, header, time)?;
                 reached = farther.max((next, Some(change.at)));
             }
             RevisionReceiveTime::Missing => break,
@@ -110,26 +110,26 @@ pub(super) fn last_revision_at_time(
 /// within `starts`.
 fn search_segments(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     starts: &RangeInclusive<Revision>,
     time: DateTime<Utc>,
 ) -> CacheQueryResult<Option<TimedRevision>> {
-    let packs = cache.segments_starting(history, SegmentKind::Pack, starts.clone())?;
+    let packs = cache.segments_starting(timeline, SegmentKind::Pack, starts.clone())?;
     let pack = last_started_segment(cache, packs, time)?;
 
     let from = pack.map_or(*starts.start(), |(pack, _)| pack.first);
     let later = packs.iter().filter(|pack| pack.first >= from).nth(MAX_LATE_MERGED_SEGMENTS);
     let to = later.map_or(*starts.end(), |later| later.first);
-    let short = cache.segments_starting(history, SegmentKind::Live, from..=to)?;
+    let short = cache.segments_starting(timeline, SegmentKind::Live, from..=to)?;
 
     let mut reached = None::<TimedRevision>;
-    for (segment, head) in pack.into_iter().chain(last_started_segment(cache, short, time)?) {
-        let mut candidate = revision_in_segment(cache, segment, head, time)?;
+    for (segment, header) in pack.into_iter().chain(last_started_segment(cache, short, time)?) {
+        let mut candidate = revision_in_segment(cache, segment, header, time)?;
         if reached.is_none_or(|reached| reached.0 < candidate.0)
             && may_be_outranked(cache, segment, packs, candidate.0)?
-            && is_contradicted(cache, (segment, head), candidate.0)?
+            && is_contradicted(cache, (segment, header), candidate.0)?
         {
-            candidate = (Revision(head.first.0.saturating_sub(1)), None);
+            candidate = (Revision(header.first.0.saturating_sub(1)), None);
         }
         reached = reached.filter(|reached| reached.0 >= candidate.0).or(Some(candidate));
     }
@@ -147,7 +147,7 @@ fn may_be_outranked(
         return Ok(!cache.is_merged(segment)?);
     }
     let Some(pack) = packs.iter().rfind(|pack| pack.first <= revision) else { return Ok(false) };
-    Ok(cache.segment_header(pack)?.as_ref().is_ok_and(|head| head.last >= revision))
+    Ok(cache.segment_header(pack)?.as_ref().is_ok_and(|header| header.last >= revision))
 }
 
 /// Returns the snapshot from `time`, or the last earlier one with a revision after `after`, with
@@ -162,7 +162,7 @@ pub(super) fn find_snapshot_at_time(
         return Ok(None);
     }
     let Some(end) = find_timeline_end(cache, timeline.id)? else { return Ok(None) };
-    let last = end.head.last.min(timeline.last_valid_revision);
+    let last = end.header.last.min(timeline.last_valid_revision);
     let mut snapshots = Candidates::new(timeline, &cache.snapshots()?.ids, last).in_window;
     snapshots.retain(|id| id.time() == time || id.time() < time && Some(id.revision()) > after);
 
@@ -194,37 +194,37 @@ pub(super) fn find_snapshot_at_time(
 /// Returns the earliest authentication state in the headers of the segments with `revision`.
 pub(super) fn accounts_at_change(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     revision: Revision,
 ) -> Result<Option<AccountsState>, UncachedObjects> {
-    let segments = segments_containing_revision(cache, history, revision)?;
-    let heads = segments.into_iter().flat_map(|(_, head)| head);
-    let states = heads.filter_map(|head| head.changed_accounts.or(head.accounts));
+    let segments = segments_containing_revision(cache, timeline, revision)?;
+    let headers = segments.into_iter().flat_map(|(_, header)| header);
+    let states = headers.filter_map(|header| header.changed_accounts.or(header.accounts));
     Ok(states.min_by_key(|state| (state.revision, state.enabled)))
 }
 
 /// Returns `true` if an agent confirmed that no change followed `revision` until `time`.
 fn is_confirmed(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     revision: Revision,
     time: DateTime<Utc>,
 ) -> Result<bool, UncachedObjects> {
-    let segments = segments_containing_revision(cache, history, revision)?;
-    let end = TimelineEnd::among(segments.iter().filter_map(|(_, head)| head.as_ref().ok()));
-    Ok(end.is_some_and(|end| end.head.last == revision && time <= end.until))
+    let segments = segments_containing_revision(cache, timeline, revision)?;
+    let end = TimelineEnd::among(segments.iter().filter_map(|(_, header)| header.as_ref().ok()));
+    Ok(end.is_some_and(|end| end.header.last == revision && time <= end.until))
 }
 
 /// Returns the first revision of the last segment that started before `time`, or 0 if none did.
 pub(in crate::archive) fn start_of_period(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     time: DateTime<Utc>,
 ) -> Result<Revision, UncachedObjects> {
-    let likely = cache.revisions_around_time(history, time)?;
+    let likely = cache.revisions_around_time(timeline, time)?;
     for starts in [likely, ALL_REVISIONS] {
         for kind in SEGMENT_KIND_SEARCH_ORDER {
-            let listed = cache.segments_starting(history, kind, starts.clone())?;
+            let listed = cache.segments_starting(timeline, kind, starts.clone())?;
             // Changes that share the first millisecond of the period can be in two segments.
             let before = time.checked_sub_signed(TimeDelta::milliseconds(1)).unwrap_or(time);
             if let Some((segment, _)) = last_started_segment(cache, listed, before)? {
@@ -306,11 +306,11 @@ fn last_started_segment<'a>(
     let mut likely_end = 0;
     if let Some((index, segment)) =
         last_stored.and_then(|index| Some((index, *segments.get(index)?)))
-        && let Ok(head) = cache.segment_header(segment)?
-        && head.from <= time
+        && let Ok(header) = cache.segment_header(segment)?
+        && header.from <= time
     {
         (low, likely_end) = (index + 1, index + LIKELY_SEGMENTS);
-        best = Some((segment, head));
+        best = Some((segment, header));
     }
 
     for _ in 0..MAX_CLOCK_SKEWED_SEGMENTS {
@@ -323,14 +323,16 @@ fn last_started_segment<'a>(
                     segments.remove(middle);
                     high -= 1;
                 }
-                Ok(head) if head.from <= time => (low, best) = (middle + 1, Some((segment, head))),
+                Ok(header) if header.from <= time => {
+                    (low, best) = (middle + 1, Some((segment, header)));
+                }
                 Ok(_) => high = middle,
             }
         }
 
         // If the next two segments start before `time`, the clock was wrong for the one at `low`.
         for segment in segments.iter().skip(low + 1).take(2) {
-            if !cache.segment_header(segment)?.as_ref().is_ok_and(|head| head.from <= time) {
+            if !cache.segment_header(segment)?.as_ref().is_ok_and(|header| header.from <= time) {
                 return Ok(best);
             }
         }
@@ -346,11 +348,11 @@ fn last_started_segment<'a>(
 fn revision_in_segment(
     cache: &ClusterBackupCache,
     segment: &ListedSegment,
-    head: &SegmentHeader,
+    header: &SegmentHeader,
     time: DateTime<Utc>,
 ) -> CacheQueryResult<TimedRevision> {
-    let segment_end = (head.last, Some(head.to));
-    if time >= head.to {
+    let segment_end = (header.last, Some(header.to));
+    if time >= header.to {
         return Ok(segment_end);
     }
 
@@ -359,10 +361,10 @@ fn revision_in_segment(
         // Without a decryption key nothing can be restored, and a hold can cover the whole segment.
         Err(error) if is_missing_decryption_key(error) => return Ok(segment_end),
         // Return a lower bound, because another segment may give a more precise result.
-        Err(error) if is_corruption(error) => return Ok((head.first, Some(head.from))),
+        Err(error) if is_corruption(error) => return Ok((header.first, Some(header.from))),
         Err(error) => return Err(error.clone().into()),
     };
-    let revision = times.last_revision_at(time).map_or(head.last, |last| last.max(head.first));
+    let revision = times.last_revision_at(time).map_or(header.last, |last| last.max(header.first));
     Ok((revision, times.received_at(revision)))
 }
 
@@ -373,12 +375,12 @@ fn revision_in_segment(
 /// Returns the error of a corrupt segment if no other segment contains the revision.
 fn revision_receive_time(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     revision: Revision,
 ) -> CacheQueryResult<RevisionReceiveTime<'_>> {
     let mut received = None::<(NextChange, _)>;
     let mut corruption = None;
-    for (segment, head) in segments_containing_revision(cache, history, revision)? {
+    for (segment, header) in segments_containing_revision(cache, timeline, revision)? {
         match cache.receive_times(&segment)? {
             Err(error) if is_missing_decryption_key(error) => {
                 return Ok(RevisionReceiveTime::Undecryptable);
@@ -389,11 +391,11 @@ fn revision_receive_time(
             Err(error) => return Err(error.clone().into()),
             Ok(times) => {
                 if received.as_ref().is_none_or(|(change, _)| change.late)
-                    && let Some((change, head)) =
-                        times.change_at_revision(revision).zip(head.as_ref().ok())
-                    && !is_contradicted(cache, (&segment, head), revision)?
+                    && let Some((change, header)) =
+                        times.change_at_revision(revision).zip(header.as_ref().ok())
+                    && !is_contradicted(cache, (&segment, header), revision)?
                 {
-                    received = Some((change, (segment, head)));
+                    received = Some((change, (segment, header)));
                 }
             }
         }

@@ -17,10 +17,10 @@ const MAX_SPANNED_SEGMENTS: usize = 256;
 /// then, with the spooled ones in between, or else earlier ones that span those.
 pub(super) fn segments_containing_revision(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     revision: Revision,
 ) -> Result<Vec<(ListedSegment, &CachedRead<SegmentHeader>)>, UncachedObjects> {
-    find_containing(cache, &cache.segments_around(history, revision..=revision)?, revision)
+    find_containing(cache, &cache.segments_around(timeline, revision..=revision)?, revision)
 }
 
 fn find_containing<'a>(
@@ -32,8 +32,10 @@ fn find_containing<'a>(
     let containing = |candidates: Vec<&ListedSegment>| {
         let read = |segment: &ListedSegment| Ok((segment.clone(), cache.segment_header(segment)?));
         let mut segments = UncachedObjects::collect_all(candidates.into_iter().map(read))?;
-        segments.retain(|(_, head)| {
-            head.as_ref().map_or_else(|error| is_unavailable(error), |head| head.last >= revision)
+        segments.retain(|(_, header)| {
+            header
+                .as_ref()
+                .map_or_else(|error| is_unavailable(error), |header| header.last >= revision)
         });
         Ok::<_, UncachedObjects>(segments)
     };
@@ -51,7 +53,7 @@ fn find_containing<'a>(
         return Ok(last);
     }
     let mut earlier = containing(started.take(MAX_SPANNED_SEGMENTS).collect())?;
-    earlier.retain(|(_, head)| head.is_ok());
+    earlier.retain(|(_, header)| header.is_ok());
     Ok(earlier)
 }
 
@@ -66,23 +68,24 @@ pub(super) fn replace_outranked(
     let competing = listed.get(competing_segments(cache, listed, up_to, up_to)?);
     let mut packs = Vec::new();
     for pack in competing.unwrap_or_default().iter().filter(|it| it.kind == SegmentKind::Pack) {
-        let head = cache.segment_header(pack)?.as_ref().ok();
-        let head = head.filter(|_| !cache.damaged_segments.contains(pack.key()));
-        packs.extend(head.map(|head| (pack, head)));
+        let header = cache.segment_header(pack)?.as_ref().ok();
+        let header = header.filter(|_| !cache.damaged_segments.contains(pack.key()));
+        packs.extend(header.map(|header| (pack, header)));
     }
-    let has_spooled = packs.iter().any(|(_, head)| !is_merged(head));
+    let has_spooled = packs.iter().any(|(_, header)| !is_merged(header));
 
     let mut leading = Vec::new();
     for (index, segment) in segments.iter().copied().enumerate() {
         let rival = if index == 0 || has_spooled {
             match cache.segment_header(segment)? {
-                Ok(head) => find_outranking(cache, listed, head, head.last.min(up_to))?,
+                Ok(header) => find_outranking(cache, listed, header, header.last.min(up_to))?,
                 Err(_) => None,
             }
         } else {
             // The keys suffice, which saves a request for each header.
-            let covers = |head: &SegmentHeader| (head.first..=head.last).contains(&segment.first);
-            packs.iter().find(|(_, head)| covers(head)).map(|(pack, _)| (*pack).clone())
+            let covers =
+                |header: &SegmentHeader| (header.first..=header.last).contains(&segment.first);
+            packs.iter().find(|(_, header)| covers(header)).map(|(pack, _)| (*pack).clone())
         };
         let leader = rival.unwrap_or_else(|| segment.clone());
         if !leading.contains(&leader) {
@@ -92,17 +95,17 @@ pub(super) fn replace_outranked(
     Ok(leading)
 }
 
-/// Returns the intact segment that takes precedence over `head` at `revision`, if `listed` has one.
+/// Returns the intact segment that takes precedence over `header` at `revision`, if `listed` has one.
 fn find_outranking(
     cache: &ClusterBackupCache,
     listed: &[ListedSegment],
-    head: &SegmentHeader,
+    header: &SegmentHeader,
     revision: Revision,
 ) -> Result<Option<ListedSegment>, UncachedObjects> {
-    if is_merged(head) {
+    if is_merged(header) {
         return Ok(None);
     }
-    let mut leader = (None, head);
+    let mut leader = (None, header);
     for (segment, other) in find_containing(cache, listed, revision)? {
         if let Ok(other) = other
             && outranks(other, leader.1)
@@ -118,11 +121,11 @@ fn find_outranking(
 /// that cannot be read contradict nothing.
 pub(super) fn is_contradicted(
     cache: &ClusterBackupCache,
-    (segment, head): (&ListedSegment, &SegmentHeader),
+    (segment, header): (&ListedSegment, &SegmentHeader),
     revision: Revision,
 ) -> Result<bool, UncachedObjects> {
-    let listed = cache.segments_around(head.history, revision..=revision)?;
-    let Some(other) = find_outranking(cache, &listed, head, revision)? else { return Ok(false) };
+    let listed = cache.segments_around(header.timeline, revision..=revision)?;
+    let Some(other) = find_outranking(cache, &listed, header, revision)? else { return Ok(false) };
     let reads = [segment, &other].map(|it| cache.last_mvcc_records(it, revision));
     let [Ok(own), Ok(others)] = UncachedObjects::collect_all(reads)?[..] else { return Ok(false) };
     Ok(own.iter().rev().zip(others.iter().rev()).any(|(own, other)| own != other))

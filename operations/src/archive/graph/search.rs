@@ -71,10 +71,10 @@ pub(in crate::archive) fn find_recovery_point(
     let result = separate_cache_misses(match scope {
         SearchScope::Cluster(cluster_id) => find_in_repository(cache, name, cluster_id),
         SearchScope::Timeline(fork) if fork.is_fork() => {
-            let find_start = |history, start| find_by_timeline_id(cache, history, start);
+            let find_start = |timeline, start| find_by_timeline_id(cache, timeline, start);
             find_in_fork(cache, fork, name, find_start).map(Some)
         }
-        SearchScope::Timeline(history) => find_timeline(cache, history, name)
+        SearchScope::Timeline(timeline) => find_timeline(cache, timeline, name)
             .and_then(|timeline| find_in_timeline_or_snapshot(cache, &timeline, name))
             .map(Some),
     });
@@ -82,11 +82,11 @@ pub(in crate::archive) fn find_recovery_point(
     let compared = |seen| compare_with_local_state(cache, seen).err();
     let mut result = result.map_err(|unread| unread.and(seen.and_then(compared)))?;
     if let Ok(Some(point)) = &mut result {
-        let resolved = read_or_rebuild_record(cache, point.history)?;
+        let resolved = read_or_rebuild_record(cache, point.timeline)?;
         point.is_record_unverified = resolved.is_some_and(|resolved| resolved.is_unverified);
         let next = Revision(point.revision.0.saturating_add(1));
         if point.next.is_some()
-            && let Some(state) = accounts_at_change(cache, point.history, next)?
+            && let Some(state) = accounts_at_change(cache, point.timeline, next)?
         {
             point.accounts = AccountsEvidence::AtNextChange(state);
         }
@@ -140,13 +140,13 @@ fn reject_ambiguous_time(
     timelines: &[Timeline],
     point: &FoundPoint,
 ) -> CacheQueryResult<()> {
-    let other = timelines.iter().rfind(|it| it.id.cluster_id != point.history.cluster_id);
+    let other = timelines.iter().rfind(|it| it.id.cluster_id != point.timeline.cluster_id);
     let (PointName::At(_), Some(other)) = (point.name, other) else { return Ok(()) };
     let origin = cache.state(&point.base)?.and_then(|state| state.record()?.origin);
     let Some(restore) = origin.filter(|it| it.kind == BreakKind::Restore) else { return Ok(()) };
 
     if other.base_snapshot.time() <= restore.seen_at
-        && find_timeline_end(cache, other.id)?.is_some_and(|end| end.head.to > restore.seen_at)
+        && find_timeline_end(cache, other.id)?.is_some_and(|end| end.header.to > restore.seen_at)
         && let Err(error) = cache.resolve_snapshot_name(&SnapshotName::latest())?
         && let RepositoryError::TwoClusters { cluster, clusters, .. } = &**error
     {
@@ -160,21 +160,21 @@ fn reject_ambiguous_time(
 /// Finds a recovery point in the timeline with the given ID.
 pub(in crate::archive) fn find_by_timeline_id(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     name: PointName,
 ) -> CacheQueryResult<FoundPoint> {
-    find_in_timeline(cache, &find_timeline(cache, history, name)?, name)
+    find_in_timeline(cache, &find_timeline(cache, timeline, name)?, name)
 }
 
 /// Returns the timeline with the given ID, or an error that reports `wanted` as not covered.
 fn find_timeline(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline_id: TimelineId,
     wanted: PointName,
 ) -> CacheQueryResult<Timeline> {
-    let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
-    timelines.into_iter().find(|timeline| timeline.id == history).ok_or_else(|| {
-        let wanted = format!("{wanted}@{history}");
+    let timelines = Timeline::load_all(cache, Some(timeline_id.cluster_id))?;
+    timelines.into_iter().find(|timeline| timeline.id == timeline_id).ok_or_else(|| {
+        let wanted = format!("{wanted}@{timeline_id}");
         Error::NotCovered { wanted, before: None, after: None }.into()
     })
 }
@@ -193,9 +193,10 @@ pub(in crate::archive) fn find_timeline_of_point(
         }
 
         // Receive times are stored in whole milliseconds.
-        let has_point = |head: &SegmentHeader| {
-            let period = head.from.timestamp_millis()..=head.to.timestamp_millis();
-            (head.first..=head.last).contains(&revision) && period.contains(&at.timestamp_millis())
+        let has_point = |header: &SegmentHeader| {
+            let period = header.from.timestamp_millis()..=header.to.timestamp_millis();
+            (header.first..=header.last).contains(&revision)
+                && period.contains(&at.timestamp_millis())
         };
         let listed = &cache.segments_around(timeline.id, before..=revision)?;
         let candidates = listed.get(coverage::candidate_segments(listed, before, revision));
@@ -245,7 +246,7 @@ fn find_in_timeline(
     {
         let point = FoundPoint::from_snapshot(timeline.id, base, name);
         let end = find_timeline_end(cache, timeline.id)?;
-        let newest = end.map_or(point.newest, |end| end.head.last.max(point.newest));
+        let newest = end.map_or(point.newest, |end| end.header.last.max(point.newest));
         return Ok(FoundPoint { next, newest, ..point });
     }
     Ok(result?)
@@ -269,13 +270,13 @@ fn find_by_replay(
 
     // There is no segment if nothing has changed since the base snapshot.
     let end = find_timeline_end(cache, timeline.id)?;
-    let last = end.map_or(first_base.revision(), |end| end.head.last);
-    let last_received_at = end.map(|end| end.head.to);
+    let last = end.map_or(first_base.revision(), |end| end.header.last);
+    let last_received_at = end.map(|end| end.header.to);
 
     let mut next = None;
     let (revision, at) = match name {
         PointName::Now => {
-            ensure_end_is_readable(cache, timeline.id, end.map(|end| end.head.last))?;
+            ensure_end_is_readable(cache, timeline.id, end.map(|end| end.header.last))?;
             let newest_base = find_base_snapshot(cache, timeline, Revision(i64::MAX))?;
             // Archiving has stopped, but snapshots are still being taken.
             if let Some((snapshot, _)) =
@@ -342,7 +343,7 @@ fn replay_from(
         let (wanted, before) = (name.to_string(), Some(chain.reached));
         return Err(unavailable.unwrap_or(Error::NotCovered { wanted, before, after: None }.into()));
     }
-    let to_replay = |(segment, head): (_, &SegmentHeader)| (segment, head.clone());
+    let to_replay = |(segment, header): (_, &SegmentHeader)| (segment, header.clone());
     let segments: Vec<_> = chain.segments.into_iter().map(to_replay).collect();
     let at = match (at, segments.last()) {
         (None, Some((segment, _))) => {
@@ -353,7 +354,7 @@ fn replay_from(
 
     let point = FoundPoint::from_snapshot(timeline.id, base, name);
     let mut checks = cache.state(&base)?.into_iter().flat_map(|it| &it.timeline_checks);
-    let own = checks.find(|it| (it.history, it.answer) == (timeline.id, TimelineAnswer::Contains));
+    let own = checks.find(|it| (it.timeline, it.answer) == (timeline.id, TimelineAnswer::Contains));
     Ok(FoundPoint {
         revision,
         at,
@@ -434,7 +435,7 @@ fn extend_in_other_timelines(
     if point.name != PointName::Now && !point.next.is_some_and(|next| next.late) {
         return Ok(point);
     }
-    let timeline = timelines.iter().find(|timeline| timeline.id == point.history);
+    let timeline = timelines.iter().find(|timeline| timeline.id == point.timeline);
     let reached = Reached { base: point.base, revision: point.revision, timeline };
     Ok(find_further_point(cache, timelines, reached, point.name)?.unwrap_or(point))
 }
@@ -486,7 +487,7 @@ fn reject_ambiguous_revision(
     point: FoundPoint,
 ) -> CacheQueryResult<FoundPoint> {
     let PointName::Revision(revision) = point.name else { return Ok(point) };
-    let Some(timeline) = timelines.iter().find(|timeline| timeline.id == point.history) else {
+    let Some(timeline) = timelines.iter().find(|timeline| timeline.id == point.timeline) else {
         return Ok(point);
     };
 
@@ -575,11 +576,11 @@ mod tests {
                 let record = TimelineRecord {
                     format: STREAM_FORMAT,
                     cluster: ClusterName::default(),
-                    history: *id,
+                    timeline: *id,
                     begun_at: base.time(),
                     base,
-                    after: after.map(|history| TimelineAfter {
-                        history: *history,
+                    after: after.map(|timeline| TimelineAfter {
+                        timeline: *timeline,
                         why: String::new(),
                         apart: true,
                         agreed_until: None,

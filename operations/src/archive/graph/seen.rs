@@ -55,7 +55,7 @@ impl From<&FoundPoint> for Position {
             revision: point.revision,
             at: point.at.unwrap_or(point.base.time()),
             base: point.base,
-            timeline: (!point.is_outside_timeline).then_some(point.history),
+            timeline: (!point.is_outside_timeline).then_some(point.timeline),
             is_settled,
         }
     }
@@ -285,10 +285,10 @@ impl Seen {
         &mut self,
         source: (Place, &str),
         timeline: ArchivedTimeline,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
     ) {
-        let is_whole = Some(head.to) <= self.wanted_until;
-        let change = if is_whole { (head.last, head.to) } else { (head.first, head.from) };
+        let is_whole = Some(header.to) <= self.wanted_until;
+        let change = if is_whole { (header.last, header.to) } else { (header.first, header.from) };
         self.add_change(source, timeline, change);
     }
 

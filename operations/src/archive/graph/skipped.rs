@@ -77,11 +77,11 @@ pub(in crate::archive) struct FailedSegment {
 /// Returns the last segments of a timeline whose headers were requested in vain.
 pub(in crate::archive) fn failed_segments(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Vec<FailedSegment> {
-    let listed = cache.listed_segments(history);
-    let heads = listed.iter().flat_map(|segment| cache.segment_header(segment)).flatten();
-    let timeline_end = heads.map(|head| head.last).max().unwrap_or_default();
+    let listed = cache.listed_segments(timeline);
+    let headers = listed.iter().flat_map(|segment| cache.segment_header(segment)).flatten();
+    let timeline_end = headers.map(|header| header.last).max().unwrap_or_default();
 
     let failed = listed.iter().enumerate().rev().filter_map(|(index, segment)| {
         let Ok(Err(error)) = cache.segment_header(segment) else { return None };

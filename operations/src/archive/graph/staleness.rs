@@ -27,7 +27,7 @@ impl FallbackClusterState {
     fn from_recovery_point(point: &FoundPoint) -> Self {
         let snapshot_time = point.base.time();
         Self {
-            cluster_id: Some(point.history.cluster_id),
+            cluster_id: Some(point.timeline.cluster_id),
             revision: point.revision,
             time: point.at.map_or(snapshot_time, |at| at.max(snapshot_time)),
         }
@@ -49,7 +49,7 @@ impl MissingChanges {
     pub(crate) fn pin_earlier_revision(&self, revision: Revision) -> Option<SnapshotName> {
         // The timeline may have disappeared together with its first changes.
         let is_in_timeline = self.base.revision() < revision && revision < self.first;
-        is_in_timeline.then(|| SnapshotName::in_timeline(revision, self.history))
+        is_in_timeline.then(|| SnapshotName::in_timeline(revision, self.timeline))
     }
 
     /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
@@ -99,7 +99,7 @@ pub(super) fn reject_if_changes_missing(
     // Compare even if nothing can be missing, because the caller records the comparison in the
     // local state.
     let mut missing = compare_with_local_state(cache, seen)?.missing_changes;
-    missing.retain(|changes| scope.includes(changes.history));
+    missing.retain(|changes| scope.includes(changes.timeline));
     if missing.is_empty() || !is_possibly_older {
         return Ok(result?);
     }
@@ -152,9 +152,9 @@ fn fallback_snapshot_state(
 /// Returns the last change of a timeline, or `None` if the timeline has no changes.
 pub(in crate::archive) fn last_change_of_timeline(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> CacheQueryResult<Option<LastChange>> {
-    let head = find_timeline_end(cache, history)?.map(|end| end.head);
-    let cluster_id = history.cluster_id;
-    Ok(head.map(|head| LastChange { cluster_id, revision: head.last, at: head.to }))
+    let header = find_timeline_end(cache, timeline)?.map(|end| end.header);
+    let cluster_id = timeline.cluster_id;
+    Ok(header.map(|header| LastChange { cluster_id, revision: header.last, at: header.to }))
 }

@@ -15,7 +15,7 @@ use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
 #[derive(Debug, Clone, Copy)]
 pub(in crate::archive) struct TimelineEnd<'a> {
     /// The header of the segment that ends with the change.
-    pub(in crate::archive) head: &'a SegmentHeader,
+    pub(in crate::archive) header: &'a SegmentHeader,
     /// The time up to which no further change was made.
     pub(in crate::archive) until: DateTime<Utc>,
 }
@@ -24,12 +24,12 @@ impl<'a> TimelineEnd<'a> {
     /// Returns the furthest revision in these segments. A merged segment is written after its short
     /// segments, so it may confirm a later time than they do.
     pub(in crate::archive) fn among(
-        heads: impl IntoIterator<Item = &'a SegmentHeader>,
+        headers: impl IntoIterator<Item = &'a SegmentHeader>,
     ) -> Option<Self> {
-        let ends = heads
+        let ends = headers
             .into_iter()
-            .map(|head| Self { head, until: head.until.unwrap_or(head.to).max(head.to) });
-        ends.reduce(|end, other| match other.head.last.cmp(&end.head.last) {
+            .map(|header| Self { header, until: header.until.unwrap_or(header.to).max(header.to) });
+        ends.reduce(|end, other| match other.header.last.cmp(&end.header.last) {
             std::cmp::Ordering::Less => end,
             std::cmp::Ordering::Equal => Self { until: end.until.max(other.until), ..end },
             std::cmp::Ordering::Greater => other,
@@ -41,18 +41,18 @@ impl<'a> TimelineEnd<'a> {
 /// Earlier changes may be missing.
 pub(in crate::archive) fn find_timeline_end(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<Option<TimelineEnd<'_>>, UncachedObjects> {
-    Ok(TimelineEnd::among(cache.final_headers(history)?))
+    Ok(TimelineEnd::among(cache.final_headers(timeline)?))
 }
 
 /// Checks that no unreadable segment starts after `last`, the end of the timeline.
 pub(super) fn ensure_end_is_readable(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
     last: Option<Revision>,
 ) -> CacheQueryResult<()> {
-    let mut later = cache.last_segments(history)?;
+    let mut later = cache.last_segments(timeline)?;
     later.retain(|segment| Some(segment.first) > last);
     for segment in &later {
         if let Err(error) = cache.segment_header(segment)?

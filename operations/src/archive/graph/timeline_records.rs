@@ -41,12 +41,12 @@ pub(crate) struct ResolvedTimelineRecord {
 /// intact segment to reconstruct it from.
 pub(crate) fn read_or_rebuild_record(
     cache: &ClusterBackupCache,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<Option<ResolvedTimelineRecord>, UncachedObjects> {
     let resolved = |record, stored_record_problem, is_unverified| {
         Ok(Some(ResolvedTimelineRecord { record, stored_record_problem, is_unverified }))
     };
-    let (mut unsigned, problem) = match cache.timeline_record(history)? {
+    let (mut unsigned, problem) = match cache.timeline_record(timeline)? {
         Ok((record, true)) => return resolved(record.clone(), None, false),
         Ok((record, false)) => {
             let problem = "the record is unsigned and does not match the archived changes";
@@ -58,39 +58,40 @@ pub(crate) fn read_or_rebuild_record(
         Err(error) => (None, error.to_string()),
     };
 
-    let mut segments = cache.first_segments(history)?;
+    let mut segments = cache.first_segments(timeline)?;
     segments.truncate(MAX_SEGMENT_READS);
     // The oldest segments may be in cold storage, or signed with a former key, like the record.
-    segments.extend(cache.last_segments(history)?.into_iter().rev().take(MAX_SEGMENT_READS));
+    segments.extend(cache.last_segments(timeline)?.into_iter().rev().take(MAX_SEGMENT_READS));
 
     for segment in &segments {
-        let Ok(head) = cache.segment_header(segment)? else { continue };
+        let Ok(header) = cache.segment_header(segment)? else { continue };
         // Anyone with write access can create an unsigned record, so it must match the signed
         // segment header. Headers written by some versions do not include the timeline's beginning.
-        let matches_head = |record: &TimelineRecord| {
+        let matches_header = |record: &TimelineRecord| {
             let is_same_beginning = |beginning: &TimelineBeginning| {
                 (&beginning.base, &beginning.after) == (&record.base, &record.after)
             };
-            head.begun.as_ref().is_none_or(is_same_beginning)
+            header.begun.as_ref().is_none_or(is_same_beginning)
         };
-        if let Some(record) = unsigned.take_if(|record| matches_head(record)) {
-            return resolved(record.clone(), None, head.begun.is_none());
+        if let Some(record) = unsigned.take_if(|record| matches_header(record)) {
+            return resolved(record.clone(), None, header.begun.is_none());
         }
 
-        let beginning = match head.begun.clone() {
+        let beginning = match header.begun.clone() {
             Some(beginning) => beginning,
-            None => {
-                TimelineBeginning { base: infer_base_snapshot(cache, history, head)?, after: None }
-            }
+            None => TimelineBeginning {
+                base: infer_base_snapshot(cache, timeline, header)?,
+                after: None,
+            },
         };
         let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: cache.name.clone(),
-            history,
-            begun_at: head.from,
+            timeline,
+            begun_at: header.from,
             base: beginning.base,
             after: beginning.after,
-            by: head.writer.agent.clone(),
+            by: header.writer.agent.clone(),
         };
         return resolved(record, Some(problem), false);
     }
@@ -109,9 +110,9 @@ pub(crate) fn unreadable_timelines(
 }
 
 /// Describes a timeline record that is [`ResolvedTimelineRecord::is_unverified`].
-pub(in crate::archive) fn describe_unverified_record(history: TimelineId) -> String {
+pub(in crate::archive) fn describe_unverified_record(timeline: TimelineId) -> String {
     format!(
-        "the record of timeline {history} has no valid signature, and its segments are too old to \
+        "the record of timeline {timeline} has no valid signature, and its segments are too old to \
          confirm it"
     )
 }
@@ -121,20 +122,20 @@ pub(in crate::archive) fn describe_unverified_record(history: TimelineId) -> Str
 /// snapshot, unless it has expired.
 fn infer_base_snapshot(
     cache: &ClusterBackupCache,
-    history: TimelineId,
-    head: &SegmentHeader,
+    timeline: TimelineId,
+    header: &SegmentHeader,
 ) -> Result<SnapshotId, UncachedObjects> {
-    let preceding_revision = Revision(head.first.0 - 1);
+    let preceding_revision = Revision(header.first.0 - 1);
     let mut candidates = cache.snapshots()?.ids.clone();
     candidates.retain(|id| {
-        id.revision() <= preceding_revision && id.time() <= head.from + MAX_CLOCK_SKEW
+        id.revision() <= preceding_revision && id.time() <= header.from + MAX_CLOCK_SKEW
     });
     candidates.sort_by_key(|id| Reverse((id.revision() == preceding_revision, id.time())));
 
     for id in candidates.into_iter().take(MAX_MANIFEST_READS) {
-        if cache.state(&id)?.is_some_and(|it| it.cluster_id == Some(history.cluster_id)) {
+        if cache.state(&id)?.is_some_and(|it| it.cluster_id == Some(timeline.cluster_id)) {
             return Ok(id);
         }
     }
-    Ok(SnapshotId::new(head.from, preceding_revision, 0))
+    Ok(SnapshotId::new(header.from, preceding_revision, 0))
 }

@@ -45,7 +45,7 @@ impl Timeline {
         cluster_id: Option<ClusterId>,
     ) -> Result<Vec<Self>, UncachedObjects> {
         let ids = cache.timeline_ids()?.iter();
-        let ids = ids.filter(|history| cluster_id.is_none_or(|id| id == history.cluster_id));
+        let ids = ids.filter(|timeline| cluster_id.is_none_or(|id| id == timeline.cluster_id));
         let resolved =
             UncachedObjects::collect_all(ids.map(|id| read_or_rebuild_record(cache, *id)))?;
 
@@ -70,7 +70,7 @@ impl Timeline {
             let left =
                 previous.filter(|left| diverged_from_previous(record) && left.base != record.base);
             Self {
-                id: record.history,
+                id: record.timeline,
                 base_snapshot: record.base,
                 base_before_break: left.map(|left| left.base),
                 next_base_snapshot: later.first().map(|next| next.base),
@@ -85,7 +85,7 @@ impl Timeline {
                     .iter()
                     .find(|next| diverged_from_previous(next))
                     .map(|next| next.base.time()),
-                last_valid_revision: last_agreed_revision(record.history, later),
+                last_valid_revision: last_agreed_revision(record.timeline, later),
                 diverged_from_previous: diverged_from_previous(record),
             }
         };
@@ -108,7 +108,7 @@ impl Timeline {
 
     /// Returns the timeline as the lineages know it, given its last change.
     pub(crate) fn archived(&self, last: Option<&SegmentHeader>) -> ArchivedTimeline {
-        let last = last.map(|head| (head.last.min(self.last_valid_revision), head.to));
+        let last = last.map(|header| (header.last.min(self.last_valid_revision), header.to));
         let is_apart = self.diverged_from_previous;
         let mut archived = ArchivedTimeline::new(self.id, self.base_snapshot, is_apart, last);
         archived.last_valid_revision = self.last_valid_revision;
@@ -121,7 +121,7 @@ pub(in crate::archive) fn shares_revision_history(
     record: &TimelineRecord,
     next: &TimelineRecord,
 ) -> bool {
-    record.history.cluster_id == next.history.cluster_id && !diverged_from_previous(next)
+    record.timeline.cluster_id == next.timeline.cluster_id && !diverged_from_previous(next)
 }
 
 fn diverged_from_previous(record: &TimelineRecord) -> bool {
@@ -129,9 +129,9 @@ fn diverged_from_previous(record: &TimelineRecord) -> bool {
 }
 
 /// Returns the last valid revision of a timeline, according to the records of the later timelines.
-fn last_agreed_revision(history: TimelineId, later: &[&TimelineRecord]) -> Revision {
+fn last_agreed_revision(timeline: TimelineId, later: &[&TimelineRecord]) -> Revision {
     let mut after = later.iter().filter_map(|record| record.after.as_ref());
-    let agreed = after.find_map(|after| after.agreed_until.filter(|_| after.history == history));
+    let agreed = after.find_map(|after| after.agreed_until.filter(|_| after.timeline == timeline));
     agreed.unwrap_or(Revision(i64::MAX))
 }
 
@@ -147,20 +147,20 @@ pub(in crate::archive) fn sort_chronologically<T>(
     items: &mut [T],
     get_record: impl Fn(&T) -> &TimelineRecord,
 ) {
-    items.sort_by_key(|item| get_record(item).history);
+    items.sort_by_key(|item| get_record(item).timeline);
 
     let mut sort_keys = BTreeMap::new();
     for _ in 0..TIMELINE_SORT_PASSES {
         let mut previous_id: Option<TimelineId> = None;
         for record in items.iter().map(&get_record) {
-            let id = record.history;
+            let id = record.timeline;
             let started_at = record.base.time();
             let lower_id =
                 previous_id.replace(id).filter(|lower| lower.cluster_id == id.cluster_id);
             let predecessors =
-                record.after.as_ref().map(|after| after.history).into_iter().chain(lower_id);
+                record.after.as_ref().map(|after| after.timeline).into_iter().chain(lower_id);
             let latest_key =
-                predecessors.filter_map(|history| sort_keys.get(&history).copied()).max();
+                predecessors.filter_map(|timeline| sort_keys.get(&timeline).copied()).max();
 
             let sort_key = match latest_key {
                 Some((time, steps)) if time >= started_at => (time, steps + 1),
@@ -173,7 +173,7 @@ pub(in crate::archive) fn sort_chronologically<T>(
     // The time in a snapshot ID has whole seconds, so the record's own time breaks a tie.
     items.sort_by_key(|item| {
         let record = get_record(item);
-        (sort_keys.get(&record.history).copied(), record.begun_at, record.history)
+        (sort_keys.get(&record.timeline).copied(), record.begun_at, record.timeline)
     });
 }
 
@@ -195,11 +195,11 @@ mod tests {
         let record = |timeline_id, hour, after: Option<(u64, u16)>| TimelineRecord {
             format: STREAM_FORMAT,
             cluster: "default".parse().unwrap(),
-            history: id(timeline_id),
+            timeline: id(timeline_id),
             begun_at: snapshot(hour).time(),
             base: snapshot(hour),
-            after: after.map(|history| TimelineAfter {
-                history: id(history),
+            after: after.map(|timeline| TimelineAfter {
+                timeline: id(timeline),
                 why: String::new(),
                 apart: true,
                 agreed_until: None,
@@ -253,7 +253,7 @@ mod tests {
             sort_chronologically(&mut records, |record| record);
             let actual: Vec<_> = records
                 .iter()
-                .map(|record| (record.history.cluster_id.0, record.history.number))
+                .map(|record| (record.timeline.cluster_id.0, record.timeline.number))
                 .collect();
             assert_eq!(actual, expected);
         }

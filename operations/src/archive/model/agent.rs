@@ -37,7 +37,7 @@ pub(super) struct Agent {
 /// The state of an agent that has joined a timeline.
 #[derive(Clone)]
 struct Watch {
-    history: TimelineId,
+    timeline: TimelineId,
     beginning: TimelineBeginning,
     run: usize,
     /// The true time at which the watch started. Earlier changes are received late.
@@ -80,7 +80,7 @@ impl Agent {
     pub(super) fn run(&mut self, store: &mut Store, etcd: &Etcd) {
         // A standby notices a new timeline at once, and the writer as late as its next merge.
         let is_replaced = |watch: &Watch| {
-            !self.is_cut_off && !watch.wrote_last_segment && is_replaced(store, watch.history)
+            !self.is_cut_off && !watch.wrote_last_segment && is_replaced(store, watch.timeline)
         };
         let watch = self.watch.take().filter(|it| it.run == etcd.run && !is_replaced(it));
 
@@ -123,7 +123,7 @@ impl Agent {
     /// Returns the last point that the agent reports as archived, unless it has spooled changes.
     pub(super) fn archived(&self) -> Option<(TimelineId, Revision)> {
         let watch = self.watch.as_ref().filter(|_| self.spool.last().is_none())?;
-        Some((watch.history, watch.written.revision))
+        Some((watch.timeline, watch.written.revision))
     }
 
     /// Replaces the short segments since the last merge with one merged segment.
@@ -133,7 +133,7 @@ impl Agent {
         else {
             return;
         };
-        if is_replaced(store, watch.history) {
+        if is_replaced(store, watch.timeline) {
             return self.stop();
         }
 
@@ -142,11 +142,11 @@ impl Agent {
         let pack = self.build_segment(store, &watch, (start, &end), SegmentKind::Pack);
         if pack.is_some_and(|pack| matches!(store.upload_segment(pack), Ok(true))) {
             let is_merged = |it: &&Segment| {
-                it.head.kind == SegmentKind::Live
+                it.header.kind == SegmentKind::Live
                     && it.before() >= start.revision
                     && end.includes(&it.end)
             };
-            let own = store.segments_of(watch.history).into_iter().filter(is_merged);
+            let own = store.segments_of(watch.timeline).into_iter().filter(is_merged);
             for key in own.map(Segment::key).collect::<Vec<_>>() {
                 store.delete_segment(&key);
             }
@@ -157,18 +157,23 @@ impl Agent {
     /// Returns a watch at the end of the spool, if the cluster still has its last segment.
     fn continue_spool(&self, store: &Store, etcd: &Etcd) -> Option<Watch> {
         let last = self.spool.last().filter(|last| {
-            last.head.history.cluster_id == etcd.id
+            last.header.timeline.cluster_id == etcd.id
                 && etcd.compacted <= last.before()
                 && etcd.data.includes(&last.end)
         })?;
-        let beginning = last.head.begun.clone()?;
-        Some(Watch::new(store, etcd, (last.head.history, beginning), position_after(&last.head)))
+        let beginning = last.header.begun.clone()?;
+        Some(Watch::new(
+            store,
+            etcd,
+            (last.header.timeline, beginning),
+            position_after(&last.header),
+        ))
     }
 
     fn spool_pending(&mut self, store: &Store, etcd: &Etcd, watch: &mut Watch) {
         let range = (watch.written, &etcd.data);
         if let Some(segment) = self.build_segment(store, watch, range, SegmentKind::Live) {
-            (watch.written, watch.wrote_last_segment) = (position_after(&segment.head), true);
+            (watch.written, watch.wrote_last_segment) = (position_after(&segment.header), true);
             self.spool.push(segment);
         }
     }
@@ -196,7 +201,7 @@ impl Agent {
                     let Some(segment) = segment else { return Ok(watch) };
                     let is_free = store.segment(&segment.key()).is_none();
                     assert!(is_free, "the key of an append is taken");
-                    let end = position_after(&segment.head);
+                    let end = position_after(&segment.header);
                     match store.upload_segment(segment.clone()) {
                         Ok(true) => {}
                         Ok(false) => continue,
@@ -228,15 +233,15 @@ impl Agent {
         if !self.host.is_old {
             let mut own = Trail::new(written);
             own.extend(revision_sums(&etcd.data, written.revision));
-            return decide_append(&own, &headers_around(store, watch.history, &own));
+            return decide_append(&own, &headers_around(store, watch.timeline, &own));
         }
 
         // An older version compares only a short segment that takes its key.
         let next = Revision(written.revision.0 + 1);
-        match store.segment(&(watch.history, next, SegmentKind::Live)) {
+        match store.segment(&(watch.timeline, next, SegmentKind::Live)) {
             None => AppendDecision::Append,
             Some(peer) if etcd.data.includes(&peer.end) => {
-                AppendDecision::Adopt(Position::anchored_at(peer.head.last))
+                AppendDecision::Adopt(Position::anchored_at(peer.header.last))
             }
             Some(_) => AppendDecision::Conflict { revision: next },
         }
@@ -246,17 +251,17 @@ impl Agent {
         let newest = store.timelines().rfind(|id| id.cluster_id == etcd.id);
         let previous = newest.or_else(|| Some(last_timeline(store)?.id));
         let archived = newest.into_iter().flat_map(|id| store.segments_of(id));
-        let is_behind = archived.map(|it| it.head.last).max() > Some(etcd.revision());
+        let is_behind = archived.map(|it| it.header.last).max() > Some(etcd.revision());
 
         let base = save(store, etcd, self.host);
         let starts_lineage =
             newest.is_none_or(|it| store.decide(|cache| follows_break(cache, it, &base)));
         let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
 
-        let history =
+        let timeline =
             TimelineId { cluster_id: etcd.id, number: newest.map_or(0, |id| id.number + 1) };
-        let after = previous.map(|history| TimelineAfter {
-            history,
+        let after = previous.map(|timeline| TimelineAfter {
+            timeline,
             why: String::new(),
             apart,
             agreed_until: None,
@@ -264,7 +269,7 @@ impl Agent {
         let record = Object::Record(TimelineRecord {
             format: STREAM_FORMAT,
             cluster: ClusterName::default(),
-            history,
+            timeline,
             begun_at: base.time(),
             base,
             after: after.clone(),
@@ -273,7 +278,7 @@ impl Agent {
         let start = Position::anchored_at(base.revision());
         let is_first = store.upload(record).ok()?;
         is_first
-            .then(|| Watch::new(store, etcd, (history, TimelineBeginning { base, after }), start))
+            .then(|| Watch::new(store, etcd, (timeline, TimelineBeginning { base, after }), start))
     }
 
     /// Builds the segment from `start` to `end`, unless it would be empty.
@@ -298,11 +303,11 @@ impl Agent {
 
         let (agent, instance, server) = (self.name.to_owned(), String::new(), String::new());
         let (stored_sha256, recipients) = (Sha256Digest::of(b""), Vec::new());
-        let mut head = SegmentHeader {
+        let mut header = SegmentHeader {
             format: STREAM_FORMAT,
             kind,
             cluster: ClusterName::default(),
-            history: watch.history,
+            timeline: watch.timeline,
             repository_id: None,
             first: first.revision,
             last: last.revision,
@@ -321,11 +326,11 @@ impl Agent {
             extra: serde_json::Map::new(),
         };
         if !self.host.is_old {
-            head.set_start_position(start);
+            header.set_start_position(start);
         }
 
         let times = encoded.blocks.into_iter().find(|block| block.first() == Some(&b'T'))?;
-        Some(Segment { head, times, end: end.clone(), run: watch.run })
+        Some(Segment { header, times, end: end.clone(), run: watch.run })
     }
 }
 
@@ -333,12 +338,20 @@ impl Watch {
     fn new(
         store: &Store,
         etcd: &Etcd,
-        timeline: (TimelineId, TimelineBeginning),
+        start: (TimelineId, TimelineBeginning),
         written: Position,
     ) -> Self {
-        let (history, beginning) = timeline;
+        let (timeline, beginning) = start;
         let (run, since) = (etcd.run, store.now);
-        Self { history, beginning, run, since, written, merged: written, wrote_last_segment: false }
+        Self {
+            timeline,
+            beginning,
+            run,
+            since,
+            written,
+            merged: written,
+            wrote_last_segment: false,
+        }
     }
 }
 
@@ -351,20 +364,20 @@ fn join(
 ) -> Result<Watch, Obstacle> {
     let timeline = last_timeline(store).filter(|it| it.id.cluster_id == etcd.id);
     let timeline = timeline.ok_or(Obstacle::Gap)?;
-    let history = timeline.id;
+    let timeline_id = timeline.id;
     let plan = store.decide(|cache| {
-        separate_cache_misses(search::find_by_timeline_id(cache, history, PointName::Now))
+        separate_cache_misses(search::find_by_timeline_id(cache, timeline_id, PointName::Now))
     });
     let base = plan.ok().and_then(|plan| store.snapshot(&plan.base)).ok_or(Obstacle::Gap)?;
 
-    let record = &store.records()[&history];
-    let mut segments = store.segments_of(history);
-    let newest = segments.iter().copied().max_by_key(|it| (it.head.last, it.head.first));
-    let last = newest.map_or(record.base.revision(), |it| it.head.last);
+    let record = &store.records()[&timeline_id];
+    let mut segments = store.segments_of(timeline_id);
+    let newest = segments.iter().copied().max_by_key(|it| (it.header.last, it.header.first));
+    let last = newest.map_or(record.base.revision(), |it| it.header.last);
     let live = State::new(Some(etcd.id), etcd.revision(), Some(RaftIndex(etcd.raft_index)));
     let mut findings = Findings { earlier: Some(&base.state), ..Findings::default() };
     let readable_after = etcd.compacted.min(waits_from.unwrap_or(etcd.compacted));
-    segments.retain(|it| it.head.first > readable_after);
+    segments.retain(|it| it.header.first > readable_after);
     let to_obstacle = |error| match error {
         Error::Parted { .. } => Obstacle::Diverged,
         _ => Obstacle::Gap,
@@ -393,20 +406,20 @@ fn join(
     let can_watch = readable_after <= newest.map_or(last, Segment::before);
     if decide_join((&timeline, last), &live, findings, can_watch).map_err(to_obstacle)?.is_some() {
         // No other agent acts during a step, so a revision that is not stored ends the wait.
-        let author = newest.map_or(&record.by, |it| &it.head.writer.agent);
+        let author = newest.map_or(&record.by, |it| &it.header.writer.agent);
         let waits = !agent.host.is_old && author != agent.name && etcd.revision() == last;
         return Err(if waits { Obstacle::Undecided } else { Obstacle::Gap });
     }
 
-    let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.head));
+    let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.header));
     let beginning = TimelineBeginning { base: record.base, after: record.after.clone() };
-    Ok(Watch::new(store, etcd, (history, beginning), written))
+    Ok(Watch::new(store, etcd, (timeline_id, beginning), written))
 }
 
 fn last_timeline(store: &Store) -> Option<Timeline> {
     store.decide(|cache| Timeline::load_all(cache, None)).last().copied()
 }
 
-fn is_replaced(store: &Store, history: TimelineId) -> bool {
-    store.timelines().any(|id| id.cluster_id == history.cluster_id && id > history)
+fn is_replaced(store: &Store, timeline: TimelineId) -> bool {
+    store.timelines().any(|id| id.cluster_id == timeline.cluster_id && id > timeline)
 }

@@ -36,8 +36,8 @@ pub(super) struct Facts {
 impl Facts {
     /// Takes note of the objects that a step has stored or deleted.
     pub(super) fn update(&mut self, store: &Store, sides: &[Etcd]) {
-        let old = store.segments().filter(|it| it.head.start_position().is_none());
-        self.timelines_by_revision.extend(old.map(|it| it.head.history));
+        let old = store.segments().filter(|it| it.header.start_position().is_none());
+        self.timelines_by_revision.extend(old.map(|it| it.header.timeline));
         // An older version also uploads the spool of a newer one by revision.
         let spliced =
             store.timelines().filter(|it| self.has_old_writer && has_gap_or_conflict(store, *it));
@@ -55,10 +55,10 @@ impl Facts {
         for snapshot in store.snapshots() {
             self.note_reachable(snapshot.etcd.run, &snapshot.etcd.data);
         }
-        for history in store.timelines() {
-            let base = store.records()[&history].base;
+        for timeline in store.timelines() {
+            let base = store.records()[&timeline].base;
             let mut chain: Vec<&Segment> = Vec::new();
-            for segment in store.segments_of(history) {
+            for segment in store.segments_of(timeline) {
                 let continues =
                     |data: &Data| data.revision() >= segment.before() && segment.end.includes(data);
                 let is_base = |it: &Snapshot| {
@@ -87,9 +87,9 @@ impl Facts {
             let has_records = compacted.0 == 0 && other.compacted.0 == 0;
             (&other.data, other.id != *id || data.revision() < other.revision() || has_records)
         });
-        let archived = store.segments().map(|Segment { head, end, .. }| {
-            let is_visible = data.revision() < head.last || *compacted < head.first;
-            (end, head.history.cluster_id != *id || !snapshot.host.is_old && is_visible)
+        let archived = store.segments().map(|Segment { header, end, .. }| {
+            let is_visible = data.revision() < header.last || *compacted < header.first;
+            (end, header.timeline.cluster_id != *id || !snapshot.host.is_old && is_visible)
         });
 
         let lacked = saved.chain(archived).filter(|(state, _)| !data.includes(state));
@@ -113,19 +113,20 @@ impl Facts {
         });
         let mut states: Vec<_> =
             comparable.map(|it| (it.manifest.id.to_string(), &it.etcd.data)).collect();
-        let name =
-            |it: &Segment| SnapshotName::in_timeline(it.head.last, it.head.history).to_string();
+        let name = |it: &Segment| {
+            SnapshotName::in_timeline(it.header.last, it.header.timeline).to_string()
+        };
 
         // A few matching records prove nothing, unless they start at the previous snapshot.
         let previous =
             earlier.max_by_key(|it| (it.stored_at, it.manifest.id)).map(|it| it.manifest.id);
-        let own = store.timelines().rev().filter(|history| history.cluster_id == *id);
-        for history in own.filter(|it| store.records()[it].base != snapshot.manifest.id).take(1) {
-            let segments = store.segments_of(history);
-            let Some(last) = segments.iter().max_by_key(|it| it.head.last) else { continue };
-            let is_conclusive = last.head.last.0 - segments[0].before().0 >= CONCLUSIVE_RECORDS
-                || previous == Some(store.records()[&history].base);
-            if is_conclusive && !has_gap_or_conflict(store, history) {
+        let own = store.timelines().rev().filter(|timeline| timeline.cluster_id == *id);
+        for timeline in own.filter(|it| store.records()[it].base != snapshot.manifest.id).take(1) {
+            let segments = store.segments_of(timeline);
+            let Some(last) = segments.iter().max_by_key(|it| it.header.last) else { continue };
+            let is_conclusive = last.header.last.0 - segments[0].before().0 >= CONCLUSIVE_RECORDS
+                || previous == Some(store.records()[&timeline].base);
+            if is_conclusive && !has_gap_or_conflict(store, timeline) {
                 states.push((name(last), &last.end));
             }
             if !data.includes(&last.end) {
@@ -170,9 +171,9 @@ impl Facts {
 }
 
 /// Returns `true` if a timeline has a segment that does not continue the ones before it.
-pub(super) fn has_gap_or_conflict(store: &Store, history: TimelineId) -> bool {
+pub(super) fn has_gap_or_conflict(store: &Store, timeline: TimelineId) -> bool {
     let mut reached: Option<&Data> = None;
-    for segment in store.segments_of(history) {
+    for segment in store.segments_of(timeline) {
         let is_continued = reached.is_none_or(|reached| {
             segment.before() <= reached.revision()
                 && (segment.end.includes(reached) || reached.includes(&segment.end))
@@ -180,8 +181,8 @@ pub(super) fn has_gap_or_conflict(store: &Store, history: TimelineId) -> bool {
         if !is_continued {
             return true;
         }
-        reached = reached.filter(|it| it.revision() > segment.head.last).or(Some(&segment.end));
+        reached = reached.filter(|it| it.revision() > segment.header.last).or(Some(&segment.end));
     }
-    let start = store.first_revision(history);
-    store.segments_of(history).first().is_some_and(|first| first.before() > start)
+    let start = store.first_revision(timeline);
+    store.segments_of(timeline).first().is_some_and(|first| first.before() > start)
 }

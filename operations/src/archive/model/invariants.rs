@@ -124,7 +124,7 @@ impl Trial {
     pub(super) fn count_refused_points(&self) -> [usize; 2] {
         let store = &self.world.store;
         let is_refused =
-            |it: &&Segment| restore_pinned(store, (it.head.history, it.head.last)).is_err();
+            |it: &&Segment| restore_pinned(store, (it.header.timeline, it.header.last)).is_err();
         [store.segments().count(), store.segments().filter(is_refused).count()]
     }
 
@@ -146,8 +146,8 @@ impl Trial {
         match result {
             Ok(restored) => Ok(Ok(restored)),
             Err(Failure::Refused(why)) => Ok(Err(why)),
-            Err(Failure::Spliced(history, details)) => {
-                let is_by_revision = self.facts.timelines_by_revision.contains(&history);
+            Err(Failure::Spliced(timeline, details)) => {
+                let is_by_revision = self.facts.timelines_by_revision.contains(&timeline);
                 let fault = Fault { rule: STATE_EXISTED, details };
                 self.excuse(Err(fault), &[(is_by_revision, NO_POSITION)])?;
                 Ok(Err(String::new()))
@@ -233,9 +233,9 @@ impl Trial {
     }
 
     /// Returns `true` if a late segment has met another history where an older version has written.
-    fn has_unranked_rivals(&self, history: TimelineId) -> bool {
-        self.world.store.uploads.late_rivals.iter().any(|(own, ..)| *own == history)
-            && self.facts.timelines_by_revision.contains(&history)
+    fn has_unranked_rivals(&self, timeline: TimelineId) -> bool {
+        self.world.store.uploads.late_rivals.iter().any(|(own, ..)| *own == timeline)
+            && self.facts.timelines_by_revision.contains(&timeline)
     }
 
     /// Restores a pinned name, which must mean the same state as before.
@@ -278,7 +278,7 @@ impl Trial {
         let ranges = self.listed_ranges();
         let earlier = std::mem::replace(&mut self.listed, ranges.clone());
         let turn = self.world.store.version;
-        for (index, listed @ (history, range)) in (turn..).zip(&ranges) {
+        for (index, listed @ (timeline, range)) in (turn..).zip(&ranges) {
             if !checks_all && index % 4 != 0 && earlier.contains(listed) {
                 continue;
             }
@@ -286,17 +286,17 @@ impl Trial {
             let between = Revision(first + turn.cast_signed() % (range.last.0 - first).max(1));
             let mut last = None;
             for revision in [between, range.last] {
-                match self.check_pinned((*history, revision))? {
+                match self.check_pinned((*timeline, revision))? {
                     Ok(data) => last = Some(data),
                     Err(why) => {
                         let verdict =
                             require(why.is_empty(), "2: every listed point has a plan", || {
-                                format!("@r{revision}@{history} of {range:?}: {why}")
+                                format!("@r{revision}@{timeline} of {range:?}: {why}")
                             });
-                        let is_by_revision = self.facts.timelines_by_revision.contains(history);
+                        let is_by_revision = self.facts.timelines_by_revision.contains(timeline);
                         let is_foreign =
-                            is_foreign_to_expired(&self.world.store, *history, range.base);
-                        let is_late = is_in_late_end(&self.world.store, (*history, revision));
+                            is_foreign_to_expired(&self.world.store, *timeline, range.base);
+                        let is_late = is_in_late_end(&self.world.store, (*timeline, revision));
                         let excuses = [
                             (is_by_revision, NO_POSITION),
                             (is_foreign, UNCOMPARED_BASE),
@@ -309,12 +309,12 @@ impl Trial {
             }
 
             let is_shown_twice = ranges.iter().any(|(other_history, other)| {
-                (other_history, other) != (history, range)
+                (other_history, other) != (timeline, range)
                     && (other.base.time()..=other.until).contains(&range.until)
                     && other.last != range.last
             });
             if let Some(last) = last.filter(|_| range.last_at.is_some()) {
-                self.check_time((*history, range), &last, is_shown_twice)?;
+                self.check_time((*timeline, range), &last, is_shown_twice)?;
             }
         }
         Ok(())
@@ -322,21 +322,21 @@ impl Trial {
 
     fn check_time(
         &mut self,
-        (history, range): (TimelineId, &RestorableRange),
+        (timeline, range): (TimelineId, &RestorableRange),
         last: &Data,
         is_shown_twice: bool,
     ) -> Judgment {
         // A time cannot choose between two clusters that ran at once, or that seem to have.
         let is_ambiguous = is_shown_twice || self.facts.has_split || self.facts.has_wrong_clock;
         let scope =
-            if is_ambiguous { SearchScope::Timeline(history) } else { SearchScope::Cluster(None) };
+            if is_ambiguous { SearchScope::Timeline(timeline) } else { SearchScope::Cluster(None) };
         let name = PointName::At(range.until);
         let selected = self.existed(restore_point(&self.world.store, name, scope))?;
         let selected = selected.map(|restored| restored.data);
 
         let holds = selected.as_ref().map_or_else(String::is_empty, |data| data == last);
         let verdict = require(holds, "2: a listed time selects the revision shown with it", || {
-            format!("{name} gives {selected:?}, but {history} shows {range:?}")
+            format!("{name} gives {selected:?}, but {timeline} shows {range:?}")
         });
         let is_ended_by_old_version = self
             .world
@@ -347,10 +347,10 @@ impl Trial {
             data.revision() == range.last && !self.facts.is_proved_lost(last, &data)
         });
         let excuses = [
-            (self.facts.timelines_by_revision.contains(&history), NO_POSITION),
+            (self.facts.timelines_by_revision.contains(&timeline), NO_POSITION),
             (is_ended_by_old_version, OLD_WRITER),
             (is_unseen, UNSEEN_BREAK),
-            (is_foreign_to_expired(&self.world.store, history, range.base), UNCOMPARED_BASE),
+            (is_foreign_to_expired(&self.world.store, timeline, range.base), UNCOMPARED_BASE),
         ];
         self.excuse(verdict, &excuses)
     }
@@ -361,12 +361,12 @@ impl Trial {
     fn restorable_points(&self) -> Vec<(String, Data)> {
         let store = &self.world.store;
         let mut names: Vec<_> = store.snapshots().map(|it| it.manifest.id.to_string()).collect();
-        for history in store.records().keys() {
-            let segments = store.segments_of(*history);
+        for timeline in store.records().keys() {
+            let segments = store.segments_of(*timeline);
             let is_end =
-                |last| !segments.iter().any(|it| it.before() <= last && last < it.head.last);
-            let ends = segments.iter().map(|it| it.head.last).filter(|last| is_end(*last));
-            names.extend(ends.map(|last| SnapshotName::in_timeline(last, *history).to_string()));
+                |last| !segments.iter().any(|it| it.before() <= last && last < it.header.last);
+            let ends = segments.iter().map(|it| it.header.last).filter(|last| is_end(*last));
+            names.extend(ends.map(|last| SnapshotName::in_timeline(last, *timeline).to_string()));
         }
         let restore = |name: String| Some((name.clone(), restore_printed(store, &name).ok()?.data));
         names.into_iter().filter_map(restore).collect()
@@ -431,31 +431,31 @@ impl Trial {
         let has_expired = |it: &&Snapshot| newest.stored_at - it.stored_at > KEEP;
         let Some(expired) = own.clone().find(has_expired) else { return Ok(()) };
         let is_useless = |revision| revision < expired.etcd.revision();
-        let has_no_other_run = |history| {
-            let first = store.snapshot(&store.records()[&history].base);
+        let has_no_other_run = |timeline| {
+            let first = store.snapshot(&store.records()[&timeline].base);
             first.is_none_or(|it| it.etcd.run == run)
-                && store.segments_of(history).iter().all(|it| it.run == run)
+                && store.segments_of(timeline).iter().all(|it| it.run == run)
         };
         // An earlier timeline expires as a whole, once an expired snapshot has passed its end.
-        let overtakes_next = |history| {
-            store.timelines().any(|next| next > history)
+        let overtakes_next = |timeline| {
+            store.timelines().any(|next| next > timeline)
                 && store
-                    .segments_of(history)
+                    .segments_of(timeline)
                     .iter()
-                    .any(|it| it.head.last > expired.etcd.revision())
+                    .any(|it| it.header.last > expired.etcd.revision())
         };
 
         let rule = "3: expired objects are deleted";
-        let mut segments = store.segments().filter(|it| !it.head.history.is_fork());
+        let mut segments = store.segments().filter(|it| !it.header.timeline.is_fork());
         let left = segments.find(|it| {
-            let history = it.head.history;
-            is_useless(it.head.last) && has_no_other_run(history) && !overtakes_next(history)
+            let timeline = it.header.timeline;
+            is_useless(it.header.last) && has_no_other_run(timeline) && !overtakes_next(timeline)
         });
         require(left.is_none(), rule, || format!("{:?} is left", left.map(Segment::key)))?;
 
         // A snapshot may be the base of a kept segment, or the end of a timeline or lineage.
         let is_base = |snapshot: &Snapshot| {
-            let range = |it: &Segment| it.before()..=it.head.last;
+            let range = |it: &Segment| it.before()..=it.header.last;
             let revision = snapshot.etcd.revision();
             store.segments().any(|it| range(it).contains(&revision))
                 || store.timelines().any(|it| store.first_revision(it) == revision)
@@ -517,9 +517,9 @@ impl Trial {
         for name in alarms.into_iter().chain(forks) {
             let point =
                 name.parse().ok().and_then(|it: SnapshotName| it.timeline().zip(it.revision()));
-            let history = point.map(|(history, _)| history);
+            let timeline = point.map(|(timeline, _)| timeline);
             let is_by_revision =
-                history.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
+                timeline.is_some_and(|it| self.facts.timelines_by_revision.contains(&it));
             let advised = match self.existed(restore_printed(&self.world.store, &name))? {
                 Ok(advised) => advised.data,
                 Err(why) => {
@@ -541,7 +541,7 @@ impl Trial {
             let excuses = [
                 (is_old, OLD_WRITER),
                 (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
-                (history.is_some_and(|it| self.has_unranked_rivals(it)), NO_POSITION),
+                (timeline.is_some_and(|it| self.has_unranked_rivals(it)), NO_POSITION),
             ];
             self.excuse(verdict, &excuses)?;
         }
@@ -556,25 +556,25 @@ impl Trial {
     }
 
     fn check_reported(&mut self, before: &BTreeMap<(TimelineId, Revision), Data>) -> Judgment {
-        before.iter().try_for_each(|(point @ (history, revision), data)| {
+        before.iter().try_for_each(|(point @ (timeline, revision), data)| {
             let after = restore_pinned(&self.world.store, *point).map(|it| it.data);
             let verdict = require(
                 after.as_ref().ok() == Some(data),
                 "5: a late upload loses nothing",
-                || format!("@r{revision}@{history} was {data:?} and is {after:?}"),
+                || format!("@r{revision}@{timeline} was {data:?} and is {after:?}"),
             );
-            self.excuse(verdict, &[(self.has_unranked_rivals(*history), NO_POSITION)])
+            self.excuse(verdict, &[(self.has_unranked_rivals(*timeline), NO_POSITION)])
         })
     }
 }
 
 /// Returns `true` if `history` has expired changes, the snapshot `base` is of another history, and
 /// no save has found that.
-fn is_foreign_to_expired(store: &Store, history: TimelineId, base: SnapshotId) -> bool {
+fn is_foreign_to_expired(store: &Store, timeline: TimelineId, base: SnapshotId) -> bool {
     let Some(base) = store.snapshot(&base) else { return false };
     let is_lacked =
-        |it: &TimelineCheck| it.history == history && it.answer == TimelineAnswer::Lacks;
-    let segments = store.segments_of(history);
+        |it: &TimelineCheck| it.timeline == timeline && it.answer == TimelineAnswer::Lacks;
+    let segments = store.segments_of(timeline);
     let mut written = segments.iter().filter_map(|it| it.end.written_at());
     !base.state.timeline_checks.iter().any(is_lacked)
         && segments.iter().all(|it| !it.end.includes(&base.etcd.data))
@@ -582,16 +582,16 @@ fn is_foreign_to_expired(store: &Store, history: TimelineId, base: SnapshotId) -
 }
 
 /// Returns `true` if only a late segment of another history has the revision of `point`.
-fn is_in_late_end(store: &Store, (history, revision): (TimelineId, Revision)) -> bool {
-    let mut containing = store.segments_of(history);
-    containing.retain(|it| (it.head.first..=it.head.last).contains(&revision));
+fn is_in_late_end(store: &Store, (timeline, revision): (TimelineId, Revision)) -> bool {
+    let mut containing = store.segments_of(timeline);
+    containing.retain(|it| (it.header.first..=it.header.last).contains(&revision));
     !containing.is_empty()
         && containing.iter().all(|it| store.uploads.late_rivals.contains(&it.key()))
 }
 
 /// Returns `true` if no later timeline has the same cluster ID.
-fn is_newest(store: &Store, history: TimelineId) -> bool {
-    !store.timelines().any(|other| other.cluster_id == history.cluster_id && other > history)
+fn is_newest(store: &Store, timeline: TimelineId) -> bool {
+    !store.timelines().any(|other| other.cluster_id == timeline.cluster_id && other > timeline)
 }
 
 fn has_misdated_snapshot(store: &Store) -> bool {

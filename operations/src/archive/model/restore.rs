@@ -34,9 +34,9 @@ pub(super) fn restore_now(store: &Store) -> Result<Restored, Failure> {
 
 pub(super) fn restore_pinned(
     store: &Store,
-    (history, revision): (TimelineId, Revision),
+    (timeline, revision): (TimelineId, Revision),
 ) -> Result<Restored, Failure> {
-    restore_point(store, PointName::Revision(revision), SearchScope::Timeline(history))
+    restore_point(store, PointName::Revision(revision), SearchScope::Timeline(timeline))
 }
 
 /// Restores a name that the product printed: a pinned name or a snapshot ID.
@@ -89,9 +89,9 @@ fn replay(store: &Store, plan: FoundPoint) -> Result<Result<Restored, Failure>, 
     let mut splice = None;
 
     let mut check = JoinCheck::new(plan.base_position);
-    for (index, (listed, head)) in plan.segments.iter().enumerate() {
-        let segment = store.segment(&(head.history, head.first, head.kind)).unwrap();
-        let mut join = check.begin(head, plan.segments.get(index + 1).map(|(_, next)| next));
+    for (index, (listed, header)) in plan.segments.iter().enumerate() {
+        let segment = store.segment(&(header.timeline, header.first, header.kind)).unwrap();
+        let mut join = check.begin(header, plan.segments.get(index + 1).map(|(_, next)| next));
         let mut changes = segment.changes();
         changes.retain(|change| join.record(change.row_key(), &change.message));
         join.finish().map_err(|_| listed.key().to_owned())?;
@@ -100,17 +100,17 @@ fn replay(store: &Store, plan: FoundPoint) -> Result<Result<Restored, Failure>, 
         if let Some((first, last)) = changes.first().zip(changes.last()) {
             let next = segment.end.until(last.revision);
             if !(first.parent.includes(&data) && data.includes(&first.parent)) {
-                splice = Some((head.history, format!("{next:?} is replayed on {data:?}")));
+                splice = Some((header.timeline, format!("{next:?} is replayed on {data:?}")));
             }
             (data, run) = (next, segment.run);
         }
     }
 
     if data.revision() != plan.revision || plan.revision < base.compacted {
-        splice = Some((plan.history, format!("{data:?} stands for revision {}", plan.revision)));
+        splice = Some((plan.timeline, format!("{data:?} stands for revision {}", plan.revision)));
     }
     Ok(match splice {
-        Some((history, text)) => Err(Failure::Spliced(history, text)),
+        Some((timeline, text)) => Err(Failure::Spliced(timeline, text)),
         None => Ok(Restored { data, run, plan: Some(plan) }),
     })
 }

@@ -34,7 +34,7 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
         let previous = recent.iter().find(|it| it.etcd.id == etcd.id);
         let previous = previous.map_or(&[][..], |it| &it.state.timeline_checks);
         let selected = select_timelines(&timelines, previous);
-        let observe = |history| observe(store, etcd, history);
+        let observe = |timeline| observe(store, etcd, timeline);
         let mut observed: Vec<_> = selected.into_iter().map(observe).collect();
         let differs = |it: &TimelineObservation| {
             it.cluster_revision < it.end || matches!(it.records, RecordComparison::Different { .. })
@@ -45,7 +45,7 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
 
         let recent: Vec<_> = recent.iter().map(|it| it.state.clone()).collect();
         let mut checks = decide_answers(&state, &recent, &observed);
-        checks.retain(|check| check.history.is_fork() || timelines.contains(&check.history));
+        checks.retain(|check| check.timeline.is_fork() || timelines.contains(&check.timeline));
         manifest.set_timeline_checks(&checks);
         state.timeline_checks = manifest.timeline_checks();
     }
@@ -56,22 +56,22 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
 }
 
 /// Returns what a save sees of a timeline and of the cluster.
-fn observe(store: &Store, etcd: &Etcd, history: TimelineId) -> TimelineObservation {
-    let base = store.records()[&history].base;
-    let segments = store.segments_of(history);
-    let last = segments.iter().map(|it| &it.head).max_by_key(|head| head.last);
-    let end = last.map_or(base.revision(), |head| head.last);
+fn observe(store: &Store, etcd: &Etcd, timeline: TimelineId) -> TimelineObservation {
+    let base = store.records()[&timeline].base;
+    let segments = store.segments_of(timeline);
+    let last = segments.iter().map(|it| &it.header).max_by_key(|header| header.last);
+    let end = last.map_or(base.revision(), |header| header.last);
 
-    let is_comparable = |it: &&Segment| it.head.first > etcd.compacted && end <= etcd.revision();
+    let is_comparable = |it: &&Segment| it.header.first > etcd.compacted && end <= etcd.revision();
     let comparable: Vec<_> = segments.iter().copied().filter(is_comparable).collect();
-    let has_end = comparable.iter().any(|it| it.head.last == end);
+    let has_end = comparable.iter().any(|it| it.header.last == end);
     let mut records =
         if has_end { compare(etcd, &comparable) } else { RecordComparison::Impossible };
     if let RecordComparison::Same { after, is_conclusive } = &mut records {
-        *is_conclusive |= history.is_fork() && segments.iter().all(|it| it.head.first > *after);
+        *is_conclusive |= timeline.is_fork() && segments.iter().all(|it| it.header.first > *after);
     }
     TimelineObservation {
-        history,
+        timeline,
         base: Some(base),
         end,
         position: last.and_then(SegmentHeader::end_position),
@@ -83,17 +83,17 @@ fn observe(store: &Store, etcd: &Etcd, history: TimelineId) -> TimelineObservati
 /// Returns what a watch shows about `segments`, which are sorted and have not been compacted.
 pub(super) fn compare(etcd: &Etcd, segments: &[&Segment]) -> RecordComparison {
     let compared: Vec<_> =
-        segments.iter().map(|it| (&it.head, etcd.data.includes(&it.end))).collect();
+        segments.iter().map(|it| (&it.header, etcd.data.includes(&it.end))).collect();
     if let Some(other) = first_difference(&compared) {
         return RecordComparison::Different { first: other.first, archived_from: MemberId(1) };
     }
-    let Some(end) = segments.iter().map(|it| it.head.last).max() else {
+    let Some(end) = segments.iter().map(|it| it.header.last).max() else {
         return RecordComparison::Impossible;
     };
 
     let mut after = end;
     for segment in segments.iter().rev() {
-        if segment.head.last >= after {
+        if segment.header.last >= after {
             after = after.min(segment.before());
         }
     }
@@ -134,7 +134,7 @@ fn new_manifest(id: SnapshotId, etcd: &Etcd) -> Manifest {
             stored_size: 1,
             stored_sha256: digest,
             codec: Codec::default(),
-            pieces: None,
+            chunk_list: None,
         },
         files: None,
         hash_kv: None,

@@ -54,11 +54,11 @@ impl Spool {
         let mut taken_keys = Vec::new();
         while let Some(own) = self.trail(later) {
             let file = self.0[0].clone();
-            let stored = headers_around(store, file.head.history, &own);
-            let fork = find_fork(store, &file.head);
+            let stored = headers_around(store, file.header.timeline, &own);
+            let fork = find_fork(store, &file.header);
             let follows_conflict = fork.as_ref().is_some_and(|fork| fork.differs);
 
-            let decision = decide_spooled(&file.head, &own, &stored, follows_conflict);
+            let decision = decide_spooled(&file.header, &own, &stored, follows_conflict);
             let free_kind = match decision {
                 SpoolDecision::Upload(kind) => [kind, SegmentKind::Pack, SegmentKind::Live]
                     .into_iter()
@@ -67,8 +67,8 @@ impl Spool {
             };
             uploaded.has_conflict |= decision == SpoolDecision::Conflict;
             if let Some(kind) = free_kind {
-                let head = sent_header(&file.head, kind, store.now + host.clock_error);
-                if !store.upload_segment(Segment { head, ..file.clone() })? {
+                let header = sent_header(&file.header, kind, store.now + host.clock_error);
+                if !store.upload_segment(Segment { header, ..file.clone() })? {
                     taken_keys.push(kind);
                     continue;
                 }
@@ -88,14 +88,16 @@ impl Spool {
     /// Returns the positions of the oldest file, and of the changes that continue it.
     fn trail(&self, later: Option<&Data>) -> Option<Trail> {
         let oldest = self.0.front()?;
-        let start = oldest.head.start_position();
+        let start = oldest.header.start_position();
         let mut trail = Trail::new(start.unwrap_or(Position::anchored_at(oldest.before())));
         for file in &self.0 {
-            if (file.head.history, file.before()) != (oldest.head.history, trail.end().revision) {
+            if (file.header.timeline, file.before())
+                != (oldest.header.timeline, trail.end().revision)
+            {
                 return Some(trail);
             }
-            let has_sums = file.head.start_position().is_some();
-            let end = vec![(file.head.last, file.head.sum)];
+            let has_sums = file.header.start_position().is_some();
+            let end = vec![(file.header.last, file.header.sum)];
             trail.extend(if has_sums { revision_sums(&file.end, file.before()) } else { end });
         }
         trail.extend(later.map_or(Vec::new(), |later| revision_sums(later, trail.end().revision)));
@@ -118,45 +120,45 @@ pub(super) fn revision_sums(data: &Data, after: Revision) -> RevisionSums {
 /// Returns the headers of a timeline that overlap or touch `own`.
 pub(super) fn headers_around(
     store: &Store,
-    history: TimelineId,
+    timeline: TimelineId,
     own: &Trail,
 ) -> Vec<SegmentHeader> {
     let touches =
-        |it: &&Segment| it.head.last >= own.start().revision && it.before() <= own.end().revision;
-    store.segments_of(history).into_iter().filter(touches).map(|it| it.head.clone()).collect()
+        |it: &&Segment| it.header.last >= own.start().revision && it.before() <= own.end().revision;
+    store.segments_of(timeline).into_iter().filter(touches).map(|it| it.header.clone()).collect()
 }
 
 /// Uploads a segment as older versions do, unless the timeline has all of its revisions.
 fn upload_by_revision(store: &mut Store, file: Segment) {
     let mut reached = file.before();
-    for stored in store.segments_of(file.head.history) {
+    for stored in store.segments_of(file.header.timeline) {
         if stored.before() <= reached {
-            reached = reached.max(stored.head.last);
+            reached = reached.max(stored.header.last);
         }
     }
-    if reached < file.head.last && !store.create_segment(file.clone()) {
+    if reached < file.header.last && !store.create_segment(file.clone()) {
         store.create_segment(with_kind(&file, SegmentKind::Pack));
     }
 }
 
 fn with_kind(segment: &Segment, kind: SegmentKind) -> Segment {
-    Segment { head: SegmentHeader { kind, ..segment.head.clone() }, ..segment.clone() }
+    Segment { header: SegmentHeader { kind, ..segment.header.clone() }, ..segment.clone() }
 }
 
-fn find_fork(store: &Store, head: &SegmentHeader) -> Option<Fork> {
+fn find_fork(store: &Store, header: &SegmentHeader) -> Option<Fork> {
     let forks = store.decide(|cache| {
         UncachedObjects::collect_all(store.forks().map(|id| Fork::load(cache, id)))
     });
-    let taking = forks.into_iter().flatten().filter(|fork| fork.takes(head));
-    taking.max_by_key(|fork| fork.end.writer.agent == head.writer.agent)
+    let taking = forks.into_iter().flatten().filter(|fork| fork.takes(header));
+    taking.max_by_key(|fork| fork.end.writer.agent == header.writer.agent)
 }
 
 fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, differs: bool) {
-    let timeline = file.head.history;
+    let timeline = file.header.timeline;
     let mut record = fork.map(|fork| fork.record).unwrap_or_else(|| {
         let mut ids = TimelineId::FORK_NUMBERS.map(|number| TimelineId { number, ..timeline });
         let id = ids.find(|id| !store.records().contains_key(id)).unwrap();
-        new_record(&file.head, id, differs, store.now)
+        new_record(&file.header, id, differs, store.now)
     });
     let after = record.after.as_mut().unwrap();
     after.apart |= differs;
@@ -167,11 +169,11 @@ fn store_in_fork(store: &mut Store, mut file: Segment, fork: Option<Fork>, diffe
         separate_cache_misses(search::find_by_timeline_id(cache, timeline, name))
     });
     if let (true, Ok(start)) = (after.apart, start) {
-        store.holds.push(HeldPoint { base: start.base, history: timeline, revision });
+        store.holds.push(HeldPoint { base: start.base, timeline, revision });
     }
 
-    file.head.history = record.history;
-    file.head.begun = Some(TimelineBeginning { base: record.base, after: record.after.clone() });
+    file.header.timeline = record.timeline;
+    file.header.begun = Some(TimelineBeginning { base: record.base, after: record.after.clone() });
     store.put_record(record);
     store.create_segment(file);
 }

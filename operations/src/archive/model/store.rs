@@ -55,7 +55,7 @@ pub(super) struct Snapshot {
 
 #[derive(Clone)]
 pub(super) struct Segment {
-    pub(super) head: SegmentHeader,
+    pub(super) header: SegmentHeader,
     /// The block with the receive times.
     pub(super) times: Vec<u8>,
     /// The state after the segment's last change.
@@ -71,11 +71,11 @@ impl Segment {
 
     /// Returns the revision that the segment continues.
     pub(super) const fn before(&self) -> Revision {
-        Revision(self.head.first.0 - 1)
+        Revision(self.header.first.0 - 1)
     }
 
     pub(super) const fn key(&self) -> SegmentKey {
-        (self.head.history, self.head.first, self.head.kind)
+        (self.header.timeline, self.header.first, self.header.kind)
     }
 }
 
@@ -85,7 +85,7 @@ pub(super) type SegmentKey = (TimelineId, Revision, SegmentKind);
 #[derive(Clone, Copy)]
 pub(super) struct HeldPoint {
     pub(super) base: SnapshotId,
-    pub(super) history: TimelineId,
+    pub(super) timeline: TimelineId,
     pub(super) revision: Revision,
 }
 
@@ -152,13 +152,13 @@ impl Store {
     }
 
     /// Returns the segments of a timeline by ascending first revision.
-    pub(super) fn segments_of(&self, history: TimelineId) -> Vec<&Segment> {
-        self.entries_of(history).map(|(_, segment)| segment).collect()
+    pub(super) fn segments_of(&self, timeline: TimelineId) -> Vec<&Segment> {
+        self.entries_of(timeline).map(|(_, segment)| segment).collect()
     }
 
-    fn entries_of(&self, history: TimelineId) -> impl Iterator<Item = &(ListedSegment, Segment)> {
-        let first = (history, Revision(0), SegmentKind::Live);
-        let last = (history, Revision(i64::MAX), SegmentKind::Pack);
+    fn entries_of(&self, timeline: TimelineId) -> impl Iterator<Item = &(ListedSegment, Segment)> {
+        let first = (timeline, Revision(0), SegmentKind::Live);
+        let last = (timeline, Revision(i64::MAX), SegmentKind::Pack);
         self.segments.range(first..=last).map(|(_, entry)| entry)
     }
 
@@ -166,13 +166,13 @@ impl Store {
         self.segments.get(key).map(|(_, segment)| segment)
     }
 
-    pub(super) fn pruned_until(&self, history: TimelineId) -> Option<Revision> {
-        self.pruned_until.get(&history).copied()
+    pub(super) fn pruned_until(&self, timeline: TimelineId) -> Option<Revision> {
+        self.pruned_until.get(&timeline).copied()
     }
 
     /// Returns the revision after which a timeline's changes have not been pruned.
-    pub(super) fn first_revision(&self, history: TimelineId) -> Revision {
-        self.records[&history].base.revision().max(self.pruned_until(history).unwrap_or_default())
+    pub(super) fn first_revision(&self, timeline: TimelineId) -> Revision {
+        self.records[&timeline].base.revision().max(self.pruned_until(timeline).unwrap_or_default())
     }
 
     pub(super) fn candidates(&self) -> Vec<Candidate> {
@@ -207,30 +207,30 @@ impl Store {
 
     pub(super) fn put_record(&mut self, record: TimelineRecord) {
         self.version += 1;
-        self.records.insert(record.history, record);
+        self.records.insert(record.timeline, record);
     }
 
-    pub(super) fn delete_record(&mut self, history: TimelineId) {
+    pub(super) fn delete_record(&mut self, timeline: TimelineId) {
         self.version += 1;
-        self.records.remove(&history);
+        self.records.remove(&timeline);
     }
 
     /// Creates a segment, or returns `false` if its key is taken.
     pub(super) fn create_segment(&mut self, segment: Segment) -> bool {
-        let key @ (history, first, kind) = segment.key();
+        let key @ (timeline, first, kind) = segment.key();
         if self.segments.contains_key(&key) {
             return false;
         }
 
         // The key may have been used before.
-        let listed = ListedSegment::new(&ClusterName::default(), history, kind, first, self.now);
+        let listed = ListedSegment::new(&ClusterName::default(), timeline, kind, first, self.now);
         let cache = self.cache.get_mut();
         if cache.segment_header(&listed).is_ok() {
             let (name, id) = (cache.name.clone(), cache.repository_id.clone());
             *cache = ClusterBackupCache::new(name, id, self.now, true);
         }
-        let head = Box::new(Ok(segment.head.clone()));
-        cache.add(ObjectContent::SegmentHeader(listed.key().to_owned(), head));
+        let header = Box::new(Ok(segment.header.clone()));
+        cache.add(ObjectContent::SegmentHeader(listed.key().to_owned(), header));
 
         self.version += 1;
         self.segments.insert(key, (listed, segment));
@@ -243,9 +243,9 @@ impl Store {
         self.segments.remove(key).map(|(listed, _)| listed.key().to_owned())
     }
 
-    pub(super) fn log_pruned(&mut self, history: TimelineId, until: Revision) {
+    pub(super) fn log_pruned(&mut self, timeline: TimelineId, until: Revision) {
         self.version += 1;
-        self.pruned_until.insert(history, until.max(self.pruned_until(history).unwrap_or(until)));
+        self.pruned_until.insert(timeline, until.max(self.pruned_until(timeline).unwrap_or(until)));
     }
 
     // Reads.
@@ -300,10 +300,10 @@ impl Store {
     /// Returns the requests that most decisions make. Answering them at once saves evaluations.
     fn common_requests(&self) -> Vec<ObjectRequest> {
         let mut requests = vec![ObjectRequest::SnapshotListing, ObjectRequest::TimelineListing];
-        for history in self.records.keys().copied() {
-            requests.push(ObjectRequest::TimelineRecord(history));
+        for timeline in self.records.keys().copied() {
+            requests.push(ObjectRequest::TimelineRecord(timeline));
             requests.extend([SegmentKind::Live, SegmentKind::Pack].map(|kind| {
-                let query = SegmentQuery { history, kind, starts: ALL_REVISIONS, limit: None };
+                let query = SegmentQuery { timeline, kind, starts: ALL_REVISIONS, limit: None };
                 ObjectRequest::SegmentListing(query)
             }));
         }
@@ -321,21 +321,21 @@ impl Store {
                 ObjectContent::TimelineListing(self.timelines().collect())
             }
             ObjectRequest::DeletionLog => {
-                let to_entry = |(history, until): (&TimelineId, &Revision)| {
+                let to_entry = |(timeline, until): (&TimelineId, &Revision)| {
                     let extra = serde_json::Map::new();
-                    LedgerChanges { history: *history, until: *until, noted_at: self.now, extra }
+                    LedgerChanges { timeline: *timeline, until: *until, noted_at: self.now, extra }
                 };
                 ObjectContent::DeletionLog(self.pruned_until.iter().map(to_entry).collect())
             }
             ObjectRequest::SegmentListing(query) => {
-                let listed = self.entries_of(query.history).map(|(listed, _)| listed);
+                let listed = self.entries_of(query.timeline).map(|(listed, _)| listed);
                 let listed =
                     listed.filter(|it| it.kind == query.kind && query.starts.contains(&it.first));
                 let listed = listed.take(query.limit.unwrap_or(usize::MAX)).cloned().collect();
                 ObjectContent::SegmentListing(query, listed)
             }
-            ObjectRequest::MergedSegment(start @ (history, first)) => {
-                let found = self.segments.get(&(history, first, SegmentKind::Pack));
+            ObjectRequest::MergedSegment(start @ (timeline, first)) => {
+                let found = self.segments.get(&(timeline, first, SegmentKind::Pack));
                 ObjectContent::MergedSegment(start, found.map(|(listed, _)| listed.clone()))
             }
             ObjectRequest::TimelineRecord(id) => {
@@ -365,7 +365,7 @@ impl Store {
         match request {
             ObjectRequest::SegmentHeader(listed) => {
                 let (key, segment) = find(&listed);
-                ObjectContent::SegmentHeader(key, Box::new(Ok(segment.head.clone())))
+                ObjectContent::SegmentHeader(key, Box::new(Ok(segment.header.clone())))
             }
             ObjectRequest::ReceiveTimes(listed) => {
                 let (key, segment) = find(&listed);
@@ -422,14 +422,14 @@ impl fmt::Display for Store {
                 write!(f, ", lineage of {} after {origin:?}", record.id.started_at().time())?;
             }
             for check in &state.timeline_checks {
-                write!(f, ", {:?} {} of {}", check.answer, check.revision, name(check.history))?;
+                write!(f, ", {:?} {} of {}", check.answer, check.revision, name(check.timeline))?;
             }
         }
-        for (history, TimelineRecord { base, after, .. }) in &self.records {
+        for (timeline, TimelineRecord { base, after, .. }) in &self.records {
             let apart = after.as_ref().is_some_and(|after| after.apart);
-            write!(f, "\n      {} from {base}, apart {apart}:", name(*history))?;
-            for Segment { head, end, .. } in self.segments_of(*history) {
-                write!(f, " [{} to {end:?} at {}]", head.first, head.to.time())?;
+            write!(f, "\n      {} from {base}, apart {apart}:", name(*timeline))?;
+            for Segment { header, end, .. } in self.segments_of(*timeline) {
+                write!(f, " [{} to {end:?} at {}]", header.first, header.to.time())?;
             }
         }
         Ok(())

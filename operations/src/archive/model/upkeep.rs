@@ -33,24 +33,24 @@ pub(super) fn prune(store: &mut Store, keep_last: u32) {
         store.decide(|cache| RetainedPlans::new(cache, known)?.expired_changes(keep, store.now));
 
     let mut deleted = BTreeSet::new();
-    for timeline in expired {
-        let history = timeline.history;
-        let cutoff = timeline.until.max(store.pruned_until(history).unwrap_or_default());
+    for part in expired {
+        let timeline = part.timeline;
+        let cutoff = part.until.max(store.pruned_until(timeline).unwrap_or_default());
         let is_held = |segment: &Segment| {
             store.holds.iter().any(|hold| {
-                hold.history == history
-                    && segment.head.last > hold.base.revision()
-                    && segment.head.first <= hold.revision
+                hold.timeline == timeline
+                    && segment.header.last > hold.base.revision()
+                    && segment.header.first <= hold.revision
             })
         };
-        let segments = store.segments_of(history).into_iter();
-        let old = segments.filter(|it| it.head.last <= cutoff && !is_held(it));
-        for (key, last) in old.map(|it| (it.key(), it.head.last)).collect::<Vec<_>>() {
-            store.log_pruned(history, last);
+        let segments = store.segments_of(timeline).into_iter();
+        let old = segments.filter(|it| it.header.last <= cutoff && !is_held(it));
+        for (key, last) in old.map(|it| (it.key(), it.header.last)).collect::<Vec<_>>() {
+            store.log_pruned(timeline, last);
             deleted.extend(store.delete_segment(&key));
         }
-        if timeline.is_record_obsolete {
-            store.delete_record(history);
+        if part.is_record_obsolete {
+            store.delete_record(timeline);
         }
     }
 
@@ -59,7 +59,7 @@ pub(super) fn prune(store: &mut Store, keep_last: u32) {
         Ok((plans.required_snapshots(Some(&deleted))?, plans.archived))
     });
     // An agent holds the snapshot that it starts a timeline from.
-    let started = store.timelines().map(|history| store.records()[&history].base);
+    let started = store.timelines().map(|timeline| store.records()[&timeline].base);
     let started = started.filter(|base| store.now - base.time() < KEEP);
     let held = required.into_iter().chain(started).chain(store.holds.iter().map(|it| it.base));
     let holds: BTreeMap<_, _> = held.map(|id| (id, HoldState::Needed)).collect();
@@ -88,9 +88,9 @@ pub(super) fn copy(source: &Store, since: Option<DateTime<Utc>>) -> Store {
     target.uploads.late_rivals.clone_from(&source.uploads.late_rivals);
     target.holds.clone_from(&source.holds);
     source.snapshots().filter(is_wanted).for_each(|snapshot| target.put_snapshot(snapshot.clone()));
-    for (history, record) in source.records() {
+    for (timeline, record) in source.records() {
         target.put_record(record.clone());
-        source.pruned_until(*history).into_iter().for_each(|it| target.log_pruned(*history, it));
+        source.pruned_until(*timeline).into_iter().for_each(|it| target.log_pruned(*timeline, it));
     }
     source.segments().for_each(|segment| assert!(target.create_segment(segment.clone())));
     target

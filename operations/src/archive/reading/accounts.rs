@@ -61,7 +61,7 @@ impl Finder<'_> {
 
         let earlier = self.find_with(loader, point.name, scope).await?;
         let is_same =
-            |it: &FoundPoint| (it.history, it.revision) == (point.history, point.revision);
+            |it: &FoundPoint| (it.timeline, it.revision) == (point.timeline, point.revision);
         let Some(earlier) = earlier.filter(is_same) else { return Ok(None) };
         if self.accounts_in(&earlier.base).await? == later_accounts {
             return unchanged();
@@ -110,17 +110,17 @@ fn is_newer(state: AccountsState, other: AccountsState) -> bool {
 /// # Errors
 /// Fails if the database cannot be read.
 pub fn stale_accounts_warning(
-    moment: &FoundPoint,
+    point: &FoundPoint,
     written: &WrittenPoint,
 ) -> Result<Option<String>, EngineError> {
-    let changed = moment.segments.last().and_then(|(_, head)| head.changed_accounts);
+    let changed = point.segments.last().and_then(|(_, header)| header.changed_accounts);
     let restored = read_accounts(written.reader()?)?;
-    Ok(describe_doubt(restored, changed, moment.accounts).map(|doubt| {
+    Ok(describe_doubt(restored, changed, point.accounts).map(|doubt| {
         format!(
             "users, roles, passwords and the authentication setting come from snapshot {}, because \
              the change archive does not record them. {doubt}. Review the accounts before clients \
              connect",
-            moment.base
+            point.base
         )
     }))
 }

@@ -208,12 +208,12 @@ impl Finder<'_> {
         let image = self.repository.open_image(&manifest.image, self.identities).await?;
         let base_snapshot = Arc::new(image.random());
         segments.base_snapshot = Some(Arc::clone(&base_snapshot));
-        let hashes = point.segments.iter().filter_map(|(_, head)| head.hash_kv.clone());
+        let hashes = point.segments.iter().filter_map(|(_, header)| header.hash_kv.clone());
         let reported_kv_hashes = snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect();
         Ok(ArchiveReplayInput {
             base_snapshot,
             changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
-            source_identity: format!("{} {}", manifest.image.plain_sha256, point.history),
+            source_identity: format!("{} {}", manifest.image.plain_sha256, point.timeline),
         })
     }
 }
@@ -484,7 +484,10 @@ fn into_engine_error(error: etcdr_repository::Error) -> EngineError {
 impl SegmentRecordSource {
     fn read_plan(&self) -> ReadPlan {
         let base_bytes = self.base_snapshot.as_deref().map(RandomImage::size);
-        ReadPlan::choose(base_bytes, self.segments.iter().map(|(it, head)| (it.size, head.rows)))
+        ReadPlan::choose(
+            base_bytes,
+            self.segments.iter().map(|(it, header)| (it.size, header.rows)),
+        )
     }
 
     /// Frees the caches of the base snapshot, unless there is enough memory for both.
@@ -509,9 +512,9 @@ impl SegmentRecordSource {
         visit: &mut TakeRow<'_>,
     ) -> Result<(), EngineError> {
         let mut joins = JoinCheck::new(self.base_position);
-        let mut following = self.segments.iter().skip(1).map(|(_, head)| head);
+        let mut following = self.segments.iter().skip(1).map(|(_, header)| header);
         let mut block = Vec::new();
-        let needed = self.segments.iter().take_while(|(_, head)| head.first <= up_to).count();
+        let needed = self.segments.iter().take_while(|(_, header)| header.first <= up_to).count();
         let remaining = self.segments.iter().take(needed.max(1)).peekable();
         let mut prefetcher = SegmentPrefetcher {
             reader: &self.reader,
@@ -520,8 +523,8 @@ impl SegmentRecordSource {
             in_flight: VecDeque::new(),
         };
 
-        while let Some(((listed, head), opened)) = prefetcher.next() {
-            let mut join = joins.begin(head, following.next());
+        while let Some(((listed, header), opened)) = prefetcher.next() {
+            let mut join = joins.begin(header, following.next());
             let is_unreadable = opened.is_err();
             let read = || {
                 let mut visit_new = |row: RowKey, message: &[u8]| {
@@ -533,7 +536,7 @@ impl SegmentRecordSource {
                     decoder.block(&block, &mut visit_new)?;
                     self.metadata.read_block(&block);
                 }
-                if decoder.finish() != (Some(head.last), head.rows, head.sum) {
+                if decoder.finish() != (Some(header.last), header.rows, header.sum) {
                     return Err(EngineError::Stream {
                         problem: "the records of a segment do not match its header",
                     });
@@ -583,7 +586,7 @@ impl RowSource for SegmentRecordSource {
     }
 
     fn record_bytes(&self) -> Option<u64> {
-        Some(self.segments.iter().fold(0, |sum, (_, head)| sum.saturating_add(head.sum.bytes)))
+        Some(self.segments.iter().fold(0, |sum, (_, header)| sum.saturating_add(header.sum.bytes)))
     }
 
     fn leases(&self) -> &BTreeMap<i64, i64> {

@@ -145,14 +145,14 @@ pub async fn check(
 ) -> Result<StreamVerifyReport, Error> {
     let Finder { repository, cluster, now, .. } = *finder;
     let headers = ArchiveHeaders::read(repository, cluster).await?;
-    let histories = &headers.histories;
+    let timelines = &headers.timelines;
     let snapshots = repository.list(cluster).await?.ids;
     let mut report = StreamVerifyReport {
         cluster: cluster.clone(),
         at: now,
         level,
         ok: true,
-        parts: histories.iter().flat_map(SurveyedTimeline::parts).collect(),
+        parts: timelines.iter().flat_map(SurveyedTimeline::parts).collect(),
         segments: 0,
         bytes: 0,
         rows: 0,
@@ -170,8 +170,8 @@ pub async fn check(
 
     verify_segments(finder, &headers, progress, &mut report).await?;
     if level == Level::Semantic {
-        for history in histories {
-            verify_timeline_hash_kv(finder, history, progress, &mut report).await?;
+        for timeline in timelines {
+            verify_timeline_hash_kv(finder, timeline, progress, &mut report).await?;
         }
     }
     report.ok = report.findings.iter().all(|finding| finding.severity < Severity::Damage);
@@ -185,48 +185,48 @@ pub(crate) fn missing_change_findings(
     missing_changes: &[MissingChanges],
     findings: &[Finding],
 ) -> Vec<Finding> {
-    let is_reported = |history: &str| {
-        findings.iter().any(|finding| finding.code == HOLE.code && finding.place == history)
+    let is_reported = |timeline: &str| {
+        findings.iter().any(|finding| finding.code == HOLE.code && finding.place == timeline)
     };
     let candidates = missing_changes
         .iter()
-        .map(|changes| MISSING.at(changes.history.to_string(), changes.to_string()));
+        .map(|changes| MISSING.at(changes.timeline.to_string(), changes.to_string()));
     candidates.filter(|finding| !is_reported(&finding.place)).collect()
 }
 
 /// Returns the problems that can be detected from the segment headers and the list of snapshots
 /// alone.
 #[must_use]
-pub fn check_headers(histories: &[SurveyedTimeline], snapshots: &[SnapshotId]) -> Vec<Finding> {
-    header_findings(histories, snapshots, &BTreeMap::new())
+pub fn check_headers(timelines: &[SurveyedTimeline], snapshots: &[SnapshotId]) -> Vec<Finding> {
+    header_findings(timelines, snapshots, &BTreeMap::new())
 }
 
 /// Like [`check_headers`], but reports nothing that the `unavailable` segments may explain.
 fn header_findings(
-    histories: &[SurveyedTimeline],
+    timelines: &[SurveyedTimeline],
     snapshots: &[SnapshotId],
     unavailable: &BTreeMap<TimelineId, Vec<ListedSegment>>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (history, timeline) in histories.iter().zip(timelines_of(histories)) {
-        let name = history.record.history.to_string();
-        let unavailable = unavailable.get(&history.record.history).map_or(&[][..], Vec::as_slice);
-        let may_exist = |revisions| may_contain(unavailable, history, &revisions);
-        findings.extend(segment_findings(history));
+    for (surveyed, timeline) in timelines.iter().zip(timelines_of(timelines)) {
+        let name = surveyed.record.timeline.to_string();
+        let unavailable = unavailable.get(&surveyed.record.timeline).map_or(&[][..], Vec::as_slice);
+        let may_exist = |revisions| may_contain(unavailable, surveyed, &revisions);
+        findings.extend(segment_findings(surveyed));
 
-        if let Some(problem) = &history.lost {
+        if let Some(problem) = &surveyed.lost {
             let message = format!("the timeline record needs to be rewritten: {problem}");
             findings.push(LOST_RECORD.at(name.as_str(), message));
         }
-        findings.extend(hash_mismatch_finding(history));
+        findings.extend(hash_mismatch_finding(surveyed));
 
-        let parts = history.recorded_parts();
-        let base_revision = Some(history.record.base.revision()).filter(|_| !parts.is_empty());
+        let parts = surveyed.recorded_parts();
+        let base_revision = Some(surveyed.record.base.revision()).filter(|_| !parts.is_empty());
         let ends = base_revision.into_iter().chain(parts.iter().map(|part| part.last));
         for (before, after) in ends.zip(&parts) {
             let from = before.0 + 1;
             let to = after.first.0 - 1;
-            if from > to || history.pruned_until.is_some_and(|until| to <= until.0) {
+            if from > to || surveyed.pruned_until.is_some_and(|until| to <= until.0) {
                 continue;
             }
             let message = format!("revisions {from} to {to} are missing from the change archive");
@@ -239,13 +239,13 @@ fn header_findings(
             let mut revisions = bases.iter().map(|id| id.revision().0);
             let base = revisions.find(|it| (part.first.0 - 1..=part.last.0).contains(it));
             // A prune has started to delete this range.
-            if history.pruned_until.is_some_and(|until| part.last <= until) {
+            if surveyed.pruned_until.is_some_and(|until| part.last <= until) {
                 continue;
             }
             // A segment may start before its base snapshot, because older data is deleted.
             let first = part.first;
             let last = base.map_or(part.last.0, |base| base - 1);
-            if base.is_none_or(|base| base > history.end_of_segment(first).0)
+            if base.is_none_or(|base| base > surveyed.end_of_segment(first).0)
                 && !may_exist(first.0 - 1..=first.0 - 1)
             {
                 let message = format!("revisions {first} to {last} have no base snapshot");
@@ -272,41 +272,41 @@ fn header_findings(
 /// A segment ends before the next one of its kind starts, unless two agents wrote them.
 fn may_contain(
     unavailable: &[ListedSegment],
-    history: &SurveyedTimeline,
+    timeline: &SurveyedTimeline,
     revisions: &RangeInclusive<i64>,
 ) -> bool {
     let is_last_of_kind = |kind: SegmentKind| {
         let has_started = |it: &&ListedSegment| it.kind == kind && it.first.0 <= *revisions.end();
         let Some(last) = unavailable.iter().rfind(has_started) else { return false };
-        let mut others = history.segments.iter().map(|it| &it.listed).filter(has_started);
+        let mut others = timeline.segments.iter().map(|it| &it.listed).filter(has_started);
         last.first.0 >= *revisions.start() || others.all(|other| other.first < last.first)
     };
     [SegmentKind::Pack, SegmentKind::Live].into_iter().any(is_last_of_kind)
 }
 
 /// Returns a finding for each segment whose header is damaged or does not fit the other segments.
-fn segment_findings(history: &SurveyedTimeline) -> impl Iterator<Item = Finding> {
-    let spliced = find_splices(history).into_iter().map(|segment| {
+fn segment_findings(timeline: &SurveyedTimeline) -> impl Iterator<Item = Finding> {
+    let spliced = find_splices(timeline).into_iter().map(|segment| {
         let message = "the segment belongs to another history than the segments that it joins";
         DIFFERS.at(segment.key(), message)
     });
-    history.segments.iter().filter_map(damaged_header_finding).chain(spliced)
+    timeline.segments.iter().filter_map(damaged_header_finding).chain(spliced)
 }
 
-fn damaged_header_finding(SurveyedSegment { listed, head }: &SurveyedSegment) -> Option<Finding> {
-    head.as_ref().err().map(|problem| DAMAGED.at(listed.key(), problem.as_str()))
+fn damaged_header_finding(SurveyedSegment { listed, header }: &SurveyedSegment) -> Option<Finding> {
+    header.as_ref().err().map(|problem| DAMAGED.at(listed.key(), problem.as_str()))
 }
 
 /// Returns the segments that have another position than an earlier segment has at the same
 /// revision. Replaying both would produce a state that never existed.
-pub(crate) fn find_splices(history: &SurveyedTimeline) -> Vec<&ListedSegment> {
+pub(crate) fn find_splices(timeline: &SurveyedTimeline) -> Vec<&ListedSegment> {
     let mut known = BTreeMap::new();
     let mut spliced = Vec::new();
-    for SurveyedSegment { listed, head } in &history.segments {
-        let Ok(head) = head else { continue };
-        let positions = head.start_position().into_iter().chain(head.end_position());
+    for SurveyedSegment { listed, header } in &timeline.segments {
+        let Ok(header) = header else { continue };
+        let positions = header.start_position().into_iter().chain(header.end_position());
         let mut differs = false;
-        for position in positions.filter(|it| it.revision <= history.agreed_until) {
+        for position in positions.filter(|it| it.revision <= timeline.agreed_until) {
             let earlier: &mut Vec<Position> = known.entry(position.revision).or_default();
             let matches = earlier.iter().filter_map(|other| other.matches(&position)).max();
             differs |= matches == Some(false);
@@ -319,8 +319,8 @@ pub(crate) fn find_splices(history: &SurveyedTimeline) -> Vec<&ListedSegment> {
 }
 
 /// Returns a finding for the most recent hash mismatch between members, if there was one.
-fn hash_mismatch_finding(history: &SurveyedTimeline) -> Option<Finding> {
-    let hashes = history.intact_headers().filter_map(|head| head.hash_kv.as_ref());
+fn hash_mismatch_finding(timeline: &SurveyedTimeline) -> Option<Finding> {
+    let hashes = timeline.intact_headers().filter_map(|header| header.hash_kv.as_ref());
     let last = hashes.filter(|hash| !hash.dissented.is_empty()).max_by_key(|hash| hash.revision)?;
 
     let join_ids = |ids: &mut dyn Iterator<Item = MemberId>| {
@@ -333,7 +333,7 @@ fn hash_mismatch_finding(history: &SurveyedTimeline) -> Option<Finding> {
         "hash mismatch at revision {revision}: the data on {mismatched} differed from the data on \
          {agreed}"
     );
-    Some(DISSENT.at(history.record.history.to_string(), message))
+    Some(DISSENT.at(timeline.record.timeline.to_string(), message))
 }
 
 /// Verifies the segments that have an intact header, and adds the outcomes to `report`.
@@ -345,7 +345,7 @@ async fn verify_segments(
 ) -> Result<(), Error> {
     let segments = headers.segments().map(|(_, segment)| segment);
     let (segments, rows): (Vec<_>, Vec<_>) =
-        segments.filter_map(|it| Some((&it.listed, it.head.as_ref().ok()?.rows))).unzip();
+        segments.filter_map(|it| Some((&it.listed, it.header.as_ref().ok()?.rows))).unzip();
     let bytes = segments.iter().map(|segment| segment.size).fold(0, u64::saturating_add);
     progress.begin("checking", (report.level > Level::Manifest).then_some(bytes));
 
@@ -373,12 +373,12 @@ async fn verify_segments(
 /// `report`.
 async fn verify_timeline_hash_kv(
     finder: &Finder<'_>,
-    history: &SurveyedTimeline,
+    timeline: &SurveyedTimeline,
     progress: &Arc<dyn Progress>,
     report: &mut StreamVerifyReport,
 ) -> Result<(), Error> {
-    let Some(revision) = history.last_hashed_revision() else { return Ok(()) };
-    let id = history.record.history;
+    let Some(revision) = timeline.last_hashed_revision() else { return Ok(()) };
+    let id = timeline.record.timeline;
     let place = id.to_string();
     let verification = async {
         let point = finder.find_in_timeline(id, PointName::Revision(revision)).await?;

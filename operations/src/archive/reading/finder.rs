@@ -231,19 +231,19 @@ impl<'a> Finder<'a> {
         at: DateTime<Utc>,
     ) -> Result<Option<SnapshotName>, Error> {
         let find = |cache: &_| search::find_timeline_of_point(cache, cluster_id, (revision, at));
-        let history = self.run_cache_query(find).await?;
-        Ok(history.map(|history| SnapshotName::in_timeline(revision, history)))
+        let timeline = self.run_cache_query(find).await?;
+        Ok(timeline.map(|timeline| SnapshotName::in_timeline(revision, timeline)))
     }
 
     /// Replaces a pinned name with the ID of its timeline's last snapshot at or before that
     /// revision. Returns the name unchanged if it has no timeline or there is no such snapshot.
     pub(crate) async fn snapshot_name(&self, name: &SnapshotName) -> Result<SnapshotName, Error> {
-        let Some((history, revision)) = name.timeline().zip(name.revision()) else {
+        let Some((timeline_id, revision)) = name.timeline().zip(name.revision()) else {
             return Ok(name.clone());
         };
         let find = |cache: &ClusterBackupCache| {
-            let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
-            let timeline = timelines.iter().find(|timeline| timeline.id == history);
+            let timelines = Timeline::load_all(cache, Some(timeline_id.cluster_id))?;
+            let timeline = timelines.iter().find(|timeline| timeline.id == timeline_id);
             timeline.map_or(Ok(None), |timeline| find_base_snapshot(cache, timeline, revision))
         };
         let id = Box::pin(self.run_cache_query(find)).await?;
@@ -256,10 +256,10 @@ impl<'a> Finder<'a> {
     /// See [`Finder::find`].
     pub async fn find_in_timeline(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
         name: PointName,
     ) -> Result<FoundPoint, Error> {
-        self.run_cache_query(|cache| search::find_by_timeline_id(cache, history, name)).await
+        self.run_cache_query(|cache| search::find_by_timeline_id(cache, timeline, name)).await
     }
 
     /// Returns the last change of the newest timeline, or `None` if nothing is archived.
@@ -315,9 +315,9 @@ impl<'a> Finder<'a> {
     /// Returns the last change of the given timeline.
     pub(crate) async fn last_change_in_timeline(
         &self,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Option<LastChange>, Error> {
-        self.run_cache_query(|cache| staleness::last_change_of_timeline(cache, history)).await
+        self.run_cache_query(|cache| staleness::last_change_of_timeline(cache, timeline)).await
     }
 }
 

@@ -19,34 +19,34 @@ pub struct Gaps {
 impl Gaps {
     /// Finds the revisions that are in no segment and are not the base snapshot of a timeline.
     #[must_use]
-    pub fn of_revisions(histories: &[SurveyedTimeline]) -> Self {
-        Self::find(histories, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
+    pub fn of_revisions(timelines: &[SurveyedTimeline]) -> Self {
+        Self::find(timelines, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
     }
 
     /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that
     /// started by `since`. A base snapshot contains the state at its revision, but not the change.
-    pub(super) fn in_changes_since(histories: &[SurveyedTimeline], since: DateTime<Utc>) -> Self {
-        Self::find(histories, since, |history, part| {
-            part.first.max(Revision(history.record.base.revision().0.saturating_add(1)))
+    pub(super) fn in_changes_since(timelines: &[SurveyedTimeline], since: DateTime<Utc>) -> Self {
+        Self::find(timelines, since, |timeline, part| {
+            part.first.max(Revision(timeline.record.base.revision().0.saturating_add(1)))
         })
     }
 
     fn find(
-        histories: &[SurveyedTimeline],
+        timelines: &[SurveyedTimeline],
         since: DateTime<Utc>,
         first_revision_of: fn(&SurveyedTimeline, &StreamPart) -> Revision,
     ) -> Self {
         let mut gaps = Self::default();
-        let lineages = histories
+        let lineages = timelines
             .chunk_by(|previous, next| shares_revision_history(&previous.record, &next.record));
 
         let mut has_earlier_range = false;
         for lineage in lineages {
             let mut ranges = Vec::new();
-            for history in lineage {
-                let parts = history.parts().into_iter();
+            for timeline in lineage {
+                let parts = timeline.parts().into_iter();
                 ranges.extend(
-                    parts.map(|part| (first_revision_of(history, &part), part.last, part.from)),
+                    parts.map(|part| (first_revision_of(timeline, &part), part.last, part.from)),
                 );
             }
             ranges.sort_unstable();

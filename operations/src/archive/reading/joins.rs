@@ -37,7 +37,7 @@ pub(crate) struct JoinCheck {
 #[derive(Debug)]
 pub(crate) struct SegmentJoin<'a> {
     check: &'a mut JoinCheck,
-    head: &'a SegmentHeader,
+    header: &'a SegmentHeader,
     next_first: Revision,
     /// The last revision to use. The rest of a segment belongs to the other side of a fork.
     last: Revision,
@@ -58,20 +58,20 @@ impl JoinCheck {
         Self { previous: None, in_base }
     }
 
-    /// Starts reading the segment `head`, which is followed by `next`.
+    /// Starts reading the segment `header`, which is followed by `next`.
     pub(crate) fn begin<'a>(
         &'a mut self,
-        head: &'a SegmentHeader,
+        header: &'a SegmentHeader,
         next: Option<&SegmentHeader>,
     ) -> SegmentJoin<'a> {
-        let fork = next.filter(|next| next.history != head.history);
+        let fork = next.filter(|next| next.timeline != header.timeline);
         let before_fork = fork.map(|fork| Revision(fork.first.0.saturating_sub(1)));
         let none = RowSum::default();
         SegmentJoin {
             check: self,
-            head,
+            header,
             next_first: next.map_or(Revision(i64::MAX), |next| next.first),
-            last: before_fork.map_or(head.last, |before| before.min(head.last)),
+            last: before_fork.map_or(header.last, |before| before.min(header.last)),
             skipped: none,
             repeated: none,
             repeated_by_next: none,
@@ -91,7 +91,7 @@ impl SegmentJoin<'_> {
         if key.main > self.last {
             return false;
         }
-        if self.last < self.head.last {
+        if self.last < self.header.last {
             add(&mut self.kept);
         }
         if key.main >= self.next_first {
@@ -114,18 +114,19 @@ impl SegmentJoin<'_> {
     /// Fails if its records or its position differ from those of the previous segment, or from the
     /// position in the base snapshot.
     pub(crate) fn finish(self) -> Result<(), EngineError> {
-        let Self { check, head, last, skipped, repeated, repeated_by_next, kept, in_base, .. } =
-            self;
-        let start = head.start_position();
+        let Self {
+            check, header, last, skipped, repeated, repeated_by_next, kept, in_base, ..
+        } = self;
+        let start = header.start_position();
         if let Some((start, base)) = start.zip(check.in_base.take())
-            && (start.revision..=head.last).contains(&base.revision)
+            && (start.revision..=header.last).contains(&base.revision)
             && start.advance(base.revision, in_base).matches(&base) == Some(false)
         {
             return Err(EngineError::Stream {
                 problem: "a segment belongs to another history than the snapshot before it",
             });
         }
-        let sum = if last < head.last { kept } else { head.sum };
+        let sum = if last < header.last { kept } else { header.sum };
         let mut end = start.map(|start| start.advance(last, sum));
 
         if let Some(previous) = check.previous {
@@ -137,14 +138,14 @@ impl SegmentJoin<'_> {
                 });
             }
             // A later segment may return to the anchor, if an older agent wrote only this one.
-            if head.first > previous.last {
+            if header.first > previous.last {
                 end = end.or_else(|| Some(previous.end.advance(last, sum)));
             }
         }
         // Without a position, the records still give one to a segment that is anchored before them.
-        let before = Revision(head.first.0.saturating_sub(1));
+        let before = Revision(header.first.0.saturating_sub(1));
         let end = end.unwrap_or_else(|| Position::anchored_at(before).advance(last, sum));
-        check.previous = Some(Replayed { first: head.first, last, end, repeated_by_next });
+        check.previous = Some(Replayed { first: header.first, last, end, repeated_by_next });
         Ok(())
     }
 }
@@ -183,38 +184,38 @@ pub(crate) mod fixtures {
         sums(side, anchor + 1, revision).pop().map_or(start, |(at, sum)| start.advance(at, sum))
     }
 
-    pub(crate) fn head((side, anchor, first, last): Span) -> SegmentHeader {
-        let head = serde_json::json!({
+    pub(crate) fn header((side, anchor, first, last): Span) -> SegmentHeader {
+        let header = serde_json::json!({
             "format": 1, "kind": "live", "cluster": "default", "history": "0000000000000001-0000",
             "first": first, "last": last, "rows": 0, "sum": position(side, first - 1, last).sum,
             "from": "2026-01-01T00:00:00Z", "to": "2026-01-01T00:00:00Z",
             "writer": { "agent": "a", "instance": "1", "member": MemberId(1), "server": "3.6.0" },
             "body": { "stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0 },
         });
-        let mut head: SegmentHeader = serde_json::from_value(head).unwrap();
+        let mut header: SegmentHeader = serde_json::from_value(header).unwrap();
         if let Some(anchor) = anchor {
-            head.set_start_position(position(side, anchor, first - 1));
+            header.set_start_position(position(side, anchor, first - 1));
         }
-        head
+        header
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::fixtures::Side::*;
-    use super::fixtures::{Span, head, position, record};
+    use super::fixtures::{Span, header, position, record};
     use super::*;
 
     /// Replays `spans`, of which those from `fork_at` on are in a fork. Returns the applied
     /// revisions, or the index of the segment that is rejected.
     fn replay(spans: &[Span], fork_at: usize) -> Result<Vec<i64>, usize> {
-        let mut heads: Vec<_> = spans.iter().copied().map(head).collect();
-        heads.iter_mut().skip(fork_at).for_each(|head| head.history.number = 50_000);
+        let mut headers: Vec<_> = spans.iter().copied().map(header).collect();
+        headers.iter_mut().skip(fork_at).for_each(|header| header.timeline.number = 50_000);
 
         let mut check = JoinCheck::new(None);
         let mut applied = Vec::new();
-        for (index, (head, (side, _, first, last))) in heads.iter().zip(spans).enumerate() {
-            let mut join = check.begin(head, heads.get(index + 1));
+        for (index, (header, (side, _, first, last))) in headers.iter().zip(spans).enumerate() {
+            let mut join = check.begin(header, headers.get(index + 1));
             applied.extend((*first..=*last).filter(|revision| {
                 let (key, message) = record(*side, *revision);
                 join.record(key, &message)
@@ -261,9 +262,9 @@ mod tests {
         for (side, revision, is_rejected) in cases.into_iter().chain([(West, 8, false)]) {
             // The last case precedes the segment, so nothing can be compared.
             let first = if revision == 8 { 10 } else { 5 };
-            let head = head((East, Some(1), first, 12));
+            let header = header((East, Some(1), first, 12));
             let mut check = JoinCheck::new(Some(position(side, 1, revision)));
-            let mut join = check.begin(&head, None);
+            let mut join = check.begin(&header, None);
             for (key, message) in (first..=12).map(|revision| record(East, revision)) {
                 assert!(join.record(key, &message));
             }

@@ -67,31 +67,31 @@ impl HistoryQuestion {
     /// are already covered and must be skipped.
     fn select_segments<'h>(
         &self,
-        histories: &'h [SurveyedTimeline],
+        timelines: &'h [SurveyedTimeline],
     ) -> Vec<(&'h SurveyedSegment, Revision)> {
         let mut selected = Vec::new();
         let mut previous = None;
-        for history in histories {
+        for timeline in timelines {
             // If segments or timelines overlap, the later one takes over where the earlier one
             // ends.
-            let mut covered_until = history.record.base.revision();
+            let mut covered_until = timeline.record.base.revision();
             if let Some((record, reached)) = previous
-                && shares_revision_history(record, &history.record)
+                && shares_revision_history(record, &timeline.record)
             {
                 covered_until = covered_until.max(reached);
             }
-            for segment in &history.segments {
-                let Ok(head) = &segment.head else {
+            for segment in &timeline.segments {
+                let Ok(header) = &segment.header else {
                     // Read the segment anyway, so that its error appears in the report.
                     selected.push((segment, covered_until));
                     continue;
                 };
-                if head.last > covered_until && self.overlaps_period(head.from, head.to) {
+                if header.last > covered_until && self.overlaps_period(header.from, header.to) {
                     selected.push((segment, covered_until));
-                    covered_until = head.last;
+                    covered_until = header.last;
                 }
             }
-            previous = Some((&history.record, covered_until.min(history.agreed_until)));
+            previous = Some((&timeline.record, covered_until.min(timeline.agreed_until)));
         }
         selected
     }
@@ -188,21 +188,22 @@ pub(super) async fn filtered_key_history(
 ) -> Result<KeyHistoryReport, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
     let query = Arc::new(query);
-    let histories = survey_since(repository, cluster, query.since).await?;
-    let Gaps { missing, restored } = Gaps::in_changes_since(&histories, query.since);
+    let timelines = survey_since(repository, cluster, query.since).await?;
+    let Gaps { missing, restored } = Gaps::in_changes_since(&timelines, query.since);
 
     // The report covers only the period that was archived.
-    let archive_start = histories.iter().find_map(|history| Some(history.parts().first()?.from));
+    let archive_start = timelines.iter().find_map(|timeline| Some(timeline.parts().first()?.from));
     let since = archive_start.map_or(query.since, |archive_start| archive_start.max(query.since));
-    let newest_part = histories.last().and_then(|last| last.parts().pop());
+    let newest_part = timelines.last().and_then(|last| last.parts().pop());
     let until = newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to));
 
-    let mut reads = stream::iter(query.select_segments(&histories))
+    let mut reads = stream::iter(query.select_segments(&timelines))
         .map(|(surveyed, after)| {
             let query = Arc::clone(&query);
             let read = async move {
-                let (head, segment) = repository.open_segment(&surveyed.listed, identities).await?;
-                let cluster_id = head.history.cluster_id;
+                let (header, segment) =
+                    repository.open_segment(&surveyed.listed, identities).await?;
+                let cluster_id = header.timeline.cluster_id;
                 spawn_blocking(move || query.read_changes(cluster_id, &segment, after, filter))
                     .await?
             };
@@ -217,9 +218,9 @@ pub(super) async fn filtered_key_history(
         match result {
             Err(error) if error.exit_code() == ExitCode::Damaged => {
                 let range = segment
-                    .head
+                    .header
                     .as_ref()
-                    .map(|head| format!(" from @r{} to @r{}", head.first, head.last));
+                    .map(|header| format!(" from @r{} to @r{}", header.first, header.last));
                 damaged.push(format!(
                     "cannot read archived changes{}: {error}",
                     range.unwrap_or_default()
@@ -245,7 +246,7 @@ pub(super) async fn filtered_key_history(
         cut: is_truncated,
         missing,
         restored,
-        newest: histories.last().map(|history| history.record.history.cluster_id),
+        newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
     })
 }
 
@@ -268,7 +269,7 @@ fn key_change_from_record(
         at: time,
         late,
         key: match row.key.split_at_checked(MAX_REPORTED_KEY_BYTES) {
-            Some((head, [_, ..])) => key_text(head) + "…",
+            Some((start, [_, ..])) => key_text(start) + "…",
             _ => key_text(row.key),
         },
         deleted: row_key.tombstone,

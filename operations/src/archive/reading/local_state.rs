@@ -41,7 +41,7 @@ pub(crate) fn add_local_state(
     }
     for changes in memory.read_seen_archive(now).entries {
         if counts_changes && changes.cluster == *cluster {
-            let timeline = ArchivedTimeline::new(changes.history, changes.base, false, None);
+            let timeline = ArchivedTimeline::new(changes.timeline, changes.base, false, None);
             seen.add_change(source.clone(), timeline, (changes.last, changes.at));
         }
     }

@@ -14,8 +14,8 @@ use crate::backup_cache::BackupCacheLoader;
 pub(crate) async fn read_timeline_record(
     repository: &Repository,
     cluster: &ClusterName,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Result<Option<ResolvedTimelineRecord>, RepositoryError> {
-    BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, history))
+    BackupCacheLoader::decide(repository, cluster, |cache| read_or_rebuild_record(cache, timeline))
         .await
 }

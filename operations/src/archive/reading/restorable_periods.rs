@@ -32,11 +32,11 @@ use crate::setup::trust::memory::changes::MissingChanges;
 #[must_use]
 pub fn timeline(
     snapshots: &[SnapshotSummary],
-    histories: &[SurveyedTimeline],
+    timelines: &[SurveyedTimeline],
 ) -> Vec<TimelinePeriod> {
     let usable = snapshots.iter().filter(|snapshot| is_usable(snapshot) && !snapshot.imported);
     let bases: Vec<_> = usable.map(|snapshot| snapshot.id).collect();
-    arrange_periods(snapshots, &surveyed_ranges(&bases, histories))
+    arrange_periods(snapshots, &surveyed_ranges(&bases, timelines))
 }
 
 impl Finder<'_> {
@@ -160,8 +160,8 @@ fn arrange_periods(
 pub fn note_drills(periods: &mut [TimelinePeriod], drills: &DrillHistory) {
     for restored in drills.drills.iter().filter_map(|drill| Some(&drill.proven.as_ref()?.snapshot))
     {
-        let DrilledSnapshot { id, moment, revision, taken_at, .. } = restored;
-        let time = if moment.is_some() { *taken_at } else { Some(id.time()) };
+        let DrilledSnapshot { id, point, revision, taken_at, .. } = restored;
+        let time = if point.is_some() { *taken_at } else { Some(id.time()) };
         let contains_drill = |period: &&mut TimelinePeriod| {
             let revisions = period.first.zip(period.last).map(|(first, last)| first..=last);
             let times = period.from - TimeDelta::seconds(1)..=period.to;
@@ -293,10 +293,10 @@ fn revisions_in_next_snapshot(
 #[must_use]
 pub fn random_restorable_second(
     snapshots: &[SnapshotId],
-    histories: &[SurveyedTimeline],
+    timelines: &[SurveyedTimeline],
     random: u64,
 ) -> Option<DateTime<Utc>> {
-    let periods = periods_of(&surveyed_ranges(snapshots, histories), has_changes);
+    let periods = periods_of(&surveyed_ranges(snapshots, timelines), has_changes);
     choose_random_restorable_time(&periods, random)
 }
 
@@ -327,14 +327,14 @@ const fn has_changes(range: &RestorableRange) -> bool {
 /// whose ID fits a timeline counts as a base.
 fn surveyed_ranges(
     snapshots: &[SnapshotId],
-    histories: &[SurveyedTimeline],
+    timelines: &[SurveyedTimeline],
 ) -> Vec<TimelineRanges> {
-    let to_ranges = |(history, timeline): (&SurveyedTimeline, Timeline)| {
+    let to_ranges = |(surveyed, timeline): (&SurveyedTimeline, Timeline)| {
         let is_base = |_: &SnapshotId| Ok::<_, Infallible>(true);
-        let Ok(ranges) = find_ranges(&timeline, snapshots, history.intact_headers(), is_base);
-        TimelineRanges { timeline, ranges, held: history.held.clone() }
+        let Ok(ranges) = find_ranges(&timeline, snapshots, surveyed.intact_headers(), is_base);
+        TimelineRanges { timeline, ranges, held: surveyed.held.clone() }
     };
-    histories.iter().zip(timelines_of(histories)).map(to_ranges).collect()
+    timelines.iter().zip(timelines_of(timelines)).map(to_ranges).collect()
 }
 
 /// Returns the periods of the ranges that `include` selects.

@@ -42,7 +42,7 @@ async fn skipped_by_search(
     result: &Result<Option<FoundPoint>, Error>,
 ) -> Result<Vec<SkippedData>, Error> {
     // A search that succeeds has read all that it needs of its own timeline.
-    let own = result.iter().flatten().map(|point| point.history).next();
+    let own = result.iter().flatten().map(|point| point.timeline).next();
     let timelines = loader.cache.timeline_ids().unwrap_or_default().iter();
     let timelines = timelines.filter(|id| scope.includes(**id) && Some(**id) != own);
     let failed: Vec<_> = timelines.flat_map(|id| failed_segments(&loader.cache, *id)).collect();
@@ -95,8 +95,8 @@ async fn describe_if_newer(
     // An untrusted header decides only whether to warn. Whoever can forge it can also delete it.
     if is_corruption(&error) && repository.checks_signatures() {
         skipped = match repository.unverified_segment_header(&segment).await {
-            Ok(head) => {
-                (last, until) = (Some(head.last), head.to);
+            Ok(header) => {
+                (last, until) = (Some(header.last), header.to);
                 SkippedData::untrusted(segment.key())
             }
             Err(error) => SkippedData::from_error(segment.key(), &error),

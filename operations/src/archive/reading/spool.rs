@@ -48,8 +48,8 @@ pub(in crate::archive) fn list_spool(dir: &Path) -> io::Result<SpoolListing> {
 
     let mut timelines = BTreeMap::<_, Vec<_>>::new();
     for name in names {
-        if let Some(Ok(history)) = name.rsplit_once('-').map(|(history, _)| history.parse()) {
-            timelines.entry(history).or_default().push(name);
+        if let Some(Ok(timeline)) = name.rsplit_once('-').map(|(timeline, _)| timeline.parse()) {
+            timelines.entry(timeline).or_default().push(name);
         }
     }
     Ok(SpoolListing { timelines, set_aside })
@@ -78,19 +78,19 @@ pub(super) fn add_spool(seen: &mut Seen, dir: &Path, chosen: Position) {
     seen.notes.extend(set_aside);
 
     let name = dir.display().to_string();
-    for (history, files) in timelines {
-        let (heads, unusable) = read_ends(dir, &files);
-        for head in heads {
-            let base = head.begun.as_ref().map_or(chosen.base, |begun| begun.base);
-            let timeline = ArchivedTimeline::new(history, base, false, None);
-            seen.add_segment((Place::Spool, &name), timeline, &head);
+    for (timeline, files) in timelines {
+        let (headers, unusable) = read_ends(dir, &files);
+        for header in headers {
+            let base = header.begun.as_ref().map_or(chosen.base, |begun| begun.base);
+            let archived = ArchivedTimeline::new(timeline, base, false, None);
+            seen.add_segment((Place::Spool, &name), archived, &header);
         }
 
-        if chosen.timeline == Some(history) {
+        if chosen.timeline == Some(timeline) {
             seen.skipped.extend(unusable);
         } else {
             seen.notes.push(NoticeKind::SpoolNotUsed.with(message![
-                format!("The spool {name} has changes of another timeline, {history}. "),
+                format!("The spool {name} has changes of another timeline, {timeline}. "),
                 Subcommand::StreamUpload,
                 " stores any that the repository lacks"
             ]));
@@ -100,14 +100,14 @@ pub(super) fn add_spool(seen: &mut Seen, dir: &Path, chosen: Position) {
 
 /// Returns the headers of the first file and of the last usable one, and the files after that.
 fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHeader>, Vec<SkippedData>) {
-    let read = |name: &String| read_spooled(dir, name).map(|segment| segment.head().clone());
-    let mut heads = Vec::new();
+    let read = |name: &String| read_spooled(dir, name).map(|segment| segment.header().clone());
+    let mut headers = Vec::new();
     let mut unusable = Vec::new();
     for name in files.iter().rev().take(MAX_UNUSABLE_FILES) {
         let path = dir.join(name);
         match read(name) {
-            Ok(head) => {
-                heads.push(head);
+            Ok(header) => {
+                headers.push(header);
                 break;
             }
             // The agent has uploaded the file since the listing.
@@ -119,7 +119,7 @@ fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHeader>, Vec<SkippedDa
 
     // Only the first file may precede a requested time. The upload names it if it is unusable.
     if let [first, _, ..] = files {
-        heads.extend(read(first));
+        headers.extend(read(first));
     }
-    (heads, unusable)
+    (headers, unusable)
 }

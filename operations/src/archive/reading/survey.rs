@@ -46,7 +46,7 @@ pub struct SurveyedSegment {
     /// The segment's entry in the object listing.
     pub listed: ListedSegment,
     /// The segment header, or the reason why it is unusable.
-    pub head: Result<SegmentHeader, String>,
+    pub header: Result<SegmentHeader, String>,
 }
 
 /// Reads the segment headers of a cluster, grouped by timeline, oldest timeline first. Short
@@ -60,14 +60,14 @@ pub async fn survey(
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
     let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
-    let histories = loader.survey(ClusterBackupCache::all_segments).await?;
+    let timelines = loader.survey(ClusterBackupCache::all_segments).await?;
     // The caller would report the object as corrupt.
-    let segments = histories.iter().flat_map(|history| &history.segments);
+    let segments = timelines.iter().flat_map(|timeline| &timeline.segments);
     let segments = segments.filter_map(|it| loader.cache.unavailable_segment(&it.listed));
     let records = loader.cache.unavailable_records().map(|(_, error)| error);
     let unavailable = records.chain(segments).next().cloned();
     drop(loader);
-    unavailable.and_then(Arc::into_inner).map_or(Ok(histories), Err)
+    unavailable.and_then(Arc::into_inner).map_or(Ok(timelines), Err)
 }
 
 /// Like [`survey`], but leaves out most of the segments that precede the time `since`, and treats
@@ -77,13 +77,16 @@ pub(super) async fn survey_since(
     cluster: &ClusterName,
     since: DateTime<Utc>,
 ) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
-    let list = |cache: &ClusterBackupCache, history| {
-        if let Some(end) = find_timeline_end(cache, history)?.filter(|end| end.head.to < since) {
-            let mut last = cache.last_segments(history)?;
-            last.retain(|segment| segment.first >= end.head.first);
+    let list = |cache: &ClusterBackupCache, timeline| {
+        if let Some(end) = find_timeline_end(cache, timeline)?.filter(|end| end.header.to < since) {
+            let mut last = cache.last_segments(timeline)?;
+            last.retain(|segment| segment.first >= end.header.first);
             return Ok(last);
         }
-        cache.segments_within(history, start_of_period(cache, history, since)?..=Revision(i64::MAX))
+        cache.segments_within(
+            timeline,
+            start_of_period(cache, timeline, since)?..=Revision(i64::MAX),
+        )
     };
     BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC).survey(list).await
 }
@@ -121,28 +124,28 @@ impl BackupCacheLoader<'_> {
                 }))
             }))
         });
-        let mut histories: Vec<_> = read.await?.into_iter().flatten().collect();
-        if histories.is_empty() {
-            return Ok(histories);
+        let mut timelines: Vec<_> = read.await?.into_iter().flatten().collect();
+        if timelines.is_empty() {
+            return Ok(timelines);
         }
 
-        sort_chronologically(&mut histories, |history| &history.record);
+        sort_chronologically(&mut timelines, |timeline| &timeline.record);
         let (repository, cluster) = (self.source.repository, self.source.cluster);
         let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
         let deletion_log = repository.ledger(cluster).await?;
-        for (timeline, history) in timelines_of(&histories).into_iter().zip(&mut histories) {
-            history.held = revisions_protected_by_holds(&holds, timeline.id);
-            history.pruned_until = deletion_log.changes_until(timeline.id);
-            history.agreed_until = timeline.last_valid_revision;
-            let find = |cache: &_| history.find_expired_parts(cache, &timeline);
-            history.expired = self.load_until_decided(find).await?;
+        for (timeline, surveyed) in timelines_of(&timelines).into_iter().zip(&mut timelines) {
+            surveyed.held = revisions_protected_by_holds(&holds, timeline.id);
+            surveyed.pruned_until = deletion_log.changes_until(timeline.id);
+            surveyed.agreed_until = timeline.last_valid_revision;
+            let find = |cache: &_| surveyed.find_expired_parts(cache, &timeline);
+            surveyed.expired = self.load_until_decided(find).await?;
         }
-        Ok(histories)
+        Ok(timelines)
     }
 }
 
-pub(super) fn timelines_of(histories: &[SurveyedTimeline]) -> Vec<Timeline> {
-    Timeline::from_records(&histories.iter().map(|history| &history.record).collect::<Vec<_>>())
+pub(super) fn timelines_of(timelines: &[SurveyedTimeline]) -> Vec<Timeline> {
+    Timeline::from_records(&timelines.iter().map(|timeline| &timeline.record).collect::<Vec<_>>())
 }
 
 pub(super) fn with_headers(
@@ -150,39 +153,39 @@ pub(super) fn with_headers(
     listed: &[ListedSegment],
 ) -> Result<Vec<SurveyedSegment>, UncachedObjects> {
     UncachedObjects::collect_all(listed.iter().map(|segment| {
-        let head = cache.segment_header(segment)?.clone().map_err(|error| error.to_string());
-        Ok(SurveyedSegment { listed: cache.prefetched(segment).clone(), head })
+        let header = cache.segment_header(segment)?.clone().map_err(|error| error.to_string());
+        Ok(SurveyedSegment { listed: cache.prefetched(segment).clone(), header })
     }))
 }
 
 /// Returns the last revision that each hold protects in the given timeline.
 pub(super) fn revisions_protected_by_holds(
     holds: &BTreeMap<SnapshotId, HoldState>,
-    history: TimelineId,
+    timeline: TimelineId,
 ) -> Vec<Revision> {
     let held_ranges = holds.values().filter_map(|state| match state {
-        HoldState::Holds(hold) => Some(hold.moments()),
+        HoldState::Holds(hold) => Some(hold.points()),
         _ => None,
     });
-    let in_timeline = held_ranges.flatten().filter(|moments| moments.history == history);
-    in_timeline.map(|moments| moments.last).collect()
+    let in_timeline = held_ranges.flatten().filter(|points| points.timeline == timeline);
+    in_timeline.map(|points| points.last).collect()
 }
 
 impl SurveyedTimeline {
     /// Returns the newest revision for which a HashKV of the members was recorded.
     #[must_use]
     pub fn last_hashed_revision(&self) -> Option<Revision> {
-        let heads = self.intact_headers();
-        heads.filter_map(|head| Some(head.hash_kv.as_ref()?.revision)).max()
+        let headers = self.intact_headers();
+        headers.filter_map(|header| Some(header.hash_kv.as_ref()?.revision)).max()
     }
 
     /// Returns the last revision of the segment that contains `revision` or starts right after it.
     /// Returns `revision` if there is no such segment.
     pub(super) fn end_of_segment(&self, revision: Revision) -> Revision {
-        let heads = self.intact_headers();
+        let headers = self.intact_headers();
         let containing =
-            heads.filter(|head| head.first.0 <= revision.0 + 1 && head.last >= revision);
-        containing.map(|head| head.last).max().unwrap_or(revision)
+            headers.filter(|header| header.first.0 <= revision.0 + 1 && header.last >= revision);
+        containing.map(|header| header.last).max().unwrap_or(revision)
     }
 
     /// Returns the contiguous ranges of archived revisions that have not expired, in order.
@@ -216,31 +219,39 @@ impl SurveyedTimeline {
     /// Returns the contiguous ranges of the record and the segments, in order. A timeline without
     /// changes has one range, the revision of its base snapshot.
     pub(super) fn recorded_parts(&self) -> Vec<StreamPart> {
-        let history = self.record.history;
-        let mut heads: Vec<_> = self.intact_headers().collect();
-        heads.retain(|head| head.first <= self.agreed_until);
-        let edges: Vec<_> = heads.iter().copied().map(Edge::from).collect();
+        let timeline = self.record.timeline;
+        let mut headers: Vec<_> = self.intact_headers().collect();
+        headers.retain(|header| header.first <= self.agreed_until);
+        let edges: Vec<_> = headers.iter().copied().map(Edge::from).collect();
 
         let mut parts = Vec::new();
-        let mut part = StreamPart::from_base_snapshot(history, self.record.base);
+        let mut part = StreamPart::from_base_snapshot(timeline, self.record.base);
         let mut skipped = 0;
         loop {
             let remaining = edges.get(skipped..).unwrap_or_default();
             let chain = select_chain(remaining, part.last, self.agreed_until);
-            if let Some(head) = chain.indexes.last().and_then(|index| heads.get(skipped + index)) {
-                let last = head.last.min(self.agreed_until);
+            if let Some(header) =
+                chain.indexes.last().and_then(|index| headers.get(skipped + index))
+            {
+                let last = header.last.min(self.agreed_until);
                 let segments = chain.indexes.len() as u64;
-                parts.push(StreamPart { last, to: head.to, until: head.until, segments, ..part });
+                parts.push(StreamPart {
+                    last,
+                    to: header.to,
+                    until: header.until,
+                    segments,
+                    ..part
+                });
             }
 
             // The next range follows a gap, or belongs to another history.
             let is_later =
-                |head: &&&SegmentHeader| head.last.min(self.agreed_until) > chain.reached;
-            let mut later = heads.iter().enumerate().skip(skipped);
-            let Some((index, head)) = later.find(|(_, head)| is_later(head)) else { break };
+                |header: &&&SegmentHeader| header.last.min(self.agreed_until) > chain.reached;
+            let mut later = headers.iter().enumerate().skip(skipped);
+            let Some((index, header)) = later.find(|(_, header)| is_later(header)) else { break };
             skipped = index;
             (part.first, part.last, part.from) =
-                (head.first, Revision(head.first.0 - 1), head.from);
+                (header.first, Revision(header.first.0 - 1), header.from);
         }
 
         // The changes that followed the base snapshot may have expired.
@@ -248,6 +259,6 @@ impl SurveyedTimeline {
     }
 
     pub(super) fn intact_headers(&self) -> impl Iterator<Item = &SegmentHeader> {
-        self.segments.iter().filter_map(|segment| segment.head.as_ref().ok())
+        self.segments.iter().filter_map(|segment| segment.header.as_ref().ok())
     }
 }

@@ -119,19 +119,19 @@ pub async fn prune(
         stats: PrunedStream::default(),
         expired_keys: OldSegments::new(),
     };
-    for ExpiredChanges { history, until, is_record_obsolete, packs } in timelines {
+    for ExpiredChanges { timeline, until, is_record_obsolete, packs } in timelines {
         if is_record_obsolete && !dry_run {
-            repository.delete_timeline(cluster, history).await?;
+            repository.delete_timeline(cluster, timeline).await?;
         }
 
         // Changes that a hold protected until now may be older than changes that are already
         // deleted.
-        let pruned_until = deletion_log.changes_until(history);
+        let pruned_until = deletion_log.changes_until(timeline);
         let cutoff = until.max(pruned_until.unwrap_or_default());
 
-        let mut passes = ShortSegmentPasses::new(repository, cluster, history);
+        let mut passes = ShortSegmentPasses::new(repository, cluster, timeline);
         while let Some(pass) = passes.next().await? {
-            pruner.prune_pass(history, &packs, pass, (cutoff, pruned_until)).await?;
+            pruner.prune_pass(timeline, &packs, pass, (cutoff, pruned_until)).await?;
         }
     }
     Ok(Some((pruner.stats, pruner.expired_keys)))
@@ -146,28 +146,28 @@ pub(crate) async fn delete_timelines(
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
     let repository = &repository.with_confirmed_listings();
-    let mut histories = repository.forks(cluster).await?;
-    histories.extend(repository.histories(cluster).await?);
-    histories.retain(|history| history.cluster_id == cluster_id);
+    let mut timelines = repository.forks(cluster).await?;
+    timelines.extend(repository.timelines(cluster).await?);
+    timelines.retain(|timeline| timeline.cluster_id == cluster_id);
 
-    for history in histories {
+    for timeline in timelines {
         let end = BackupCacheLoader::decide(repository, cluster, |cache| {
-            Ok(cache.last_segment_header(history)?.map(|head| head.last))
+            Ok(cache.last_segment_header(timeline)?.map(|header| header.last))
         });
-        if let Some(end) = end.await?.filter(|_| !history.is_fork())
-            && !record_in_deletion_log(repository, cluster, history, end, now).await?
+        if let Some(end) = end.await?.filter(|_| !timeline.is_fork())
+            && !record_in_deletion_log(repository, cluster, timeline, end, now).await?
         {
             return Ok(false);
         }
 
-        let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
-        let mut passes = ShortSegmentPasses::new(repository, cluster, history);
+        let packs = repository.segments_of(cluster, timeline, SegmentKind::Pack).await?;
+        let mut passes = ShortSegmentPasses::new(repository, cluster, timeline);
         let mut withheld = 0;
         while let Some(pass) = passes.next().await? {
             let segments: Vec<_> = pass.own_packs(&packs).iter().chain(&pass.short).collect();
             withheld += repository.delete_segments(&segments).await?;
         }
-        if withheld > 0 || !repository.delete_timeline(cluster, history).await? {
+        if withheld > 0 || !repository.delete_timeline(cluster, timeline).await? {
             return Ok(false);
         }
     }
@@ -192,7 +192,7 @@ impl SegmentPruner<'_> {
     /// up to `pruned_until` are in the deletion log.
     async fn prune_pass(
         &mut self,
-        history: TimelineId,
+        timeline: TimelineId,
         packs: &[ListedSegment],
         Pass { starts, short }: Pass,
         (cutoff, pruned_until): (Revision, Option<Revision>),
@@ -200,7 +200,7 @@ impl SegmentPruner<'_> {
         let Self { repository, cluster, now, .. } = *self;
         let segments = merge_listings([packs, &short]);
         drop(short);
-        let held = held_segment_ranges(&segments, history, &self.holds);
+        let held = held_segment_ranges(&segments, timeline, &self.holds);
 
         // Standbys and replication read the short segments of the newest merged segment by key.
         let newest_merged = packs.last().map(|pack| pack.first).unwrap_or_default();
@@ -244,7 +244,7 @@ impl SegmentPruner<'_> {
             return Ok(());
         }
         let until = delete_until.max(pruned_until.unwrap_or_default());
-        if !record_in_deletion_log(repository, cluster, history, until, now).await? {
+        if !record_in_deletion_log(repository, cluster, timeline, until, now).await? {
             self.stats.withheld += expired.len() as u64;
             return Ok(());
         }
@@ -252,7 +252,7 @@ impl SegmentPruner<'_> {
         // Read the holds again. Any hold placed after this point sees the deletion in the log.
         let bases = self.possible_bases(&segments, delete_until);
         self.holds = repository.holds_including(cluster, &bases, now).await?;
-        let held = held_segment_ranges(&segments, history, &self.holds);
+        let held = held_segment_ranges(&segments, timeline, &self.holds);
         expired.retain(|(index, _)| !held.iter().any(|range| range.contains(index)));
         let expired: Vec<_> = expired.into_iter().map(|(_, segment)| segment).collect();
         self.stats.withheld += repository.delete_segments(&expired).await?;
@@ -299,11 +299,11 @@ fn add_segment_to_prune_stats(
 async fn record_in_deletion_log(
     repository: &Repository,
     cluster: &ClusterName,
-    history: TimelineId,
+    timeline: TimelineId,
     until: Revision,
     now: DateTime<Utc>,
 ) -> Result<bool, RepositoryError> {
-    let changes = LedgerChanges { history, until, noted_at: now, extra: Map::new() };
+    let changes = LedgerChanges { timeline, until, noted_at: now, extra: Map::new() };
     repository.record_old_changes(cluster, changes).await
 }
 
@@ -336,7 +336,7 @@ async fn segment_last_revision(
         {
             Ok(Revision(i64::MAX))
         }
-        head => Ok(head?.last),
+        header => Ok(header?.last),
     }
 }
 
@@ -364,13 +364,13 @@ pub async fn infer_agent_retention(
 /// Returns the index ranges of the segments that held recovery points need.
 fn held_segment_ranges(
     segments: &[ListedSegment],
-    history: TimelineId,
+    timeline: TimelineId,
     holds: &BTreeMap<SnapshotId, HoldState>,
 ) -> Vec<Range<usize>> {
     let held_range = |(id, state): (&SnapshotId, &HoldState)| {
         let last = match state {
             HoldState::Holds(hold) => {
-                hold.moments().filter(|it| it.history == history).map(|it| it.last).max()?
+                hold.points().filter(|it| it.timeline == timeline).map(|it| it.last).max()?
             }
             // It may protect any later change.
             HoldState::Unreadable(_) => Revision(i64::MAX),
@@ -398,8 +398,8 @@ mod tests {
             ListedSegment::new(&cluster, timeline(0), SegmentKind::Pack, Revision(first), time)
         });
         let hold = |number, last| {
-            let moments = Some(HeldPoints { history: timeline(number), last: Revision(last) });
-            let stream = Some(StreamHold { moments, needed_until: None });
+            let points = Some(HeldPoints { timeline: timeline(number), last: Revision(last) });
+            let stream = Some(StreamHold { points, needed_until: None });
             Hold { stream, of_archive: Some(false), ..new_archive_hold(id, None, time, time) }
         };
 

@@ -20,8 +20,8 @@ impl FoundPoint {
     /// the snapshot alone contains this recovery point.
     #[must_use]
     pub(crate) fn to_hold(&self) -> Option<HeldPoints> {
-        let moments = HeldPoints { history: self.history, last: self.revision };
-        (self.revision > self.base.revision()).then_some(moments)
+        let points = HeldPoints { timeline: self.timeline, last: self.revision };
+        (self.revision > self.base.revision()).then_some(points)
     }
 }
 
@@ -53,16 +53,16 @@ pub async fn hold(
         return being_pruned(id.to_string());
     }
 
-    let Some(moments) = requested.stream.and_then(|stream| stream.moments) else { return Ok(hold) };
+    let Some(points) = requested.stream.and_then(|stream| stream.points) else { return Ok(hold) };
     // A prune writes the deletion log before it deletes changes, but keeps changes that another
     // holder protects.
     let others = list_holders(&hold).into_iter().filter(|holder| holder.by != requested.by);
     let is_held_by_others = others
-        .filter_map(|holder| holder.moments)
-        .any(|held| held.history == moments.history && held.last >= moments.last);
-    let pruned_until = repository.ledger(cluster).await?.changes_until(moments.history);
+        .filter_map(|holder| holder.points)
+        .any(|held| held.timeline == points.timeline && held.last >= points.last);
+    let pruned_until = repository.ledger(cluster).await?.changes_until(points.timeline);
     if pruned_until > Some(id.revision()) && !is_held_by_others {
-        being_pruned(PointName::Revision(moments.last).to_string())
+        being_pruned(PointName::Revision(points.last).to_string())
     } else {
         Ok(hold)
     }
@@ -90,7 +90,7 @@ pub(crate) async fn copy_hold_if_stronger(
 
 /// Returns `true` if `hold` protects anything that `other` does not.
 fn protects_more(hold: &Hold, other: &Hold) -> bool {
-    let last_revision = |hold: &Hold| Some(hold.stream?.moments?.last);
+    let last_revision = |hold: &Hold| Some(hold.stream?.points?.last);
     let lasts_longer = match (hold.expires_at, other.expires_at) {
         (None, Some(_)) => true,
         (Some(expiry), Some(other_expiry)) => expiry > other_expiry,
@@ -138,10 +138,10 @@ pub async fn holds_of_point(
 ) -> Result<Vec<HoldEntry>, RepositoryError> {
     let holds = repository.holds(cluster, now).await?.into_iter();
     let holders_of_point = |(id, state): (SnapshotId, HoldState)| {
-        let protects_point = move |holder: &Holder| match holder.moments {
-            Some(HeldPoints { history, last }) => {
+        let protects_point = move |holder: &Holder| match holder.points {
+            Some(HeldPoints { timeline, last }) => {
                 let range = id.revision()..=last;
-                history == point.history && range.contains(&point.revision)
+                timeline == point.timeline && range.contains(&point.revision)
             }
             None => id == point.base && id.revision() == point.revision,
         };
@@ -163,7 +163,7 @@ fn matching_holders(
     let to_held = |holder: Holder| HoldEntry {
         snapshot: id,
         by: holder.by,
-        last: holder.moments.map(|moments| moments.last),
+        last: holder.points.map(|points| points.last),
     };
     candidates.into_iter().filter(predicate).map(to_held).collect()
 }
@@ -182,7 +182,7 @@ pub async fn release(
     let remove_holder = |state| {
         let Some(HoldState::Holds(hold)) = state else { return None };
         let mut others = list_holders(&hold);
-        let last_revision = |holder: &Holder| holder.moments.map(|moments| moments.last);
+        let last_revision = |holder: &Holder| holder.points.map(|points| points.last);
         others.retain(|other| other.by != released.by || last_revision(other) != released.last);
 
         let needed_until = hold.stream.and_then(|stream| stream.needed_until);
@@ -217,13 +217,12 @@ mod tests {
     }
 
     fn test_hold(reason: &str, last: Option<i64>, until: Option<i64>) -> Hold {
-        let history = TimelineId { cluster_id: ClusterId(1), number: 0 };
-        let moments = last.map(|last| HeldPoints { history, last: Revision(last) });
+        let timeline = TimelineId { cluster_id: ClusterId(1), number: 0 };
+        let points = last.map(|last| HeldPoints { timeline, last: Revision(last) });
         Hold {
             reason: reason.to_owned(),
             expires_at: until.map(at_hour),
-            stream: moments
-                .map(|moments| StreamHold { moments: Some(moments), needed_until: None }),
+            stream: points.map(|points| StreamHold { points: Some(points), needed_until: None }),
             of_archive: Some(reason == ARCHIVE_HOLD_REASON),
             ..new_archive_hold(
                 SnapshotId::new(at_hour(0), Revision(5), 1),
@@ -239,7 +238,7 @@ mod tests {
         let describe = |existing: Hold, requested: Hold| {
             let hold = merge_holds(existing, requested);
             let stream = hold.stream.unwrap_or_default();
-            let last = stream.moments.map(|moments| moments.last.0);
+            let last = stream.points.map(|points| points.last.0);
             (hold.reason, last, hold.expires_at, stream.needed_until)
         };
         let archive_hold = test_hold(ARCHIVE_HOLD_REASON, None, Some(9));

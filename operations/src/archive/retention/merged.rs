@@ -39,9 +39,13 @@ struct MergedRange {
 }
 
 impl MergedRange {
-    fn new(head: &SegmentHeader, stored_at: DateTime<Utc>) -> Self {
-        let earlier = head.to.min(stored_at).checked_sub_signed(MAX_CLOCK_ERROR);
-        Self { first: head.first, last: head.last, predates_last: earlier.filter(|_| !head.late) }
+    fn new(header: &SegmentHeader, stored_at: DateTime<Utc>) -> Self {
+        let earlier = header.to.min(stored_at).checked_sub_signed(MAX_CLOCK_ERROR);
+        Self {
+            first: header.first,
+            last: header.last,
+            predates_last: earlier.filter(|_| !header.late),
+        }
     }
 }
 
@@ -63,12 +67,13 @@ fn join_ranges(ranges: &[MergedRange]) -> Vec<MergedRange> {
 /// Fails if the storage backend fails.
 pub(crate) async fn delete_merged_segments(
     repository: &Repository,
-    (cluster, history): (&ClusterName, TimelineId),
+    (cluster, timeline): (&ClusterName, TimelineId),
     (pack, last): (&ListedSegment, Revision),
     known_ends: &BTreeMap<Revision, Revision>,
 ) -> Result<u64, RepositoryError> {
     let starts = pack.first..=last;
-    let short = repository.list_segments(cluster, history, SegmentKind::Live, starts, None).await?;
+    let short =
+        repository.list_segments(cluster, timeline, SegmentKind::Live, starts, None).await?;
 
     let mut short: Vec<_> = short.iter().collect();
     let (packs, check) = (std::slice::from_ref(pack), MergedSegmentCheck::Body);
@@ -146,21 +151,20 @@ async fn read_range(
     pack: &ListedSegment,
     check: MergedSegmentCheck,
 ) -> Result<Option<(MergedRange, [Option<Position>; 2])>, RepositoryError> {
-    let head = match check {
+    let header = match check {
         MergedSegmentCheck::Header => Box::pin(repository.segment_header(pack)).await,
         MergedSegmentCheck::Body => Box::pin(repository.checked_segment_header(pack)).await,
     };
-    match head {
+    match header {
         Err(error) if error.is_permanent() => Ok(None),
-        Ok(head) if !precedence::is_merged(&head) => Ok(None),
-        head => {
-            head.map(|head| Some((MergedRange::new(&head, pack.modified), positions_of(&head))))
-        }
+        Ok(header) if !precedence::is_merged(&header) => Ok(None),
+        header => header
+            .map(|header| Some((MergedRange::new(&header, pack.modified), positions_of(&header)))),
     }
 }
 
-fn positions_of(head: &SegmentHeader) -> [Option<Position>; 2] {
-    [head.start_position(), head.end_position()]
+fn positions_of(header: &SegmentHeader) -> [Option<Position>; 2] {
+    [header.start_position(), header.end_position()]
 }
 
 /// Returns the first revision of `segment` if it has no usable change after `last`, and does not
@@ -175,9 +179,9 @@ async fn read_if_contained(
         |own: &Position| merged.get(&own.revision).and_then(|it| it.matches(own)) != Some(false);
     let is_contained = match Box::pin(repository.segment_header(segment)).await {
         Err(error) if error.is_permanent() => is_corruption(&error),
-        head => {
-            head.map(|head| head.last <= last && positions_of(&head).iter().flatten().all(agrees))?
-        }
+        header => header.map(|header| {
+            header.last <= last && positions_of(&header).iter().flatten().all(agrees)
+        })?,
     };
     Ok(is_contained.then_some(segment.first))
 }

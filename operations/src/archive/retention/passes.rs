@@ -12,7 +12,7 @@ use crate::archive::graph::retained::SHORT_SEGMENTS_PER_PASS;
 pub(crate) struct ShortSegmentPasses<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
-    history: TimelineId,
+    timeline: TimelineId,
     /// The revision at which the next pass starts, or `None` after the last.
     next_start: Option<Revision>,
 }
@@ -27,9 +27,9 @@ impl<'a> ShortSegmentPasses<'a> {
     pub(crate) const fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Self {
-        Self { repository, cluster, history, next_start: Some(Revision(0)) }
+        Self { repository, cluster, timeline, next_start: Some(Revision(0)) }
     }
 
     /// Returns the next pass, or `None` after the last.
@@ -37,11 +37,11 @@ impl<'a> ShortSegmentPasses<'a> {
     /// # Errors
     /// Fails if the listing fails.
     pub(crate) async fn next(&mut self) -> Result<Option<Pass>, RepositoryError> {
-        let Self { repository, cluster, history, .. } = *self;
+        let Self { repository, cluster, timeline, .. } = *self;
         let Some(start) = self.next_start else { return Ok(None) };
         let (rest, limit) = (start..=Revision(i64::MAX), Some(SHORT_SEGMENTS_PER_PASS));
         let short =
-            repository.list_segments(cluster, history, SegmentKind::Live, rest, limit).await?;
+            repository.list_segments(cluster, timeline, SegmentKind::Live, rest, limit).await?;
 
         let last = short.last().filter(|_| short.len() == SHORT_SEGMENTS_PER_PASS);
         let end = last.map_or(Revision(i64::MAX), |last| last.first);

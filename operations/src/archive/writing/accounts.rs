@@ -110,14 +110,14 @@ impl Accounts {
         if tracked.in_last_snapshot.is_none() || (archiver.rank)() > 0 {
             let repository = archiver.settings.open().await?;
             let cluster = &archiver.settings.config.cluster;
-            let histories = repository.histories(cluster).await?;
+            let timelines = repository.timelines(cluster).await?;
             let newest =
-                newest_timeline(&repository, cluster, histories, status.cluster_id).await?;
+                newest_timeline(&repository, cluster, timelines, status.cluster_id).await?;
             let recorded = match newest {
-                Some(history) => read_last_segments(&repository, cluster, history).await?.1,
+                Some(timeline) => read_last_segments(&repository, cluster, timeline).await?.1,
                 None => None,
             };
-            let recorded = recorded.and_then(|head| head.accounts);
+            let recorded = recorded.and_then(|header| header.accounts);
             tracked.in_last_snapshot = recorded.or(tracked.in_last_snapshot).or(current);
             self.set_tracked_auth_state(tracked);
         }

@@ -24,7 +24,7 @@ use crate::{Clock, Error};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchiveProgress {
     /// The timeline that is being written.
-    pub history: TimelineId,
+    pub timeline: TimelineId,
     /// The last revision that is stored in the repository.
     pub durable: Revision,
     /// The number of revisions of the cluster that are not in the repository yet.
@@ -263,16 +263,16 @@ pub(super) struct ResumePosition {
 pub(super) async fn newest_timeline(
     repository: &Repository,
     cluster: &ClusterName,
-    histories: Vec<TimelineId>,
+    timelines: Vec<TimelineId>,
     cluster_id: ClusterId,
 ) -> Result<Option<TimelineId>, RepositoryError> {
     let mut newest = None::<TimelineId>;
-    for history in histories.into_iter().filter(|history| history.cluster_id == cluster_id) {
-        if history.number <= MAX_STRAY_TIMELINE_NUMBER
-            || newest.is_some_and(|newest| history.number.abs_diff(newest.number) == 1)
-            || read_timeline_record(repository, cluster, history).await?.is_some()
+    for timeline in timelines.into_iter().filter(|timeline| timeline.cluster_id == cluster_id) {
+        if timeline.number <= MAX_STRAY_TIMELINE_NUMBER
+            || newest.is_some_and(|newest| timeline.number.abs_diff(newest.number) == 1)
+            || read_timeline_record(repository, cluster, timeline).await?.is_some()
         {
-            newest = Some(history);
+            newest = Some(timeline);
         }
     }
     Ok(newest)
@@ -284,8 +284,8 @@ impl ArchiveSession {
         &self,
         cluster: &ClusterName,
     ) -> Result<Option<TimelineId>, RepositoryError> {
-        let histories = self.repository.histories(cluster).await?;
-        newest_timeline(&self.repository, cluster, histories, self.member_status.cluster_id).await
+        let timelines = self.repository.timelines(cluster).await?;
+        newest_timeline(&self.repository, cluster, timelines, self.member_status.cluster_id).await
     }
 }
 

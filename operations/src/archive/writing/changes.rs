@@ -246,14 +246,14 @@ impl MvccRecordBuffer {
         Ok(spawn_blocking(move || self.encode("", &mut |_| Ok(()))).await??.sum)
     }
 
-    /// Encodes, compresses and encrypts the records as a segment. Fills in the fields of `head`
+    /// Encodes, compresses and encrypts the records as a segment. Fills in the fields of `header`
     /// that describe the records.
     ///
     /// # Errors
     /// Fails if a record is missing, or if the recipients or the signing key are unusable.
     pub(super) async fn into_segment(
         self,
-        head: SegmentHeader,
+        header: SegmentHeader,
         metadata: String,
         recipients: Option<Recipients>,
         key: Option<&SigningKey>,
@@ -271,17 +271,17 @@ impl MvccRecordBuffer {
         };
         let (encoded, packed) = spawn_blocking(compress).await??;
 
-        let head = SegmentHeader {
-            first: first.unwrap_or(head.first),
-            last: last.unwrap_or(head.last),
+        let header = SegmentHeader {
+            first: first.unwrap_or(header.first),
+            last: last.unwrap_or(header.last),
             rows: encoded.rows,
             sum: encoded.sum,
             from,
             to,
             late,
-            ..head
+            ..header
         };
-        Ok(SealedSegment::seal(head, packed, recipients, key).await?)
+        Ok(SealedSegment::seal(header, packed, recipients, key).await?)
     }
 
     /// Encodes the records, and passes each block to `write_block` as soon as it is full, so that

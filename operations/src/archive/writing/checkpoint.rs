@@ -281,7 +281,7 @@ fn checkpoint_file(settings: &Settings) -> Option<PathBuf> {
 mod tests {
     use super::CheckpointMatch::{Different, Same, Unknown};
     use super::*;
-    use crate::archive::reading::joins::fixtures::{Side, head};
+    use crate::archive::reading::joins::fixtures::{Side, header};
 
     /// Returns one revision per letter, from revision 2. A dot is a revision that is not available.
     fn checksums(writes: &str) -> RevisionChecksums {
@@ -304,7 +304,7 @@ mod tests {
     fn checkpoint(writes: &str) -> Checkpoint {
         let last = Revision(i64::try_from(writes.len()).unwrap() + 1);
         Checkpoint {
-            next_header: head((Side::East, None, 1, 1)),
+            next_header: header((Side::East, None, 1, 1)),
             end: Position::anchored_at(last),
             counters: counters((7, 3, 2, 50)),
             runs: checksums(writes).runs_until(last),

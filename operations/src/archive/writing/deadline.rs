@@ -62,7 +62,7 @@ pub async fn is_archived(
         let Some(newest) = Timeline::load_all(cache, Some(cluster_id))?.pop() else {
             return Ok(false);
         };
-        let last = find_timeline_end(cache, newest.id)?.map(|end| end.head);
+        let last = find_timeline_end(cache, newest.id)?.map(|end| end.header);
         Ok(newest.archived(last).end() >= revision)
     });
     Ok(has_reached.await?)

@@ -365,7 +365,7 @@ impl<'a> Archiver<'a> {
     ) -> Result<(), Error> {
         let ActiveTimeline { position, mut reader } = timeline;
         let newest_header = position.newest_segment_header.as_ref();
-        let joins_at = newest_header.map_or(position.start_after, |head| head.last);
+        let joins_at = newest_header.map_or(position.start_after, |header| header.last);
         let (merge_sender, merges) = merge_queue();
         let open = self.open_writer(session, position, merge_sender, stop);
         let (mut writer, witness_queue) = reader.read_during_deferring_error(open).await?;

@@ -27,31 +27,31 @@ pub(super) struct ForkWriter<'a> {
 }
 
 impl<'a> ForkWriter<'a> {
-    /// Reads those of the forks `ids` that belong to the etcd cluster of `head`.
+    /// Reads those of the forks `ids` that belong to the etcd cluster of `header`.
     pub(super) async fn load(
         repository: &'a Repository,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         mut ids: Vec<TimelineId>,
     ) -> Result<Self, RepositoryError> {
-        ids.retain(|id| id.cluster_id == head.history.cluster_id);
-        let forks = BackupCacheLoader::decide(repository, &head.cluster, |cache| {
+        ids.retain(|id| id.cluster_id == header.timeline.cluster_id);
+        let forks = BackupCacheLoader::decide(repository, &header.cluster, |cache| {
             UncachedObjects::collect_all(ids.iter().map(|id| Fork::load(cache, *id)))
         });
         let forks = forks.await?.into_iter().flatten().collect();
         Ok(Self { repository, ids, forks })
     }
 
-    /// Returns the index of the fork that `head` continues. Two agents may have stored the same
+    /// Returns the index of the fork that `header` continues. Two agents may have stored the same
     /// changes, and each keeps to its own fork.
-    fn find(&self, head: &SegmentHeader) -> Option<usize> {
-        let taking = self.forks.iter().enumerate().filter(|(_, fork)| fork.takes(head));
-        let own = taking.max_by_key(|(_, fork)| fork.end.writer.agent == head.writer.agent);
+    fn find(&self, header: &SegmentHeader) -> Option<usize> {
+        let taking = self.forks.iter().enumerate().filter(|(_, fork)| fork.takes(header));
+        let own = taking.max_by_key(|(_, fork)| fork.end.writer.agent == header.writer.agent);
         own.map(|(index, _)| index)
     }
 
-    /// Returns `true` if `head` continues changes that differ from its timeline.
-    pub(super) fn follows_conflict(&self, head: &SegmentHeader) -> bool {
-        self.find(head).and_then(|index| self.forks.get(index)).is_some_and(|fork| fork.differs)
+    /// Returns `true` if `header` continues changes that differ from its timeline.
+    pub(super) fn follows_conflict(&self, header: &SegmentHeader) -> bool {
+        self.find(header).and_then(|index| self.forks.get(index)).is_some_and(|fork| fork.differs)
     }
 
     /// Adds a segment to the fork that it continues, or to a new one. `differs` is `true` if it is
@@ -64,9 +64,9 @@ impl<'a> ForkWriter<'a> {
         now: DateTime<Utc>,
     ) -> Result<bool, RepositoryError> {
         let repository = self.repository;
-        let head = segment.head();
-        let existing = self.find(head).map(|index| self.forks.swap_remove(index));
-        let is_stored = existing.as_ref().is_some_and(|fork| fork.end.first == head.first);
+        let header = segment.header();
+        let existing = self.find(header).map(|index| self.forks.swap_remove(index));
+        let is_stored = existing.as_ref().is_some_and(|fork| fork.end.first == header.first);
         let record = match existing {
             Some(fork) if fork.differs || !differs => fork.record,
             Some(Fork { mut record, .. }) => {
@@ -76,8 +76,8 @@ impl<'a> ForkWriter<'a> {
                 record
             }
             None => {
-                let record = new_record(head, self.next_id(head)?, differs, now);
-                self.ids.push(record.history);
+                let record = new_record(header, self.next_id(header)?, differs, now);
+                self.ids.push(record.timeline);
                 if !repository.begin_timeline(&record).await? {
                     return Ok(false);
                 }
@@ -90,12 +90,12 @@ impl<'a> ForkWriter<'a> {
         if !is_stored && !repository.write_segment(&segment).await? {
             return Ok(false);
         }
-        self.forks.extend(Fork::new(record, segment.head().clone()));
+        self.forks.extend(Fork::new(record, segment.header().clone()));
         Ok(true)
     }
 
-    fn next_id(&self, head: &SegmentHeader) -> Result<TimelineId, RepositoryError> {
-        let ids = TimelineId::FORK_NUMBERS.map(|number| TimelineId { number, ..head.history });
+    fn next_id(&self, header: &SegmentHeader) -> Result<TimelineId, RepositoryError> {
+        let ids = TimelineId::FORK_NUMBERS.map(|number| TimelineId { number, ..header.timeline });
         ids.into_iter().find(|id| !self.ids.contains(id)).ok_or_else(|| {
             RepositoryError::Worker("all fork numbers of the cluster are taken".to_owned())
         })
@@ -103,7 +103,7 @@ impl<'a> ForkWriter<'a> {
 
     /// Logs a fork, and keeps `prune` from deleting the point at which a conflicting one starts.
     async fn announce(&self, record: &TimelineRecord) {
-        let fork = record.history;
+        let fork = record.timeline;
         let Some(after) = record.after.as_ref().filter(|after| after.apart) else {
             tracing::info!(%fork, "cannot compare spooled changes; storing them as a fork");
             return;
@@ -122,14 +122,14 @@ impl<'a> ForkWriter<'a> {
         let no_identities = Identities::none();
         let finder = Finder::new(self.repository, &record.cluster, &no_identities, record.begun_at);
         let shared = PointName::Revision(after.agreed_until.unwrap_or_default());
-        let start = finder.find_in_timeline(after.history, shared).await?;
+        let start = finder.find_in_timeline(after.timeline, shared).await?;
         let requested = Hold {
             snapshot: start.base,
-            reason: format!("fork {} starts from it", record.history),
-            by: Some(format!("fork {}", record.history)),
+            reason: format!("fork {} starts from it", record.timeline),
+            by: Some(format!("fork {}", record.timeline)),
             created_at: record.begun_at,
             expires_at: None,
-            stream: start.to_hold().map(|it| StreamHold { moments: Some(it), needed_until: None }),
+            stream: start.to_hold().map(|it| StreamHold { points: Some(it), needed_until: None }),
             holders: Vec::new(),
             of_archive: Some(false),
             extra: serde_json::Map::new(),
@@ -138,27 +138,27 @@ impl<'a> ForkWriter<'a> {
     }
 }
 
-/// Returns the record of a fork whose first segment is `head`.
+/// Returns the record of a fork whose first segment is `header`.
 pub(in crate::archive) fn new_record(
-    head: &SegmentHeader,
+    header: &SegmentHeader,
     id: TimelineId,
     differs: bool,
     now: DateTime<Utc>,
 ) -> TimelineRecord {
-    let shared_until = Revision(head.first.0.saturating_sub(1));
-    let base = head.begun.as_ref().map(|begun| begun.base);
+    let shared_until = Revision(header.first.0.saturating_sub(1));
+    let base = header.begun.as_ref().map(|begun| begun.base);
     TimelineRecord {
         format: STREAM_FORMAT,
-        cluster: head.cluster.clone(),
-        history: id,
+        cluster: header.cluster.clone(),
+        timeline: id,
         begun_at: now,
-        base: base.unwrap_or_else(|| SnapshotId::new(head.from, shared_until, 0)),
+        base: base.unwrap_or_else(|| SnapshotId::new(header.from, shared_until, 0)),
         after: Some(TimelineAfter {
-            history: head.history,
+            timeline: header.timeline,
             why: "spooled changes could not be added to it".to_owned(),
             apart: differs,
             agreed_until: Some(shared_until),
         }),
-        by: head.writer.agent.clone(),
+        by: header.writer.agent.clone(),
     }
 }

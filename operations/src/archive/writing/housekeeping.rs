@@ -33,7 +33,7 @@ const MAX_QUEUED_MERGES: usize = 16;
 /// A merged segment that the writer has stored.
 pub(super) struct Merge {
     pub(super) repository: Repository,
-    pub(super) history: TimelineId,
+    pub(super) timeline: TimelineId,
     pub(super) first: Revision,
     pub(super) last: Revision,
     pub(super) is_encrypted: bool,
@@ -93,7 +93,7 @@ impl Archiver<'_> {
     /// Places a hold on the newest snapshot if one is due, and returns the time of the last hold.
     async fn hold_snapshot_if_due(
         &self,
-        Merge { repository, history, .. }: &Merge,
+        Merge { repository, timeline, .. }: &Merge,
         held_at: Option<DateTime<Utc>>,
     ) -> Result<Option<DateTime<Utc>>, RepositoryError> {
         let config = &self.settings.config;
@@ -103,7 +103,7 @@ impl Archiver<'_> {
             return Ok(held_at);
         }
 
-        let latest = SnapshotName::latest_of(history.cluster_id);
+        let latest = SnapshotName::latest_of(timeline.cluster_id);
         match repository.resolve(&config.cluster, &latest, now).await {
             Err(error) if is_corrupt_or_unsigned(&error) => {}
             newest => {
@@ -119,9 +119,10 @@ async fn delete_short_segments(
     cluster: &ClusterName,
     merge: &Merge,
 ) -> Result<u64, RepositoryError> {
-    let Merge { repository, history, first, last, is_encrypted, short_segments } = merge;
+    let Merge { repository, timeline, first, last, is_encrypted, short_segments } = merge;
     // Another agent may have stored a shorter merged segment under the same key.
-    let pack = repository.find_segment(cluster, *history, SegmentKind::Pack, *first, *is_encrypted);
+    let pack =
+        repository.find_segment(cluster, *timeline, SegmentKind::Pack, *first, *is_encrypted);
     let Some(pack) = pack.await? else { return Ok(0) };
-    delete_merged_segments(repository, (cluster, *history), (&pack, *last), short_segments).await
+    delete_merged_segments(repository, (cluster, *timeline), (&pack, *last), short_segments).await
 }

@@ -42,13 +42,13 @@ impl<'a> Archiver<'a> {
         let config = &self.settings.config;
         let interval = config.stream.interval.0;
         let max_wait = interval.saturating_mul(MAX_UNSTORED_INTERVALS).min(config.agent.takeover.0);
-        let history = position.timeline;
+        let timeline = position.timeline;
         let mut reader = self.open_watch(client).await?;
         let mut unstored = OldestUnstored::default();
 
         loop {
-            let head = position.newest_segment_header.as_ref();
-            let stored = head.map_or(position.start_after, |head| head.last);
+            let header = position.newest_segment_header.as_ref();
+            let stored = header.map_or(position.start_after, |header| header.last);
             let requested_at = (self.clock)();
             let read = reader.read_during_deferring_error(current_revision_from(client, stored));
             let current = read.await?;
@@ -56,27 +56,31 @@ impl<'a> Archiver<'a> {
             if reader.has_failed() {
                 reader = self.open_watch(client).await?;
             }
-            if head.is_some() && position.start_after >= reader.start_after {
+            if header.is_some() && position.start_after >= reader.start_after {
                 return Ok(Some(ActiveTimeline { position, reader }));
             }
             if unstored.observe(stored, current, Instant::now()) >= max_wait {
                 return Ok(None);
             }
             (self.hear)(ArchiveProgress {
-                history,
+                timeline,
                 durable: stored,
                 behind: current.0.saturating_sub(stored.0),
-                until: (current == stored).then_some(requested_at).or(head.and_then(|it| it.until)),
+                until: (current == stored)
+                    .then_some(requested_at)
+                    .or(header.and_then(|it| it.until)),
                 writes: false,
                 compared: None,
             });
 
             reader.read_during_deferring_error(sleep(interval.min(max_wait))).await;
             if current > stored {
-                let read = read_last_segments(repository, &config.cluster, history);
-                if let (_, Some(head)) = reader.read_during_deferring_error(Box::pin(read)).await? {
-                    position.start_after = Revision(head.first.0.saturating_sub(1));
-                    position.newest_segment_header = Some(head);
+                let read = read_last_segments(repository, &config.cluster, timeline);
+                if let (_, Some(header)) =
+                    reader.read_during_deferring_error(Box::pin(read)).await?
+                {
+                    position.start_after = Revision(header.first.0.saturating_sub(1));
+                    position.newest_segment_header = Some(header);
                 }
             }
         }

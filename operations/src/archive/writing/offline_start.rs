@@ -63,14 +63,14 @@ impl StorageOutageReader<'_> {
 
     /// Returns the changes that have been received after the spool, if they continue it.
     pub(super) async fn later_changes(&mut self) -> Result<Option<LaterChanges>, Error> {
-        let history = self.start.header.history;
+        let timeline = self.start.header.timeline;
         let after = self.start.position.revision;
         let has_arrived = self.reader.revisions_behind(after) <= 0;
         if has_arrived && !self.matches_spool().await? {
             return Ok(None);
         }
         let sums = self.reader.records().clone_after(after).revision_sums();
-        Ok(Some(LaterChanges { history, after, sums }))
+        Ok(Some(LaterChanges { timeline, after, sums }))
     }
 }
 
@@ -113,11 +113,12 @@ impl<'a> Archiver<'a> {
         checkpoint: Option<Checkpoint>,
     ) -> Result<Option<StorageOutageReader<'a>>, Error> {
         let (client, status) = member;
-        let is_same_cluster = |head: &SegmentHeader| head.history.cluster_id == status.cluster_id;
+        let is_same_cluster =
+            |header: &SegmentHeader| header.timeline.cluster_id == status.cluster_id;
         let spooled = spool.newest_segment_header().filter(is_same_cluster);
-        let spool_end = spooled.as_ref().map(|head| (head.history, position_after(head)));
+        let spool_end = spooled.as_ref().map(|header| (header.timeline, position_after(header)));
         let checkpoint = checkpoint
-            .filter(|it| spool_end.is_none_or(|(history, _)| history == it.next_header.history));
+            .filter(|it| spool_end.is_none_or(|(timeline, _)| timeline == it.next_header.timeline));
         let verdict = match &checkpoint {
             Some(checkpoint) => checkpoint.compare(self, client).await?,
             None => CheckpointMatch::Unknown,
@@ -133,7 +134,7 @@ impl<'a> Archiver<'a> {
         }
 
         let Some(Checkpoint { next_header: header, end, .. }) = checkpoint else { return Ok(None) };
-        let is_last = spool.is_empty() || spool_end == Some((header.history, end));
+        let is_last = spool.is_empty() || spool_end == Some((header.timeline, end));
         if verdict == CheckpointMatch::Same && is_last {
             let start = Continuation { header, position: end, is_proved: true };
             if let Some(reader) = self.watch_for_spool(member, end.revision, start).await? {
@@ -230,23 +231,23 @@ impl<'a> Archiver<'a> {
         let mut metadata =
             offline.leases.segment_metadata_lines(&rows, Some(&offline.client)).await;
         metadata.push_str(&offline.compactions.metadata_lines(first, last));
-        let mut head = SegmentHeader {
+        let mut header = SegmentHeader {
             kind: SegmentKind::Live,
             until: None,
             writer: self.segment_writer_info(&offline.member_status),
             hash_kv: None,
             ..offline.start.header.clone()
         };
-        head.set_start_position(offline.start.position);
+        header.set_start_position(offline.start.position);
         let sums = rows.revision_sums();
 
         let recipients = trust::known_recipients(self.settings)?;
         let key = self.settings.signing_key()?;
-        let segment = rows.into_segment(head, metadata, recipients, key.as_ref()).await?;
+        let segment = rows.into_segment(header, metadata, recipients, key.as_ref()).await?;
         if spool.push(&segment, &sums) {
             offline.checkpoint.observe(offline.reader.records());
             offline.reader.discard_until(offline.start.position.revision);
-            offline.start.position = position_after(segment.head());
+            offline.start.position = position_after(segment.header());
             offline.checkpoint.save(offline.start.position, offline.start.header.clone());
         }
         Ok(())

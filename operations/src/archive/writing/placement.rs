@@ -58,8 +58,8 @@ impl Trail {
 
 /// Returns the position that a writer continues from after a segment with its own records. A
 /// segment without a position starts a new anchor.
-pub(crate) fn position_after(head: &SegmentHeader) -> Position {
-    head.end_position().unwrap_or_else(|| Position::anchored_at(head.last))
+pub(crate) fn position_after(header: &SegmentHeader) -> Position {
+    header.end_position().unwrap_or_else(|| Position::anchored_at(header.last))
 }
 
 /// What a writer does with the records that it has not written yet.
@@ -85,7 +85,7 @@ pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHeader]) -> AppendDeci
     }
 
     if let Some(last) = reach(&equal, next) {
-        let ending = stored.iter().filter(|head| head.last == last);
+        let ending = stored.iter().filter(|header| header.last == last);
         let adopted = ending.filter_map(SegmentHeader::end_position).min_by_key(|end| end.anchor);
         return AppendDecision::Adopt(adopted.unwrap_or_else(|| Position::anchored_at(last)));
     }
@@ -136,50 +136,52 @@ pub(super) struct Comparison {
 
 impl Comparison {
     pub(super) fn new(own: &Trail, stored: &[SegmentHeader]) -> Self {
-        let mut heads: Vec<_> = stored.iter().collect();
-        heads.sort_by_key(|head| head.first);
+        let mut headers: Vec<_> = stored.iter().collect();
+        headers.sort_by_key(|header| header.first);
 
         let mut matching = Vec::new();
         let mut conflicts = Vec::new();
         // The stored positions at revisions where the trail has none, under the trail's anchor,
         // with the first revision of the segments that lead there.
         let mut unmatched = BTreeMap::new();
-        for head in &heads {
-            let before = Revision(head.first.0.saturating_sub(1));
+        for header in &headers {
+            let before = Revision(header.first.0.saturating_sub(1));
             let own_start = own.at(before);
-            let stored_start = head.start_position().filter(|it| it.anchor == own.start.anchor);
+            let stored_start = header.start_position().filter(|it| it.anchor == own.start.anchor);
             if own_start.zip(stored_start).is_some_and(|(own, stored)| own != stored) {
                 conflicts.push(before);
                 continue;
             }
 
             // From a position of the trail, `sum` alone gives the next one, whatever the anchor.
-            let start = own_start.or(stored_start).map(|start| (head.first, start));
+            let start = own_start.or(stored_start).map(|start| (header.first, start));
             let chained = unmatched.get(&before).copied();
             let chained = chained.filter(|(_, end)| stored_start.is_none_or(|start| start == *end));
             let Some((first, start)) = chained.or(start) else { continue };
-            let end = start.advance(head.last, head.sum);
-            match own.at(head.last) {
-                Some(own_end) if own_end == end => matching.push((first, *head)),
-                Some(_) => conflicts.push(head.last),
-                None => drop(unmatched.insert(head.last, (first, end))),
+            let end = start.advance(header.last, header.sum);
+            match own.at(header.last) {
+                Some(own_end) if own_end == end => matching.push((first, *header)),
+                Some(_) => conflicts.push(header.last),
+                None => drop(unmatched.insert(header.last, (first, end))),
             }
         }
 
         // The writer's own upload may have arrived late, next to the segments that readers use.
-        let is_outranked = |head: &SegmentHeader| {
+        let is_outranked = |header: &SegmentHeader| {
             let is_matching = |other: &SegmentHeader| {
                 matching.iter().any(|(first, it)| *first <= other.first && it.last == other.last)
             };
-            heads.iter().any(|other| outranks(other, head) && !is_matching(other))
+            headers.iter().any(|other| outranks(other, header) && !is_matching(other))
         };
-        let proving = matching.iter().filter(|(_, head)| !is_outranked(head));
-        let mut equal: Vec<_> = proving.map(|(first, head)| (*first, head.last)).collect();
+        let proving = matching.iter().filter(|(_, header)| !is_outranked(header));
+        let mut equal: Vec<_> = proving.map(|(first, header)| (*first, header.last)).collect();
         equal.sort_unstable();
         Self {
             equal: contiguous_ranges(equal),
             conflict: conflicts.into_iter().min(),
-            stored_ranges: contiguous_ranges(heads.iter().map(|head| (head.first, head.last))),
+            stored_ranges: contiguous_ranges(
+                headers.iter().map(|header| (header.first, header.last)),
+            ),
         }
     }
 
@@ -204,7 +206,7 @@ impl Comparison {
 
         // Readers list short segments only from the start of the last merged one, and expect them
         // not to overlap. They overlook nothing under the key of a merged segment.
-        let overlaps = stored.iter().any(|head| overlap(head, file));
+        let overlaps = stored.iter().any(|header| overlap(header, file));
         SpoolDecision::Upload(if overlaps { SegmentKind::Pack } else { SegmentKind::Live })
     }
 }
@@ -213,7 +215,8 @@ impl SpoolDecision {
     /// Returns the decision for a `file` whose header should not change. It keeps the key of a
     /// short segment, unless a stored one starts within it, so that readers could overlook it.
     pub(super) fn keeping_header(self, file: &SegmentHeader, stored: &[SegmentHeader]) -> Self {
-        let is_hidden = stored.iter().any(|head| (file.first..=file.last).contains(&head.first));
+        let is_hidden =
+            stored.iter().any(|header| (file.first..=file.last).contains(&header.first));
         match self {
             Self::Upload(_) if !is_hidden => Self::Upload(SegmentKind::Live),
             decision => decision,
@@ -233,7 +236,7 @@ mod tests {
 
     use super::*;
     use crate::archive::reading::joins::fixtures::Side::*;
-    use crate::archive::reading::joins::fixtures::{Side, Span, head, position, sums};
+    use crate::archive::reading::joins::fixtures::{Side, Span, header, position, sums};
 
     /// Returns the trail of `side` through `files`. An older spool knows only where its files end.
     fn trail(side: Side, files: &[(i64, i64)], is_old: bool) -> Trail {
@@ -270,7 +273,7 @@ mod tests {
             ("the other side is ahead", &[(West, Some(1), 14, 20)], conflict(13)),
         ];
         for (name, stored, expected) in cases {
-            let stored: Vec<_> = stored.iter().copied().map(head).collect();
+            let stored: Vec<_> = stored.iter().copied().map(header).collect();
             let actual = decide_append(&trail(East, &[(12, 15)], false), &stored);
             assert_eq!(actual, expected, "{name}");
         }
@@ -306,8 +309,8 @@ mod tests {
             ("the other side after a gap", &[new(West, 15, 30)], Conflict, Upload(Live)),
         ];
         for (name, stored, expected, expected_if_old) in cases {
-            let stored: Vec<_> = stored.iter().copied().map(head).collect();
-            let file = head(new(East, 8, 12));
+            let stored: Vec<_> = stored.iter().copied().map(header).collect();
+            let file = header(new(East, 8, 12));
             let decide = |is_old, follows_conflict| {
                 let own = trail(East, &[(8, 12), (13, 17)], is_old);
                 decide_spooled(&file, &own, &stored, follows_conflict)
@@ -320,7 +323,7 @@ mod tests {
 
     #[test]
     fn own_late_upload_does_not_prove_that_the_timeline_has_a_spooled_segment() {
-        let file = head((East, Some(1), 8, 12));
+        let file = header((East, Some(1), 8, 12));
         let own = trail(East, &[(8, 12)], false);
         let cases = [
             (East, 10, SpoolDecision::Delete),
@@ -328,7 +331,7 @@ mod tests {
             (West, 20, SpoolDecision::Unproved { needs_more: true }),
         ];
         for (side, last, expected) in cases {
-            let merged = SegmentHeader { kind: Pack, ..head((side, Some(1), 8, last)) };
+            let merged = SegmentHeader { kind: Pack, ..header((side, Some(1), 8, last)) };
             let actual = decide_spooled(&file, &own, &[merged, file.clone()], false);
             assert_eq!(actual, expected, "{side:?} {last}");
         }
@@ -336,10 +339,11 @@ mod tests {
 
     #[test]
     fn changes_before_a_split_are_deleted_and_the_rest_conflicts() {
-        let stored = [head((West, Some(1), 2, 7)), head((West, Some(1), 8, 15))];
+        let stored = [header((West, Some(1), 2, 7)), header((West, Some(1), 8, 15))];
         let own = trail(East, &[(4, 6), (7, 9), (10, 20)], false);
-        let decide =
-            |first, last| decide_spooled(&head((East, Some(1), first, last)), &own, &stored, false);
+        let decide = |first, last| {
+            decide_spooled(&header((East, Some(1), first, last)), &own, &stored, false)
+        };
         assert_eq!((decide(4, 6), decide(7, 9)), (SpoolDecision::Delete, SpoolDecision::Conflict));
     }
 }

@@ -53,11 +53,11 @@ enum ArchiveState {
 }
 
 impl ArchivePresenceCheck {
-    pub(super) fn new(cluster: ClusterName, history: TimelineId, base: SnapshotId) -> Self {
+    pub(super) fn new(cluster: ClusterName, timeline: TimelineId, base: SnapshotId) -> Self {
         let now = Instant::now();
         Self {
             cluster,
-            timeline: history,
+            timeline,
             base_snapshot: base,
             newest_segment: None,
             base_checked_at: now,
@@ -163,14 +163,14 @@ impl ArchivePresenceCheck {
         repository: &Repository,
         checks_base: bool,
     ) -> Result<bool, RepositoryError> {
-        let Self { cluster, timeline: history, base_snapshot: base, newest_segment, .. } = self;
+        let Self { cluster, timeline, base_snapshot: base, newest_segment, .. } = self;
         let has_segment = async {
             let Some((first, is_encrypted)) = *newest_segment else { return Ok(true) };
-            Ok(repository.live_segment(cluster, *history, first, is_encrypted).await?.is_some())
+            Ok(repository.live_segment(cluster, *timeline, first, is_encrypted).await?.is_some())
         };
         let has_record = async {
             let is_checked = checks_base || newest_segment.is_none();
-            if is_checked { repository.has_history(cluster, *history).await } else { Ok(true) }
+            if is_checked { repository.has_history(cluster, *timeline).await } else { Ok(true) }
         };
         let has_base = async {
             if checks_base { repository.has_manifest(cluster, base).await } else { Ok(true) }

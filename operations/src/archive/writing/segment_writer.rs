@@ -109,21 +109,21 @@ impl ArchiveWriter {
     ) -> Result<Self, Error> {
         let ArchiveSession { repository, client, member_status: status } = session;
         let ResumePosition {
-            timeline: history,
+            timeline,
             base_snapshot: base,
             start_after,
-            newest_segment_header: newest_head,
+            newest_segment_header: newest_header,
         } = position;
         let cluster = archiver.settings.config.cluster.clone();
         let keys = SegmentKeys::load(archiver, &repository).await?;
-        let resolved = read_timeline_record(&repository, &cluster, history).await?;
+        let resolved = read_timeline_record(&repository, &cluster, timeline).await?;
         let base_manifest = repository.manifest(&cluster, &base).await.ok();
         let last_full = base_manifest.and_then(|loaded| loaded.manifest.last_full());
         let hash_timing = HashTiming::from_last_full(last_full.as_ref(), (archiver.clock)());
 
         let started_by =
             resolved.as_ref().map(|resolved| (&resolved.record.by, resolved.record.begun_at));
-        let written_by = newest_head.as_ref().map(|head| (&head.writer.agent, head.to));
+        let written_by = newest_header.as_ref().map(|header| (&header.writer.agent, header.to));
         if let Some((agent, time)) = written_by.or(started_by)
             && agent != archiver.agent
             && ((archiver.clock)() - time)
@@ -135,13 +135,13 @@ impl ArchiveWriter {
         }
 
         Ok(Self {
-            presence_check: ArchivePresenceCheck::new(cluster.clone(), history, base),
+            presence_check: ArchivePresenceCheck::new(cluster.clone(), timeline, base),
             cluster,
             repository,
             keys,
             client,
             member_status: status,
-            timeline: history,
+            timeline,
             timeline_beginning: resolved.map(|ResolvedTimelineRecord { record, .. }| {
                 TimelineBeginning { base: record.base, after: record.after }
             }),
@@ -151,7 +151,7 @@ impl ArchiveWriter {
             merge_buffer: SegmentMergeBuffer::default(),
             merges,
             standby: StandbyState::new(start_after),
-            header_to_compare: newest_head,
+            header_to_compare: newest_header,
             wrote_last_segment: false,
             is_draining: false,
             last_cluster_revision: None,
@@ -253,7 +253,7 @@ impl ArchiveWriter {
         Memory::from_settings(archiver.settings).record_uploaded_changes(SeenChanges {
             repository_id: self.repository.id().to_owned(),
             cluster: self.cluster.clone(),
-            history: self.timeline,
+            timeline: self.timeline,
             base: beginning.base,
             last: self.durable_revision,
             at: (archiver.clock)(),
@@ -343,7 +343,7 @@ impl ArchiveWriter {
             .last_cluster_revision
             .map_or(last_received, |(current, _)| current.max(last_received));
         (archiver.hear)(ArchiveProgress {
-            history: self.timeline,
+            timeline: self.timeline,
             durable: self.durable_revision,
             behind: (current.0 - self.durable_revision.0).max(0),
             until: self.complete_until,
@@ -359,7 +359,7 @@ impl ArchiveWriter {
         }
 
         let later = (!self.spool.is_empty() && !self.is_draining).then(|| LaterChanges {
-            history: self.timeline,
+            timeline: self.timeline,
             after: self.written.revision,
             sums: self.pending_records.revision_sums(),
         });
@@ -370,7 +370,7 @@ impl ArchiveWriter {
 
     /// Takes over what the spool has found out about this writer's segments.
     fn note_uploads(&mut self) {
-        let own = |(history, revision)| (history == self.timeline).then_some(revision);
+        let own = |(timeline, revision)| (timeline == self.timeline).then_some(revision);
         let stored = self.spool.last_stored.and_then(own);
         let conflict = self.spool.last_conflict.and_then(own);
         self.durable_revision = self.durable_revision.max(stored.unwrap_or_default());
@@ -576,11 +576,11 @@ impl ArchiveWriter {
 
         self.wrote_last_segment = stored != Some(false);
         if self.wrote_last_segment {
-            self.cross_checker.queue_segment(segment.head());
-            self.mark_written(archiver, position_after(segment.head()), hash);
+            self.cross_checker.queue_segment(segment.header());
+            self.mark_written(archiver, position_after(segment.header()), hash);
         }
         if stored == Some(true) {
-            self.record_stored_segment(archiver, segment.head());
+            self.record_stored_segment(archiver, segment.header());
         }
         Ok(true)
     }
@@ -598,20 +598,20 @@ impl ArchiveWriter {
         let records = (self.written, self.pending_records.clone());
         let pack = self.build_segment(archiver, SegmentKind::Pack, records, None, None).await?;
         match self.attempts().write_segment(&self.repository, &pack).await? {
-            Some(true) => self.mark_written(archiver, position_after(pack.head()), None),
+            Some(true) => self.mark_written(archiver, position_after(pack.header()), None),
             Some(false) => return Err(corruption),
             None => {}
         }
         Ok(())
     }
 
-    fn record_stored_segment(&mut self, archiver: &Archiver<'_>, head: &SegmentHeader) {
+    fn record_stored_segment(&mut self, archiver: &Archiver<'_>, header: &SegmentHeader) {
         if !self.skips_store() {
             self.stored_end.confirm((archiver.clock)());
         }
-        if head.kind == SegmentKind::Live {
-            self.presence_check.record_newest_segment(head.first, self.keys.recipients.is_some());
-            self.merge_buffer.record_short_segment(head.first, head.last);
+        if header.kind == SegmentKind::Live {
+            self.presence_check.record_newest_segment(header.first, self.keys.recipients.is_some());
+            self.merge_buffer.record_short_segment(header.first, header.last);
         }
     }
 
@@ -642,8 +642,9 @@ impl ArchiveWriter {
         archiver: &Archiver<'_>,
     ) -> Result<PeerSegmentStatus, Error> {
         while let Some((first, last)) = self.unwritten_range() {
-            let head = match self.header_to_compare.clone().filter(|head| head.first == first) {
-                Some(head) => head,
+            let header = match self.header_to_compare.clone().filter(|header| header.first == first)
+            {
+                Some(header) => header,
                 None if self.spool.is_upload_paused() => return Ok(PeerSegmentStatus::Unknown),
                 None if self.standby.has_caught_up(first)
                     && self.agents_ahead(archiver) > 0
@@ -652,12 +653,12 @@ impl ArchiveWriter {
                     break;
                 }
                 None => match self.attempts().request(0, self.read_segment_header(first)).await? {
-                    Some(Some(head)) => {
-                        if head.writer.instance != archiver.instance {
+                    Some(Some(header)) => {
+                        if header.writer.instance != archiver.instance {
                             (archiver.heard_other)();
                         }
                         self.standby.is_following = true;
-                        head
+                        header
                     }
                     Some(None) => break,
                     None => {
@@ -668,20 +669,20 @@ impl ArchiveWriter {
                 },
             };
 
-            if last < head.last {
+            if last < header.last {
                 if self.is_draining {
-                    self.mark_written(archiver, Position::anchored_at(head.last), None);
+                    self.mark_written(archiver, Position::anchored_at(header.last), None);
                 }
-                self.header_to_compare = Some(head);
+                self.header_to_compare = Some(header);
                 return Ok(PeerSegmentStatus::Ahead);
             }
 
-            let start = head.start_position().unwrap_or(self.written);
+            let start = header.start_position().unwrap_or(self.written);
             if start.matches(&self.written) == Some(false)
-                || self.pending_records.clone_until(head.last).checksum().await? != head.sum
+                || self.pending_records.clone_until(header.last).checksum().await? != header.sum
             {
                 let our_member = self.member_status.member_id;
-                let their_member = head.writer.member;
+                let their_member = header.writer.member;
                 let what = format!(
                     "the changes on member {our_member} differ from those archived from member \
                      {their_member}"
@@ -689,15 +690,15 @@ impl ArchiveWriter {
                 return Err(Error::Parted { what, first });
             }
 
-            if head.writer.member != self.member_status.member_id {
-                self.peer_matched_until = Some(head.last);
+            if header.writer.member != self.member_status.member_id {
+                self.peer_matched_until = Some(header.last);
             }
             // A standby always has newer records pending, so the other agent's header determines
             // the time up to which the archive is complete.
-            self.complete_until = self.complete_until.max(head.until.or(Some(head.to)));
+            self.complete_until = self.complete_until.max(header.until.or(Some(header.to)));
             self.written = start;
-            self.mark_written(archiver, position_after(&head), head.hash_kv.clone());
-            self.record_stored_segment(archiver, &head);
+            self.mark_written(archiver, position_after(&header), header.hash_kv.clone());
+            self.record_stored_segment(archiver, &header);
         }
         Ok(PeerSegmentStatus::Absent)
     }
@@ -780,7 +781,7 @@ impl ArchiveWriter {
         if self.agents_ahead(archiver) == 0 {
             let _ = self.merges.try_send(Merge {
                 repository: self.repository.clone(),
-                history: self.timeline,
+                timeline: self.timeline,
                 first: batch.first_revision,
                 last: batch.last_revision,
                 is_encrypted: self.keys.recipients.is_some(),
@@ -828,10 +829,10 @@ impl ArchiveWriter {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
-        let mut head = SegmentHeader { kind, until, hash_kv, ..self.next_header(archiver) };
-        head.set_start_position(start);
+        let mut header = SegmentHeader { kind, until, hash_kv, ..self.next_header(archiver) };
+        header.set_start_position(start);
         let recipients = self.keys.recipients.clone();
-        rows.into_segment(head, metadata, recipients, self.keys.signing_key.as_ref()).await
+        rows.into_segment(header, metadata, recipients, self.keys.signing_key.as_ref()).await
     }
 
     /// Returns the header of the next segment, without its position and its records.
@@ -840,7 +841,7 @@ impl ArchiveWriter {
             format: STREAM_FORMAT,
             kind: SegmentKind::Live,
             cluster: self.cluster.clone(),
-            history: self.timeline,
+            timeline: self.timeline,
             repository_id: Some(self.repository.id().to_owned()),
             first: self.written.revision,
             last: self.written.revision,

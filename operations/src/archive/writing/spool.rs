@@ -52,13 +52,13 @@ struct SpooledFile {
     /// The size of the segment and of its checksums, in bytes.
     size: u64,
     /// The header, once a comparison has read it.
-    head: Option<Box<SegmentHeader>>,
+    header: Option<Box<SegmentHeader>>,
 }
 
 /// The changes after the newest spooled segment that an agent has read and not written yet.
 #[derive(Debug)]
 pub(super) struct LaterChanges {
-    pub(super) history: TimelineId,
+    pub(super) timeline: TimelineId,
     pub(super) after: Revision,
     pub(super) sums: RevisionSums,
 }
@@ -120,7 +120,7 @@ impl SegmentSpool {
 
     /// Opens the files `names` in `dir` for an upload that neither deletes nor renames them.
     pub(super) fn read_only(dir: &Path, names: Vec<String>) -> Self {
-        let files = names.into_iter().map(|name| SpooledFile { name, size: 0, head: None });
+        let files = names.into_iter().map(|name| SpooledFile { name, size: 0, header: None });
         Self {
             dir: Some(dir.to_owned()),
             files: files.collect(),
@@ -141,7 +141,7 @@ impl SegmentSpool {
                 if !name.starts_with('.') {
                     let sums = sums_path(dir, &name).metadata().map_or(0, |sums| sums.len());
                     let size = entry.metadata()?.len().saturating_add(sums);
-                    files.push(SpooledFile { name, size, head: None });
+                    files.push(SpooledFile { name, size, header: None });
                 } else if let Some(segment) = name.strip_prefix(SUMS_PREFIX)
                     && !dir.join(segment).try_exists()?
                 {
@@ -164,8 +164,8 @@ impl SegmentSpool {
     /// Reports that a file has conflicted with its timeline, if one has, so that the caller of the
     /// archiver looks for the fork.
     pub(super) fn report_conflict(&self, archiver: &Archiver<'_>) {
-        if let Some((history, first)) = self.last_conflict {
-            let what = format!("spooled changes differ from those in timeline {history}");
+        if let Some((timeline, first)) = self.last_conflict {
+            let what = format!("spooled changes differ from those in timeline {timeline}");
             (archiver.report_lost)(&Error::Parted { what, first });
         }
     }
@@ -194,7 +194,7 @@ impl SegmentSpool {
     /// unreadable.
     pub(super) fn newest_segment_header(&self) -> Option<SegmentHeader> {
         let newest = self.files.back()?;
-        Some(self.read_segment(newest).ok()?.head().clone())
+        Some(self.read_segment(newest).ok()?.header().clone())
     }
 
     fn read_segment(&self, file: &SpooledFile) -> Result<SealedSegment, Error> {
@@ -203,11 +203,11 @@ impl SegmentSpool {
 
     /// Returns the checksums of a file up to each revision. Without a valid file of checksums, only
     /// the last one is known, from the header.
-    fn read_sums(&self, name: &str, head: &SegmentHeader) -> RevisionSums {
+    fn read_sums(&self, name: &str, header: &SegmentHeader) -> RevisionSums {
         let path = sums_path(self.dir.as_deref().unwrap_or_else(|| "".as_ref()), name);
         let bytes = state::access_file(Access::Read, &path, read_limited);
-        let sums = bytes.ok().and_then(|bytes| decode_sums(&bytes, head));
-        sums.unwrap_or_else(|| vec![(head.last, head.sum)])
+        let sums = bytes.ok().and_then(|bytes| decode_sums(&bytes, header));
+        sums.unwrap_or_else(|| vec![(header.last, header.sum)])
     }
 
     /// Writes a segment and its checksums to the spool. Returns `false` if the spool is full,
@@ -236,7 +236,7 @@ impl SegmentSpool {
                 "the storage backend is not accepting changes; spooling them to local disk"
             );
         }
-        self.files.push_back(SpooledFile { name, size, head: None });
+        self.files.push_back(SpooledFile { name, size, header: None });
         true
     }
 
@@ -306,7 +306,7 @@ impl SegmentSpool {
         now: DateTime<Utc>,
     ) -> Result<NextStep, Error> {
         let Some(oldest) = self.read_oldest()? else { return Ok(NextStep::Pause) };
-        let oldest = oldest.head();
+        let oldest = oldest.header();
         if let Some(id) = foreign_repository_id(repository, oldest)
             && let Some(file) = self.files.front().cloned()
         {
@@ -321,10 +321,10 @@ impl SegmentSpool {
         let (mut own, count) = self.read_trail(oldest).await;
         let is_whole_spool = count == self.files.len();
         let later =
-            later.filter(|it| (it.history, it.after) == (oldest.history, own.end().revision));
+            later.filter(|it| (it.timeline, it.after) == (oldest.timeline, own.end().revision));
         own.extend(later.map(|later| later.sums.clone()).unwrap_or_default());
         let read = async {
-            let stored = read_headers_around(repository, &oldest.cluster, oldest.history, &own);
+            let stored = read_headers_around(repository, &oldest.cluster, oldest.timeline, &own);
             Ok((stored.await?, ForkWriter::load(repository, oldest, ids).await?))
         };
         let Some((stored, mut forks)) = self.attempts.step(0, read).await? else {
@@ -334,11 +334,11 @@ impl SegmentSpool {
         let comparison = Comparison::new(&own, &stored);
         for index in 0..count {
             let Some(segment) = self.read_oldest()? else { return Ok(NextStep::Pause) };
-            let head = segment.head();
+            let header = segment.header();
             let mut decision =
-                comparison.decide_spooled(head, &own, &stored, forks.follows_conflict(head));
+                comparison.decide_spooled(header, &own, &stored, forks.follows_conflict(header));
             if segment.would_lose_signature(repository.signer()) {
-                decision = decision.keeping_header(head, &stored);
+                decision = decision.keeping_header(header, &stored);
             }
             if decision == (SpoolDecision::Unproved { needs_more: true }) {
                 if !is_whole_spool && index > 0 {
@@ -388,19 +388,20 @@ impl SegmentSpool {
             && count < MAX_COMPARED_FILES
             && trail.end().revision.0.saturating_sub(before.0) < MAX_COMPARED_REVISIONS
         {
-            let read = || Some(Box::new(self.read_segment(&file).ok()?.head().clone()));
-            let known = if count == 0 { Some(Box::new(oldest.clone())) } else { file.head.clone() };
-            let Some(head) = known.or_else(read) else { break };
+            let read = || Some(Box::new(self.read_segment(&file).ok()?.header().clone()));
+            let known =
+                if count == 0 { Some(Box::new(oldest.clone())) } else { file.header.clone() };
+            let Some(header) = known.or_else(read) else { break };
             let end = trail.end();
-            let is_next = (head.history, head.first.0.saturating_sub(1))
-                == (oldest.history, end.revision.0)
-                && head.start_position().and_then(|start| start.matches(&end)) != Some(false);
+            let is_next = (header.timeline, header.first.0.saturating_sub(1))
+                == (oldest.timeline, end.revision.0)
+                && header.start_position().and_then(|start| start.matches(&end)) != Some(false);
             if !is_next {
                 break;
             }
 
-            trail.extend(self.read_sums(&file.name, &head));
-            file.head = Some(head);
+            trail.extend(self.read_sums(&file.name, &header));
+            file.header = Some(header);
             if let Some(slot) = self.files.get_mut(count) {
                 *slot = file;
             }
@@ -420,11 +421,11 @@ impl SegmentSpool {
         (repository, forks): (&Repository, &mut ForkWriter<'_>),
         now: DateTime<Utc>,
     ) -> Result<NextStep, Error> {
-        let SegmentHeader { history, first, last, .. } = *segment.head();
+        let SegmentHeader { timeline, first, last, .. } = *segment.header();
         let size = segment.bytes().len() as u64;
         let differs = decision == SpoolDecision::Conflict;
-        if differs && self.last_conflict.is_none_or(|(earlier, _)| earlier != history) {
-            self.last_conflict = Some((history, first));
+        if differs && self.last_conflict.is_none_or(|(earlier, _)| earlier != timeline) {
+            self.last_conflict = Some((timeline, first));
         }
         let free_kind = match decision {
             SpoolDecision::Upload(preferred) => [preferred, SegmentKind::Pack, SegmentKind::Live]
@@ -463,7 +464,7 @@ impl SegmentSpool {
             SpoolDecision::Delete | SpoolDecision::Upload(_) => self.waits = 0,
             SpoolDecision::Unproved { .. } => {}
         }
-        self.last_stored = Some((history, last));
+        self.last_stored = Some((timeline, last));
         Ok(NextStep::NextFile)
     }
 
@@ -515,10 +516,10 @@ impl SegmentSpool {
 /// same timeline ID can name other changes there.
 pub(super) fn foreign_repository_id<'a>(
     repository: &Repository,
-    head: &'a SegmentHeader,
+    header: &'a SegmentHeader,
 ) -> Option<&'a str> {
     let own_ids = [repository.id(), &repository.info().repository_id];
-    head.repository_id.as_deref().filter(|id| !own_ids.contains(id))
+    header.repository_id.as_deref().filter(|id| !own_ids.contains(id))
 }
 
 fn sums_path(dir: &Path, segment: &str) -> PathBuf {
@@ -535,19 +536,19 @@ fn encode_sums(sums: &RevisionSums) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the checksums of the segment `head`. Returns `None` if they are corrupt, which would
+/// Decodes the checksums of the segment `header`. Returns `None` if they are corrupt, which would
 /// look like a conflict, or belong to another segment.
-fn decode_sums(bytes: &[u8], head: &SegmentHeader) -> Option<RevisionSums> {
+fn decode_sums(bytes: &[u8], header: &SegmentHeader) -> Option<RevisionSums> {
     let (entries, checksum) = bytes.split_last_chunk()?;
     let decode = |(revision, entry): (i64, &[u8])| {
         let (crc32c, length) = entry.split_first_chunk()?;
         let bytes = u64::from_le_bytes(length.try_into().ok()?);
         Some((Revision(revision), RowSum { crc32c: u32::from_le_bytes(*crc32c), bytes }))
     };
-    let sums = (head.first.0..=head.last.0).zip(entries.chunks(SUM_BYTES)).map(decode);
+    let sums = (header.first.0..=header.last.0).zip(entries.chunks(SUM_BYTES)).map(decode);
     let sums: RevisionSums = sums.collect::<Option<_>>()?;
     let is_valid = crc32c::crc32c(entries).to_le_bytes() == *checksum
-        && sums.last() == Some(&(head.last, head.sum));
+        && sums.last() == Some(&(header.last, header.sum));
     is_valid.then_some(sums)
 }
 
@@ -560,7 +561,7 @@ mod tests {
     use etcdr_repository::{Location, SigningKey, StoreOptions, sign};
 
     use super::*;
-    use crate::archive::reading::joins::fixtures::{Side, head};
+    use crate::archive::reading::joins::fixtures::{Side, header};
     use crate::archive::retention::merged::delete_merged_segments;
     use crate::archive::writing::changes::MvccRecordBuffer;
 
@@ -581,29 +582,29 @@ mod tests {
         let mut start = Trail::new(Position::anchored_at(Revision(9)));
         let earlier = MvccRecordBuffer::from_leased_puts(10..=*revisions.start() - 1, side);
         start.extend(earlier.revision_sums());
-        let mut head = SegmentHeader { kind, ..head((Side::East, None, 1, 1)) };
-        head.set_start_position(start.end());
+        let mut header = SegmentHeader { kind, ..header((Side::East, None, 1, 1)) };
+        header.set_start_position(start.end());
 
         let rows = MvccRecordBuffer::from_leased_puts(revisions, side);
         let sums = rows.revision_sums();
-        (rows.into_segment(head, String::new(), None, key).await.unwrap(), sums)
+        (rows.into_segment(header, String::new(), None, key).await.unwrap(), sums)
     }
 
     /// Returns the first revisions of the segments of the timeline, and of each fork with whether
     /// it differs.
     async fn list(repository: &Repository) -> (Vec<i64>, Vec<(bool, Vec<i64>)>) {
-        let SegmentHeader { cluster, history, .. } = head((Side::East, None, 1, 1));
+        let SegmentHeader { cluster, timeline, .. } = header((Side::East, None, 1, 1));
         let starts = async |id| {
             let listed = repository.segments(&cluster, id).await.unwrap();
             listed.iter().map(|segment| segment.first.0).collect::<Vec<_>>()
         };
         let mut forks = Vec::new();
         for id in repository.forks(&cluster).await.unwrap() {
-            let (record, _) = repository.history(&cluster, id).await.unwrap();
+            let (record, _) = repository.timeline(&cluster, id).await.unwrap();
             forks.push((record.after.unwrap().apart, starts(id).await));
         }
-        assert!(repository.histories(&cluster).await.unwrap().iter().all(|id| *id == history));
-        (starts(history).await, forks)
+        assert!(repository.timelines(&cluster).await.unwrap().iter().all(|id| *id == timeline));
+        (starts(timeline).await, forks)
     }
 
     fn open(dir: &Path) -> SegmentSpool {
@@ -704,7 +705,7 @@ mod tests {
                 assert!(!spool.is_empty());
                 let sums = MvccRecordBuffer::from_leased_puts(14..=last, OWN).revision_sums();
                 let later =
-                    LaterChanges { history: segment.head().history, after: Revision(13), sums };
+                    LaterChanges { timeline: segment.header().timeline, after: Revision(13), sums };
                 spool.upload(&repository, Some(later), DateTime::UNIX_EPOCH).await.unwrap();
             }
             assert!(spool.is_empty());
@@ -721,10 +722,10 @@ mod tests {
         assert!(open(dir.path()).push(&segment, &sums));
         open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
 
-        let SegmentHeader { cluster, history, .. } = segment.head();
-        let packs = repository.segments_of(cluster, *history, Pack).await.unwrap();
-        let (timeline, pack) = ((cluster, *history), (&packs[0], Revision(13)));
-        delete_merged_segments(&repository, timeline, pack, &BTreeMap::new()).await.unwrap();
+        let SegmentHeader { cluster, timeline, .. } = segment.header();
+        let packs = repository.segments_of(cluster, *timeline, Pack).await.unwrap();
+        let (location, pack) = ((cluster, *timeline), (&packs[0], Revision(13)));
+        delete_merged_segments(&repository, location, pack, &BTreeMap::new()).await.unwrap();
         assert_eq!(list(&repository).await, (vec![10, 10], vec![]));
     }
 
@@ -739,10 +740,10 @@ mod tests {
             assert!(open(dir.path()).push(&segment, &sums));
             open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
 
-            let SegmentHeader { cluster, history, .. } = segment.head();
-            let listed = repository.segments(cluster, *history).await.unwrap();
+            let SegmentHeader { cluster, timeline, .. } = segment.header();
+            let listed = repository.segments(cluster, *timeline).await.unwrap();
             let stored = repository.segment_header(&listed[1]).await.unwrap();
-            assert_eq!((stored.kind, stored == *segment.head()), (kind, key.is_some()));
+            assert_eq!((stored.kind, stored == *segment.header()), (kind, key.is_some()));
         }
     }
 
@@ -750,13 +751,13 @@ mod tests {
     async fn corrupt_checksums_count_as_absent() {
         let (segment, sums) = seal((OWN, Live, 10..=13)).await;
         let bytes = encode_sums(&sums);
-        assert_eq!(decode_sums(&bytes, segment.head()), Some(sums));
-        assert_eq!(decode_sums(&bytes, seal((OTHER, Live, 10..=13)).await.0.head()), None);
+        assert_eq!(decode_sums(&bytes, segment.header()), Some(sums));
+        assert_eq!(decode_sums(&bytes, seal((OTHER, Live, 10..=13)).await.0.header()), None);
         for index in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[index] ^= 1;
-            assert_eq!(decode_sums(&flipped, segment.head()), None, "{index}");
-            assert_eq!(decode_sums(&bytes[..index], segment.head()), None, "{index}");
+            assert_eq!(decode_sums(&flipped, segment.header()), None, "{index}");
+            assert_eq!(decode_sums(&bytes[..index], segment.header()), None, "{index}");
         }
     }
 

@@ -31,7 +31,7 @@ pub async fn upload_spool(
             source,
         })?;
         notices.extend(listing.set_aside);
-        for (history, mut files) in listing.timelines {
+        for (timeline, mut files) in listing.timelines {
             is_empty = false;
             notices.extend(drop_unusable_files(&repository, &dir, &mut files));
 
@@ -39,13 +39,13 @@ pub async fn upload_spool(
             spool.upload_all(&repository, now).await?;
             notices.extend(spool.last_stored.map(|(_, last)| {
                 NoticeKind::SpoolUploaded.with(format!(
-                    "the repository has the spooled changes of timeline {history} up to revision \
+                    "the repository has the spooled changes of timeline {timeline} up to revision \
                      {last}"
                 ))
             }));
             notices.extend(spool.last_conflict.map(|(_, first)| {
                 NoticeKind::SpoolIncomplete.with(format!(
-                    "the spooled changes from revision {first} differ from timeline {history}, and \
+                    "the spooled changes from revision {first} differ from timeline {timeline}, and \
                      were stored as a fork. `etcdr recover` prints its name"
                 ))
             }));
@@ -66,7 +66,7 @@ fn drop_unusable_files(
     files: &mut Vec<String>,
 ) -> Option<Notice> {
     let find_fault = |name| match read_spooled(dir, name) {
-        Ok(segment) => foreign_repository_id(repository, segment.head())
+        Ok(segment) => foreign_repository_id(repository, segment.header())
             .map(|id| format!("it belongs to the repository with ID {id}")),
         Err(error) => Some(error.to_string()),
     };

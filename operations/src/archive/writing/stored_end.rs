@@ -64,20 +64,20 @@ impl StoredEnd {
 pub(super) async fn read_headers_around(
     repository: &Repository,
     cluster: &ClusterName,
-    history: TimelineId,
+    timeline: TimelineId,
     own: &Trail,
 ) -> Result<Vec<SegmentHeader>, RepositoryError> {
     let before = own.start().revision;
     let after = Revision(own.end().revision.0.saturating_add(1));
-    let heads = BackupCacheLoader::decide(repository, cluster, |cache| {
-        let listed = cache.segments_around(history, before..=after)?;
+    let headers = BackupCacheLoader::decide(repository, cluster, |cache| {
+        let listed = cache.segments_around(timeline, before..=after)?;
         let candidates = listed.get(competing_segments(cache, &listed, before, after)?);
         let candidates = candidates.unwrap_or_default().iter();
         UncachedObjects::collect_all(
             candidates.map(|segment| Ok(cache.segment_header(segment)?.as_ref().ok().cloned())),
         )
     });
-    Ok(heads.await?.into_iter().flatten().collect())
+    Ok(headers.await?.into_iter().flatten().collect())
 }
 
 #[cfg(test)]

@@ -162,25 +162,26 @@ impl<'a> Archiver<'a> {
         let cluster = &self.settings.config.cluster;
         let no_base = |why: String| Err(Error::NoBase { why });
 
-        let Some(history) = newest else {
+        let Some(timeline_id) = newest else {
             return no_base("no changes have been archived for this cluster".to_owned());
         };
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
         // the newest again.
         let mut loader = self.loader(repository);
         let timeline = loader.search(Timeline::load_last).await?;
-        if timeline.is_some_and(|last| last.id.cluster_id != history.cluster_id) {
+        if timeline.is_some_and(|last| last.id.cluster_id != timeline_id.cluster_id) {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }
-        let (segments, head) = read_last_segments(repository, cluster, history).await?;
-        let Some(timeline) = timeline.filter(|last| last.id == history) else {
-            return no_base(format!("timeline {history} cannot be read"));
+        let (segments, header) = read_last_segments(repository, cluster, timeline_id).await?;
+        let Some(timeline) = timeline.filter(|last| last.id == timeline_id) else {
+            return no_base(format!("timeline {timeline_id} cannot be read"));
         };
 
         let first = timeline.base_snapshot.revision();
-        let last = head.as_ref().map_or(first, |head| head.last);
-        let end = self.find_restorable_end(&mut loader, history).await?;
-        let record = loader.load_until_decided(|it| read_or_rebuild_record(it, history)).await?;
+        let last = header.as_ref().map_or(first, |header| header.last);
+        let end = self.find_restorable_end(&mut loader, timeline_id).await?;
+        let record =
+            loader.load_until_decided(|it| read_or_rebuild_record(it, timeline_id)).await?;
         let base = loader
             .cache
             .manifest(&end.base)
@@ -196,13 +197,15 @@ impl<'a> Archiver<'a> {
         // The counters can refute the member before anything is compared.
         decide_join((&timeline, last), &live, findings, true)?;
 
-        let author =
-            head.as_ref().map(|head| head.writer.agent.clone()).or(record.map(|it| it.record.by));
+        let author = header
+            .as_ref()
+            .map(|header| header.writer.agent.clone())
+            .or(record.map(|it| it.record.by));
         let position = ResumePosition {
-            timeline: history,
+            timeline: timeline_id,
             base_snapshot: end.base,
-            start_after: head.as_ref().map_or(first, |head| Revision(head.first.0 - 1)),
-            newest_segment_header: head,
+            start_after: header.as_ref().map_or(first, |header| Revision(header.first.0 - 1)),
+            newest_segment_header: header,
         };
         let stored = StoredTimeline { timeline, segments, last, base };
         let attempt = self.join_from_end(session, &stored, (&position, &live), offline, joins);
@@ -213,14 +216,14 @@ impl<'a> Archiver<'a> {
 
         // Agents may share a name, but this one knows which timeline it was on.
         let has_other_writer = author.is_some_and(|author| author != self.agent)
-            || joins.last_timeline.is_some_and(|own| own != history);
-        if has_other_writer && offline.is_none() && joins.given_up != Some(history) {
+            || joins.last_timeline.is_some_and(|own| own != timeline_id);
+        if has_other_writer && offline.is_none() && joins.given_up != Some(timeline_id) {
             tracing::info!(why, "waiting for another agent's next segment");
             let wait = self.wait_for_comparable_segment(session, position);
             if let Some(timeline) = Box::pin(wait).await? {
                 return Ok(timeline);
             }
-            joins.given_up = Some(history);
+            joins.given_up = Some(timeline_id);
         }
         no_base(why)
     }
@@ -251,8 +254,8 @@ impl<'a> Archiver<'a> {
         let is_reachable = compacted <= start_after
             && live.revision.0 - start_after.0 <= MAX_CATCH_UP_REVISIONS
             && gate.allows(Revision(start_after.0 + 1)).await?;
-        let findings = if let Some(head) = &position.newest_segment_header {
-            compare_earlier_segments(session, gate, &stored.segments, head, compacted).await?;
+        let findings = if let Some(header) = &position.newest_segment_header {
+            compare_earlier_segments(session, gate, &stored.segments, header, compacted).await?;
             Findings::default()
         } else {
             self.compare_with_start(session, gate, stored, compacted).await?
@@ -331,11 +334,11 @@ async fn compare_earlier_segments(
     compacted: Revision,
 ) -> Result<(), Error> {
     let ArchiveSession { repository, member_status, .. } = session;
-    let mut heads = read_earlier_headers(repository, segments, newest.first, compacted).await?;
-    heads.retain(|head| head.last <= newest.last);
+    let mut headers = read_earlier_headers(repository, segments, newest.first, compacted).await?;
+    headers.retain(|header| header.last <= newest.last);
 
     let RecordComparison::Different { first, archived_from } =
-        compare_with_member(gate, heads).await?
+        compare_with_member(gate, headers).await?
     else {
         return Ok(());
     };

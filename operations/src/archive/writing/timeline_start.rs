@@ -50,25 +50,25 @@ impl<'a> Archiver<'a> {
     async fn last_agreed_revision(
         &self,
         repository: &Repository,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<Revision, Error> {
         let cluster = &self.settings.config.cluster;
-        let packs = repository.segments_of(cluster, history, SegmentKind::Pack).await?;
+        let packs = repository.segments_of(cluster, timeline, SegmentKind::Pack).await?;
         let last =
-            BackupCacheLoader::decide(repository, cluster, |it| it.last_segments(history)).await?;
+            BackupCacheLoader::decide(repository, cluster, |it| it.last_segments(timeline)).await?;
         for segment in merge_listings([&packs[..], &last]).iter().rev().take(MAX_SEARCHED_HEADERS) {
-            let head = match repository.segment_header(segment).await {
+            let header = match repository.segment_header(segment).await {
                 Err(error) if is_corruption(&error) || is_unavailable(&error) => continue,
-                head => head?,
+                header => header?,
             };
             let is_unanimous =
                 |hash: &StreamHash| hash.agreed.len() > 1 && hash.dissented.is_empty();
-            if let Some(hash) = head.hash_kv.filter(is_unanimous) {
+            if let Some(hash) = header.hash_kv.filter(is_unanimous) {
                 return Ok(hash.revision);
             }
         }
 
-        let resolved = read_timeline_record(repository, cluster, history).await?;
+        let resolved = read_timeline_record(repository, cluster, timeline).await?;
         Ok(resolved.map(|resolved| resolved.record.base.revision()).unwrap_or_default())
     }
 
@@ -81,21 +81,21 @@ impl<'a> Archiver<'a> {
     pub(super) async fn find_restorable_end(
         &self,
         loader: &mut BackupCacheLoader<'_>,
-        history: TimelineId,
+        timeline: TimelineId,
     ) -> Result<FoundPoint, Error> {
         let (repository, cluster) = (loader.source.repository, loader.source.cluster);
         if let Some(ResolvedTimelineRecord { record, stored_record_problem: Some(why), .. }) =
-            loader.load_until_decided(|cache| read_or_rebuild_record(cache, history)).await?
+            loader.load_until_decided(|cache| read_or_rebuild_record(cache, timeline)).await?
             && (self.rank)() == 0
         {
-            tracing::warn!(%history, why, "rewriting the timeline record");
+            tracing::warn!(history = %timeline, why, "rewriting the timeline record");
             repository.repair_timeline(&record).await?;
         }
 
         let mut why = "no snapshot remains that the archived changes can be replayed on";
         while loader.cache.damaged_snapshots.len() < MAX_LOST_BASE_SNAPSHOTS {
             let find = loader.load_until_decided(|cache| {
-                separate_cache_misses(find_by_timeline_id(cache, history, PointName::Now))
+                separate_cache_misses(find_by_timeline_id(cache, timeline, PointName::Now))
             });
             let point = match find.await? {
                 Err(Error::NotCovered { before, .. }) => {
@@ -130,10 +130,10 @@ impl<'a> Archiver<'a> {
     ) -> Result<bool, Error> {
         let cluster = &self.settings.config.cluster;
         let now = (self.clock)();
-        let mut histories = session.repository.histories(cluster).await?;
-        histories.retain(|history| history.cluster_id == session.member_status.cluster_id);
+        let mut timelines = session.repository.timelines(cluster).await?;
+        timelines.retain(|timeline| timeline.cluster_id == session.member_status.cluster_id);
 
-        let Some(earlier) = histories.iter().rev().nth(MAX_TIMELINES_PER_HOUR) else {
+        let Some(earlier) = timelines.iter().rev().nth(MAX_TIMELINES_PER_HOUR) else {
             return Ok(false);
         };
         let record = read_timeline_record(&session.repository, cluster, *earlier).await?;
@@ -196,7 +196,7 @@ impl<'a> Archiver<'a> {
         let (base, replica_newest) =
             reader.read_during_deferring_error(join((self.take_base)(), replica_lookup)).await;
         let base = base.map_err(|why| Error::NoBase { why })?;
-        let newest = primary_newest.max(replica_newest.map(|(history, _)| history));
+        let newest = primary_newest.max(replica_newest.map(|(timeline, _)| timeline));
         if base.revision() < watch_start {
             let why = format!("snapshot {base} is older than the revision where the watch started");
             return Err(Error::NoBase { why });
@@ -209,7 +209,7 @@ impl<'a> Archiver<'a> {
             return Err(Error::NoBase { why: ALREADY_STARTED.to_owned() });
         }
 
-        let history = next_timeline_id(member_status.cluster_id, newest)?;
+        let timeline = next_timeline_id(member_status.cluster_id, newest)?;
         let previous = match newest {
             None => self
                 .loader(repository)
@@ -245,10 +245,10 @@ impl<'a> Archiver<'a> {
         let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: self.settings.config.cluster.clone(),
-            history,
+            timeline,
             begun_at: (self.clock)(),
             base,
-            after: previous.map(|history| TimelineAfter { history, why, apart, agreed_until }),
+            after: previous.map(|timeline| TimelineAfter { timeline, why, apart, agreed_until }),
             by: self.agent.to_owned(),
         };
         let position = self.write_timeline_record(repository, &record).await?;
@@ -273,7 +273,7 @@ impl<'a> Archiver<'a> {
         }
 
         Ok(ResumePosition {
-            timeline: record.history,
+            timeline: record.timeline,
             base_snapshot: record.base,
             start_after: record.base.revision(),
             newest_segment_header: None,
@@ -297,10 +297,10 @@ fn next_timeline_id(
 /// a required signature.
 async fn last_archived_revision(
     mut loader: BackupCacheLoader<'_>,
-    history: Option<TimelineId>,
+    timeline: Option<TimelineId>,
 ) -> Result<Revision, Error> {
-    let Some(history) = history else { return Ok(Revision::default()) };
-    let last = loader.search(|cache| last_change_of_timeline(cache, history)).await?;
+    let Some(timeline) = timeline else { return Ok(Revision::default()) };
+    let last = loader.search(|cache| last_change_of_timeline(cache, timeline)).await?;
     Ok(last.map(|last| last.revision).unwrap_or_default())
 }
 
@@ -313,8 +313,8 @@ async fn newest_timeline_in_replicas(
 ) -> Option<(TimelineId, Revision)> {
     let cluster = &settings.config.cluster;
     let lookups = query_secondaries_in_background(settings, |replica| async move {
-        let histories = replica.histories(cluster).await?;
-        let newest = newest_timeline(&replica, cluster, histories, cluster_id).await?;
+        let timelines = replica.timelines(cluster).await?;
+        let newest = newest_timeline(&replica, cluster, timelines, cluster_id).await?;
         // The timeline's ID must not be reused, even if its segments are unreadable.
         let reached =
             last_archived_revision(BackupCacheLoader::new(&replica, cluster, now), newest);

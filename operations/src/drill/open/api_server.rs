@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::isolation::{READ_ONLY_USER, SandboxKubernetesData, WRITE_REJECTED_MESSAGE};
 use super::{Error, PROCESS_POLL_INTERVAL};
 use crate::drill::request::Caller;
-use crate::lookup::key_reader::EncryptionConfig;
 use crate::platform::egress::blocked_egress_config;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The timeout for each readiness condition of the API server.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);

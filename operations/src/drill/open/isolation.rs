@@ -13,7 +13,7 @@ use etcdr_schemas::{Notice, NoticeKind};
 use serde_json::{Value, json};
 
 use super::Error;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The name of the read-only user, and of the RBAC and admission objects that restrict it.
 pub(super) const READ_ONLY_USER: &str = "etcdr-open";

@@ -90,16 +90,16 @@ impl<'a> FreshnessCheck<'a> {
 
         let is_overwritten =
             |entry: &&FileRevision| entry.name == newest.name && entry.modified < newest.modified;
-        let mut history: Vec<_> =
+        let mut earlier_files: Vec<_> =
             self.cache.entries.iter().filter(is_overwritten).cloned().collect();
 
         for other in earlier.iter().take(MAX_RECENT_FILES) {
-            if history.last().is_some_and(|last| last.revision != newest.revision) {
+            if earlier_files.last().is_some_and(|last| last.revision != newest.revision) {
                 break;
             }
             let Some(entry) = self.load_revision(other, budget).await else {
-                return stale_revision_notice(&newest, &history)
-                    .or_else(|| history.is_empty().then(not_compared));
+                return stale_revision_notice(&newest, &earlier_files)
+                    .or_else(|| earlier_files.is_empty().then(not_compared));
             };
             // A file from another series may be from another cluster, or taken at the same time.
             let same_series = file.dated_file.series_key.is_some()
@@ -108,10 +108,10 @@ impl<'a> FreshnessCheck<'a> {
             if same_series
                 || same_cluster && newest.taken_at - entry.taken_at >= MIN_COMPARISON_INTERVAL
             {
-                history.push(entry);
+                earlier_files.push(entry);
             }
         }
-        stale_revision_notice(&newest, &history)
+        stale_revision_notice(&newest, &earlier_files)
     }
 
     /// Returns the revision of a file from the cache, or fetches the file if the budget allows.
@@ -155,10 +155,10 @@ pub(crate) fn configured_target_age(settings: &Settings) -> TimeDelta {
 
 /// Returns a notice if `newest` follows a break, or if its revision has decreased or stayed the
 /// same. `history` lists the earlier files, newest first.
-fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Option<Notice> {
+fn stale_revision_notice(newest: &FileRevision, earlier_files: &[FileRevision]) -> Option<Notice> {
     let FileRevision { name, revision, .. } = newest;
-    let unchanged = history.iter().take_while(|earlier| earlier.revision == *revision);
-    let before = history.get(unchanged.clone().count());
+    let unchanged = earlier_files.iter().take_while(|earlier| earlier.revision == *revision);
+    let before = earlier_files.get(unchanged.clone().count());
     if let Some(higher) = before.filter(|earlier| earlier.revision > *revision) {
         return Some(NoticeKind::RevisionWentBack.with(format!(
             "{name} has revision {revision}, but {} from {} has revision {}: either an old file \
@@ -169,7 +169,8 @@ fn stale_revision_notice(newest: &FileRevision, history: &[FileRevision]) -> Opt
         )));
     }
 
-    if let Some(notice) = history.first().and_then(|previous| break_notice(previous, newest)) {
+    if let Some(notice) = earlier_files.first().and_then(|previous| break_notice(previous, newest))
+    {
         return Some(notice);
     }
 

@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{EncryptionConfig, Error, KeyMatches};
+use super::{Error, KeyMatches};
 use crate::platform::snapshot_files::SavedFileSearch;
 use crate::save::host_files::needs;
 use crate::setup::settings::Settings;
+use crate::support::at_rest::EncryptionConfig;
 
 /// Returns the saved configurations that decrypt the values in `matches` which `known` cannot, as
 /// after a rotation of the key.

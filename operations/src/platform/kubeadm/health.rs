@@ -9,8 +9,9 @@ use super::kubelet::is_drop_in;
 use super::obstacles::{duplicate_manifest, stopped_kubelet};
 use crate::platform::SavedFiles;
 use crate::platform::health::{HostHealth, is_expired};
-use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
+use crate::platform::kubeadm::host::{Host, StaticPod};
 use crate::platform::layout::list_paths_with_prefix;
+use crate::platform::layout::{API_SERVER, ETCD};
 
 /// Completes the findings about this host's files and the `saved` ones.
 pub(super) fn examine_files(

@@ -19,8 +19,8 @@ mod static_pod;
 
 pub use static_pod::StaticPod;
 
-pub use crate::platform::layout::{API_SERVER, ETCD};
-pub use crate::platform::pki::is_authority;
+use crate::platform::layout::{API_SERVER, ETCD};
+use crate::platform::pki::is_authority;
 
 /// kubeadm's directory of static pod manifests.
 pub const MANIFESTS: &str = "/etc/kubernetes/manifests";

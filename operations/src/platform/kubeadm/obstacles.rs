@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::host::ETCD;
 use crate::platform::instructions::quote_paths;
+use crate::platform::layout::ETCD;
 use crate::platform::status::{Persistence, Removal, StartObstacle, search_command};
 
 pub(crate) fn stopped_kubelet() -> StartObstacle {

@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use crate::Error;
 use crate::error::recover::RecoverError;
 use crate::platform::control::ETCD_GRACE_PERIOD;
-use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host, StaticPod};
+use crate::platform::kubeadm::host::{Host, StaticPod};
+use crate::platform::layout::{API_SERVER, ETCD};
 use crate::platform::layout::{HostLayout, host_file_error};
 use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 

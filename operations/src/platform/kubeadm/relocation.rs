@@ -7,7 +7,8 @@ use super::certificates::{KUBECONFIGS, find_due};
 use super::kubelet;
 use super::pods::StaticPods;
 use super::status::{KUBELET_CONFIG, KUBELET_FLAGS};
-use crate::platform::kubeadm::host::{API_SERVER, ETCD, Host};
+use crate::platform::kubeadm::host::Host;
+use crate::platform::layout::{API_SERVER, ETCD};
 use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
 use crate::platform::systemd::units::UnitFiles;
 

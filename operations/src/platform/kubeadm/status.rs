@@ -10,7 +10,8 @@ use tokio::net::UnixStream;
 
 use super::obstacles::{stopped_runtime, unavailable_image};
 use crate::platform::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
-use crate::platform::kubeadm::host::{ETCD, Host};
+use crate::platform::kubeadm::host::Host;
+use crate::platform::layout::ETCD;
 use crate::platform::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
 use crate::support::go_yaml;
 use crate::support::response_timeout::response_timeout;

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use etcdr_repository::HostFile;
 
-use crate::platform::kubeadm::host::{API_SERVER, ETCD, StaticPod};
+use crate::platform::kubeadm::host::StaticPod;
+use crate::platform::layout::{API_SERVER, ETCD};
 use crate::platform::relocation::text_of;
 use crate::support::at_rest::EncryptionConfig;
 

@@ -75,7 +75,7 @@ impl RecoveryRun<'_> {
         let facts = self.facts;
         let highest_revision = facts.highest_seen_revision().max(source.revision);
         let (origin, replay) = match &source.location {
-            SourceLocation::Backup(name) => (Origin::Moment(name.to_string()), None),
+            SourceLocation::Backup(name) => (Origin::Point(name.to_string()), None),
             SourceLocation::Database { file, replay, .. } => (
                 journal_origin_for_database(file.clone(), source.revision, highest_revision),
                 replay.clone(),

@@ -11,6 +11,7 @@ use super::RecoveryRun;
 use crate::Error;
 use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
 use crate::platform::agent_config;
+use crate::platform::collection;
 use crate::platform::detect::detect;
 use crate::platform::member::LocalMember;
 use crate::platform::readdress::{
@@ -27,7 +28,6 @@ use crate::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::probe::{connect_options, member_search};
 use crate::recover::step::Step;
-use crate::save::host_files;
 use crate::support::wait::PollTimer;
 
 impl RecoveryRun<'_> {
@@ -210,12 +210,12 @@ impl RecoveryRun<'_> {
             done.urgent.push(FollowUp::Task(fence));
         }
 
-        let mut selection = host_files::FileSelection::of(self.context.settings);
+        let mut selection = collection::FileSelection::of(self.context.settings);
         selection.paths.extend(host.profile.existing_host_files());
         selection.paths.extend(
             FILES_WITH_ADDRESS.into_iter().chain([agent_config::CONFIG_PATH]).map(Into::into),
         );
-        let mut files = host_files::collect(selection).files;
+        let mut files = collection::collect(selection).files;
         files.retain(|path, file| {
             !path.starts_with(&host.profile.layout.journal_dir)
                 && contains_address(&text_of(file), from)

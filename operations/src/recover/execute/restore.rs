@@ -32,7 +32,7 @@ pub(crate) async fn restore_in_place(
     let targets = vec![host.restore_target()?];
 
     let (reference, bump) = match &journal.origin {
-        Origin::Moment(name) => {
+        Origin::Point(name) => {
             let highest_seen = restore::highest_replaced(&targets).max(journal.highest_revision);
             let bump = Bump::Auto { highest_seen, margin: DEFAULT_BUMP_MARGIN };
             (Reference::Name(name.parse()?), bump)

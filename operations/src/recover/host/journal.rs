@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
 use super::relocation::MoveRecord;
-use crate::lookup::DATABASE;
+use crate::platform::layout::DATABASE;
 use crate::recover::request::JoinOptions;
 use crate::setup::settings::Settings;
 use crate::setup::state;
@@ -89,7 +89,8 @@ pub(crate) struct Journal {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Origin {
     /// A snapshot or a point in time in the repository, by name.
-    Moment(String),
+    #[serde(rename = "moment")]
+    Point(String),
     /// A database on this host.
     Database {
         /// The path of the database file.

@@ -20,9 +20,9 @@ use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, Snapsh
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::lookup::DATABASE;
 use crate::lookup::key_reader::{self, KeySource, Values};
 use crate::lookup::records::RecordSummary;
+use crate::platform::layout::DATABASE;
 use crate::platform::layout::{HostLayout, list_paths_with_prefix};
 use crate::platform::server_commands::describe_version;
 use crate::restore::members::{KUBE_SYSTEM_KEY, object_uid};

@@ -8,12 +8,13 @@ use etcdr_schemas::{Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::key_reader::{EncryptionConfig, KeySource};
+use crate::lookup::key_reader::KeySource;
 use crate::platform::layout::host_file_error;
 use crate::platform::snapshot_files::SavedFileSearch;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::save::host_files::needs::{self, Need};
 use crate::setup::settings::Settings;
+use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum number of undecryptable objects that are kept in memory.
 const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;

@@ -7,7 +7,7 @@ use etcdr_restore_engine::LockHolder;
 
 use super::facts::RecoveryFacts;
 use super::former_data::find_former_database;
-use crate::lookup::DATABASE;
+use crate::platform::layout::DATABASE;
 use crate::platform::member::LocalMember;
 use crate::platform::status::{ProcessState, ServiceStatus};
 use crate::recover::context::Context;

@@ -141,7 +141,7 @@ fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
     };
     let subject = format!("A recovery that started at {}", journal.began_at.format("%F %T UTC"));
     let source = match &journal.origin {
-        Origin::Moment(name) => name.clone(),
+        Origin::Point(name) => name.clone(),
         Origin::Database { path, .. } => path.display().to_string(),
         Origin::Cluster(url) => format!("the cluster at {url}"),
     };

@@ -121,7 +121,7 @@ fn rehearsal_saves_and_announces_nothing() {
 
 #[test]
 fn finished_rehearsal_can_only_be_removed() {
-    let origin = Origin::Moment("latest".into());
+    let origin = Origin::Point("latest".into());
     let journal =
         Journal::for_data_dir("/d".as_ref(), None, origin, "t".into(), DateTime::UNIX_EPOCH);
     let journal =

@@ -41,9 +41,9 @@ fn journal(origin: fn(String) -> Origin, own: Option<i64>, highest: Option<i64>)
 
 #[test]
 fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
-    let restore = &journal(Origin::Moment, Some(100), Some(95));
-    let behind_backups = &journal(Origin::Moment, Some(100), Some(500));
-    let old_restore = &journal(Origin::Moment, None, Some(100));
+    let restore = &journal(Origin::Point, Some(100), Some(95));
+    let behind_backups = &journal(Origin::Point, Some(100), Some(500));
+    let old_restore = &journal(Origin::Point, None, Some(100));
     let join = &journal(Origin::Cluster, Some(100), None);
     let old_join = &journal(Origin::Cluster, None, None);
     let with_birth = &Journal { directory_birth: Some(1), ..restore.clone() };

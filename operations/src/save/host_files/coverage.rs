@@ -11,8 +11,8 @@ use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::{FileSelection, collect};
 use crate::Error;
+use crate::platform::collection::{FileSelection, collect};
 
 /// The number of recent snapshots to search. Older ones are ignored, so that a recovery finds every
 /// host's files quickly.

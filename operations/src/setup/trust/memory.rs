@@ -296,7 +296,7 @@ fn to_seen_snapshot(
     now: DateTime<Utc>,
 ) -> Option<SeenSnapshot> {
     let has_valid_time =
-        matches!(SnapshotTime::captured(&manifest.id, None, now), SnapshotTime::At(_));
+        matches!(SnapshotTime::saved(&manifest.id, None, now), SnapshotTime::At(_));
     (has_valid_time && manifest.kind == ImageKind::Full).then(|| SeenSnapshot {
         cluster: manifest.cluster.clone(),
         cluster_id: manifest.cluster_id,

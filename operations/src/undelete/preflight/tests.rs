@@ -6,7 +6,7 @@ use etcdr_schemas::pb::etcd as pb;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::lookup::key_reader::EncryptionConfig;
+use crate::support::at_rest::EncryptionConfig;
 use crate::undelete::live::dependency_uids;
 use crate::undelete::{Object, schedule};
 

@@ -171,7 +171,7 @@ async fn changes_before_a_rollback_come_right_after_those_of_now() {
     let limit = snapshot + total_size(&fixture).await * 5 / 22;
 
     let (_, archive) = run_audit(&fixture, &at_level(Level::Object), Some(limit)).await;
-    let ranges = archive.verified.iter().map(|it| (it.history.number, it.first.0, it.last.0));
+    let ranges = archive.verified.iter().map(|it| (it.timeline.number, it.first.0, it.last.0));
     assert_eq!(ranges.collect::<Vec<_>>(), [(0, 71, 71), (1, 51, 51)]);
     assert_eq!((archive.pending, archive.pending_needed), (9, 1));
 }

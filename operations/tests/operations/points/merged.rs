@@ -28,8 +28,8 @@ async fn prune(world: &TestRepository) -> Vec<i64> {
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
     archive::prune(repository, cluster, known, Span::days(7), now(), false).await.unwrap();
 
-    let history = repository.histories(cluster).await.unwrap()[0];
-    let left = repository.segments_of(cluster, history, SegmentKind::Live).await.unwrap();
+    let timeline = repository.timelines(cluster).await.unwrap()[0];
+    let left = repository.segments_of(cluster, timeline, SegmentKind::Live).await.unwrap();
     left.iter().map(|segment| segment.first.0).collect()
 }
 

@@ -46,9 +46,9 @@ async fn build(case: &Case, signer: &str) -> TestRepository {
         let (Event::Held(revision) | Event::Deleted(revision) | Event::Undeleted(revision)) = event;
         let id = *ids.iter().find(|id| id.revision().0 == *revision).unwrap();
         if let Event::Held(_) = event {
-            let history = repository.histories(cluster).await.unwrap()[0];
-            let moments = Some(HeldPoints { history, last: Revision(30) });
-            let stream = Some(StreamHold { moments, needed_until: None });
+            let timeline = repository.timelines(cluster).await.unwrap()[0];
+            let points = Some(HeldPoints { timeline, last: Revision(30) });
+            let stream = Some(StreamHold { points, needed_until: None });
             repository.hold(cluster, &Hold { snapshot: id, stream, ..test_hold(0) }).await.unwrap();
             continue;
         }

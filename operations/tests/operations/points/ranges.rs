@@ -84,9 +84,9 @@ async fn every_listed_point_has_a_plan() {
 
         let identities = Identities::none();
         let finder = Finder::new(&world.repository, &world.cluster, &identities, now());
-        let history = world.repository.histories(&world.cluster).await.unwrap()[0];
+        let timeline = world.repository.timelines(&world.cluster).await.unwrap()[0];
         let select = async |point: PointName| {
-            let found = finder.find_in_timeline(history, point).await;
+            let found = finder.find_in_timeline(timeline, point).await;
             found.unwrap_or_else(|error| panic!("{name}: {point}: {error}")).revision.0
         };
         for &(first, last, from, to) in expected {

@@ -23,7 +23,7 @@ type Answer = (i64, TimelineAnswer, i64);
 /// `steps`. Returns the repository and the ID of that timeline.
 async fn build(steps: &[Step], answers: &[Answer]) -> (TestRepository, TimelineId) {
     let world = TestRepository::build(&[one_timeline(), steps.to_vec()].concat()).await;
-    let history = world.repository.histories(&world.cluster).await.unwrap()[0];
+    let timeline = world.repository.timelines(&world.cluster).await.unwrap()[0];
 
     let keys = list_object_keys(world.store.as_ref()).await;
     for (snapshot, answer, revision) in answers {
@@ -33,16 +33,16 @@ async fn build(steps: &[Step], answers: &[Answer]) -> (TestRepository, TimelineI
         let json = world.store.get(&key).await.unwrap().bytes().await.unwrap();
 
         let mut manifest: Manifest = serde_json::from_slice(&json).unwrap();
-        let check = TimelineCheck::new(history, Revision(*revision), None, *answer);
+        let check = TimelineCheck::new(timeline, Revision(*revision), None, *answer);
         manifest.set_timeline_checks(&[check]);
         world.store.put(&key, serde_json::to_vec(&manifest).unwrap().into()).await.unwrap();
     }
-    (world, history)
+    (world, timeline)
 }
 
 /// Prunes what is 1,000 s older than the last snapshot. Returns the first revisions of the segments
 /// that remain in `history`, and the revisions of the required snapshots.
-async fn prune(world: &TestRepository, history: TimelineId) -> (Vec<i64>, Vec<i64>) {
+async fn prune(world: &TestRepository, timeline: TimelineId) -> (Vec<i64>, Vec<i64>) {
     let TestRepository { repository, cluster, .. } = world;
     let mut inventory = repository.inventory(cluster).await.unwrap();
     inventory.objects.stored_at.iter_mut().for_each(|(id, stored_at)| *stored_at = id.time());
@@ -50,7 +50,7 @@ async fn prune(world: &TestRepository, history: TimelineId) -> (Vec<i64>, Vec<i6
     let known = KnownSnapshots { inventory: &inventory, candidates: &candidates };
     archive::prune(repository, cluster, known, Span::seconds(1000), now(), false).await.unwrap();
 
-    let left = repository.segments(cluster, history).await.unwrap();
+    let left = repository.segments(cluster, timeline).await.unwrap();
     let required = archive::required_snapshots(repository, cluster, known, None, now()).await;
     let required = required.unwrap().iter().map(|id| id.revision().0).collect();
     (left.iter().map(|segment| segment.first.0).collect(), required)
@@ -125,9 +125,9 @@ async fn changes_expire_only_behind_a_snapshot_that_has_them() {
 
     let mut failures = Vec::new();
     for (name, steps, answers, segments, required) in cases {
-        let (world, history) = build(&steps, answers).await;
+        let (world, timeline) = build(&steps, answers).await;
         // A second prune finds the same ends.
-        let actual = [prune(&world, history).await, prune(&world, history).await];
+        let actual = [prune(&world, timeline).await, prune(&world, timeline).await];
         if actual.iter().any(|actual| *actual != (segments.to_vec(), required.to_vec())) {
             failures.push(format!("{name}: {actual:?}, not {segments:?} {required:?}"));
         }

@@ -208,7 +208,7 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    const fn history(self, number: u16) -> TimelineId {
+    const fn timeline(self, number: u16) -> TimelineId {
         TimelineId { cluster_id: ClusterId(self.id), number }
     }
 
@@ -479,7 +479,7 @@ impl TestRepository {
     async fn begin_timeline(&self, etcd: TestCluster, number: u16, after: Option<Predecessor>) {
         let base = self.last_snapshot.unwrap();
         let after = after.map(|after| TimelineAfter {
-            history: TimelineId { cluster_id: ClusterId(after.cluster), number: after.number },
+            timeline: TimelineId { cluster_id: ClusterId(after.cluster), number: after.number },
             why: "a test".to_owned(),
             apart: after.apart,
             agreed_until: after.agreed_until.map(Revision),
@@ -487,7 +487,7 @@ impl TestRepository {
         let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: self.cluster.clone(),
-            history: etcd.history(number),
+            timeline: etcd.timeline(number),
             begun_at: base.time(),
             base,
             after,
@@ -512,11 +512,11 @@ impl TestRepository {
         }
         let encoded = encoder.finish(&times, b"");
 
-        let mut head = SegmentHeader {
+        let mut header = SegmentHeader {
             format: STREAM_FORMAT,
             kind,
             cluster: self.cluster.clone(),
-            history: etcd.history(number),
+            timeline: etcd.timeline(number),
             repository_id: None,
             first: Revision(first),
             last: Revision(last),
@@ -551,13 +551,13 @@ impl TestRepository {
                 earlier.row(row_key, &message).unwrap();
             }
             let start = Position::anchored_at(Revision(anchor));
-            head.set_start_position(
+            header.set_start_position(
                 start.advance(Revision(first - 1), earlier.finish(&[], b"").sum),
             );
         }
 
         let sealed = SealedSegment::seal(
-            head,
+            header,
             PackedBlocks::from_blocks(&encoded.blocks).unwrap(),
             None,
             self.signer.as_ref(),
@@ -568,7 +568,7 @@ impl TestRepository {
 
         let prefix = if kind == SegmentKind::Live { "/live/" } else { "/packs/" };
         let stored_at = at_second(second + last - first + 1);
-        for key in self.keys_matching(&format!("{prefix}{}", etcd.history(number)), first).await {
+        for key in self.keys_matching(&format!("{prefix}{}", etcd.timeline(number)), first).await {
             self.store.stored_at.lock().unwrap().insert(key, stored_at);
         }
     }

@@ -99,7 +99,7 @@ impl Object {
             let record = TimelineRecord {
                 format: 1,
                 cluster: ClusterName::default(),
-                history: TIMELINE,
+                timeline: TIMELINE,
                 begun_at: time,
                 base: id_at_hour(0),
                 after: None,
@@ -108,22 +108,22 @@ impl Object {
             return repository.begin_timeline(&record).await;
         };
 
-        let head = json!({
+        let header = json!({
             "format": 1, "kind": kind, "cluster": "default", "history": TIMELINE,
             "first": 2, "last": 2 + agent, "rows": 1, "sum": RowSum::default(),
             "from": time, "to": time,
             "writer": {"agent": name, "instance": "", "member": name, "server": ""},
             "body": {"stored_size": 0, "stored_sha256": Sha256Digest::of(b""), "frames": 0},
         });
-        let head = serde_json::from_value(head).unwrap();
-        let segment = SealedSegment::seal(head, PackedBlocks::new()?, None, None).await?;
+        let header = serde_json::from_value(header).unwrap();
+        let segment = SealedSegment::seal(header, PackedBlocks::new()?, None, None).await?;
         repository.write_segment(&segment).await
     }
 
     async fn author(self, repository: &Repository) -> u8 {
         let cluster = ClusterName::default();
         let name = if let Self::Record = self {
-            repository.history(&cluster, TIMELINE).await.unwrap().0.by
+            repository.timeline(&cluster, TIMELINE).await.unwrap().0.by
         } else {
             let listed = repository.segments(&cluster, TIMELINE).await.unwrap();
             repository.checked_segment_header(&listed[0]).await.unwrap().writer.agent

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etcdr_node::ConnectOptions;
-use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::platform::collection::FileSelection;
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;

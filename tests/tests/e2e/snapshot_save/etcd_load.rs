@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use chrono::Utc;
 use etcdr_agent::event::Event;
-use etcdr_agent::maintenance::{self, Members, RoundConditions};
+use etcdr_agent::maintenance;
 use etcdr_node::ConnectOptions;
-use etcdr_operations::save::host_files::FileSelection;
+use etcdr_operations::maintenance::{Members, RoundConditions};
+use etcdr_operations::platform::collection::FileSelection;
 use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest};
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
 use etcdr_schemas::config::{AgreementConfig, BackOff, DefragmentConfig, SaveConfig};

@@ -202,16 +202,16 @@ fn stored_positions_follow_from_the_sums_and_survive_a_key_rotation() {
         }
     }
 
-    let heads = headers_under(&deltas);
-    let starts: Vec<_> = heads.iter().map(|head| head.start_position().unwrap()).collect();
-    let base = heads[0].begun.as_ref().unwrap().base.revision();
+    let headers = headers_under(&deltas);
+    let starts: Vec<_> = headers.iter().map(|header| header.start_position().unwrap()).collect();
+    let base = headers[0].begun.as_ref().unwrap().base.revision();
     for start in &starts {
-        let is_an_end = heads.iter().any(|head| head.end_position() == Some(*start));
+        let is_an_end = headers.iter().any(|header| header.end_position() == Some(*start));
         assert!(start.anchor == base && (is_an_end || start.revision == base), "{start:?}");
     }
 
     rotate_key(&mut backup);
     let rotated = headers_under(&deltas);
-    assert_ne!(rotated[0].body, heads[0].body);
-    assert!(rotated.iter().map(|head| head.start_position().unwrap()).eq(starts));
+    assert_ne!(rotated[0].body, headers[0].body);
+    assert!(rotated.iter().map(|header| header.start_position().unwrap()).eq(starts));
 }

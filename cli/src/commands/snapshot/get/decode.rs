@@ -6,7 +6,8 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etcdr_operations::lookup::key_reader::{EncryptionConfig, KeyMatches};
+use etcdr_operations::lookup::key_reader::KeyMatches;
+use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding, to_manifest};
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, Subcommand, message};

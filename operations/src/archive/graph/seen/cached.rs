@@ -49,7 +49,7 @@ impl Seen {
         for id in higher {
             let is_healthy = cache.manifest(&id)?.iter().any(|it| it.manifest.suspect.is_empty());
             if is_healthy && let Some(state) = cache.state(&id)? {
-                let taken = SnapshotTime::captured(&id, stored_at(&id), cache.now);
+                let taken = SnapshotTime::saved(&id, stored_at(&id), cache.now);
                 let source = (Place::ChosenRepository, &*id.to_string());
                 self.add_snapshot(source, id, state.clone(), taken.time().is_none());
             }
@@ -89,9 +89,9 @@ impl Seen {
         let archived = timeline.archived(None);
         for segment in &segments {
             let source = (Place::ChosenRepository, segment.key());
-            if let Ok(Ok(head)) = cache.segment_header(segment) {
-                if name != PointName::Now || end.contains(&head) {
-                    self.add_segment(source, archived, head);
+            if let Ok(Ok(header)) = cache.segment_header(segment) {
+                if name != PointName::Now || end.contains(&header) {
+                    self.add_segment(source, archived, header);
                 }
             } else if cache.unavailable_segment(segment).is_some() {
                 self.add_change(source, archived, (segment.first, segment.modified));

@@ -99,13 +99,13 @@ fn is_on_the_way_to(
     id: &SnapshotId,
     chosen: &Position,
 ) -> Result<bool, UncachedObjects> {
-    let Some(history) = chosen.timeline else { return Ok(false) };
+    let Some(timeline_id) = chosen.timeline else { return Ok(false) };
     if id.revision() > chosen.revision {
         return Ok(false);
     }
 
-    let timelines = Timeline::load_all(cache, Some(history.cluster_id))?;
-    let Some(timeline) = timelines.iter().find(|timeline| timeline.id == history) else {
+    let timelines = Timeline::load_all(cache, Some(timeline_id.cluster_id))?;
+    let Some(timeline) = timelines.iter().find(|timeline| timeline.id == timeline_id) else {
         return Ok(false);
     };
     let placement = separate_cache_misses(timeline.place_by_records(cache, id, id.revision()))?;

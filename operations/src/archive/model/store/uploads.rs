@@ -29,13 +29,13 @@ impl Object {
     const fn key(&self) -> Key {
         match self {
             Self::Segment(segment) => Key::Segment(segment.key()),
-            Self::Record(record) => Key::Record(record.history),
+            Self::Record(record) => Key::Record(record.timeline),
         }
     }
 
     fn sha256(&self) -> Sha256Digest {
         let text = match self {
-            Self::Segment(segment) => serde_json::to_vec(&segment.head),
+            Self::Segment(segment) => serde_json::to_vec(&segment.header),
             Self::Record(record) => serde_json::to_vec(record),
         };
         Sha256Digest::of(&text.unwrap())
@@ -121,7 +121,7 @@ impl Store {
     fn has(&self, key: Key) -> bool {
         match key {
             Key::Segment(key) => self.segment(&key).is_some(),
-            Key::Record(history) => self.records().contains_key(&history),
+            Key::Record(timeline) => self.records().contains_key(&timeline),
         }
     }
 
@@ -129,7 +129,7 @@ impl Store {
     fn key_of_rival(&self, object: &Object) -> Option<SegmentKey> {
         let Object::Segment(late) = object else { return None };
         let differs = |it: &Segment| !it.end.includes(&late.end) && !late.end.includes(&it.end);
-        let has_other_history = self.segments_of(late.head.history).into_iter().any(differs);
+        let has_other_history = self.segments_of(late.header.timeline).into_iter().any(differs);
         (has_other_history && !self.has(object.key())).then(|| late.key())
     }
 

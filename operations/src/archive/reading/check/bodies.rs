@@ -69,7 +69,9 @@ async fn verify_segment(
         Level::Manifest => Ok(None),
         Level::Object => repository.check_segment(segment).await.map(|()| None),
         _ => match repository.open_segment(segment, identities).await {
-            Ok((head, opened)) => spawn_blocking(move || find_record_defect(&head, opened)).await?,
+            Ok((header, opened)) => {
+                spawn_blocking(move || find_record_defect(&header, opened)).await?
+            }
             Err(error) => Err(error),
         },
     };
@@ -90,7 +92,7 @@ async fn verify_segment(
 
 /// Decodes the records of a segment, and describes how they differ from its header, if they do.
 fn find_record_defect(
-    head: &SegmentHeader,
+    header: &SegmentHeader,
     mut opened: OpenSegment,
 ) -> Result<Option<String>, RepositoryError> {
     let mut decoder = Decoder::default();
@@ -101,6 +103,6 @@ fn find_record_defect(
         }
     }
 
-    let matches_header = decoder.finish() == (Some(head.last), head.rows, head.sum);
+    let matches_header = decoder.finish() == (Some(header.last), header.rows, header.sum);
     Ok((!matches_header).then(|| "the records of the segment do not match its header".to_owned()))
 }

@@ -20,7 +20,7 @@ use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveHeaders {
     /// The timelines, oldest first. Each segment without a header is damaged.
-    pub(crate) histories: Vec<SurveyedTimeline>,
+    pub(crate) timelines: Vec<SurveyedTimeline>,
     /// The segments of the forks.
     forked: Vec<(TimelineId, SurveyedSegment)>,
     /// The segments that cannot be read at present, as in cold storage, in order.
@@ -42,13 +42,13 @@ impl ArchiveHeaders {
     ) -> Result<Self, RepositoryError> {
         let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
         let mut headers = Self::default();
-        for mut history in loader.survey(ClusterBackupCache::all_segments).await? {
-            let (id, cache) = (history.record.history, &loader.cache);
-            headers.set_aside_unavailable(cache, id, &mut history.segments);
-            history.lost.take_if(|_| cache.unavailable_records().any(|(other, _)| other == id));
+        for mut timeline in loader.survey(ClusterBackupCache::all_segments).await? {
+            let (id, cache) = (timeline.record.timeline, &loader.cache);
+            headers.set_aside_unavailable(cache, id, &mut timeline.segments);
+            timeline.lost.take_if(|_| cache.unavailable_records().any(|(other, _)| other == id));
             let record = read_or_rebuild_record(cache, id).ok().flatten();
             headers.unverified.extend(record.filter(|it| it.is_unverified).map(|_| id));
-            headers.histories.push(history);
+            headers.timelines.push(timeline);
         }
         for (id, error) in loader.cache.unavailable_records() {
             let message = format!("the timeline record was not checked: {error}");
@@ -65,15 +65,15 @@ impl ArchiveHeaders {
 
     /// Returns the segments of all timelines and forks, except for the unavailable ones.
     pub(crate) fn segments(&self) -> impl Iterator<Item = (TimelineId, &SurveyedSegment)> {
-        let in_timelines = self.histories.iter().flat_map(|history| {
-            history.segments.iter().map(|segment| (history.record.history, segment))
+        let in_timelines = self.timelines.iter().flat_map(|timeline| {
+            timeline.segments.iter().map(|segment| (timeline.record.timeline, segment))
         });
         in_timelines.chain(self.forked.iter().map(|(id, segment)| (*id, segment)))
     }
 
     /// Returns the problems that the headers and the list of snapshots show.
     pub(crate) fn findings(&self, snapshots: &[SnapshotId]) -> Vec<Finding> {
-        let mut findings = header_findings(&self.histories, snapshots, &self.unavailable);
+        let mut findings = header_findings(&self.timelines, snapshots, &self.unavailable);
         findings.extend(self.forked.iter().filter_map(|(_, it)| damaged_header_finding(it)));
         findings.extend(self.unchecked.iter().cloned());
         findings

@@ -21,7 +21,7 @@ use crate::setup::state::{SeenChanges, StateFolder};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissingChanges {
     /// The timeline that the changes belong to.
-    pub history: TimelineId,
+    pub timeline: TimelineId,
     /// The snapshot that the timeline starts from.
     pub base: SnapshotId,
     /// The first missing revision.
@@ -40,7 +40,7 @@ impl fmt::Display for MissingChanges {
 
 impl From<MissingChanges> for Missing {
     fn from(changes: MissingChanges) -> Self {
-        let cluster_id = Some(changes.history.cluster_id);
+        let cluster_id = Some(changes.timeline.cluster_id);
         Self { id: changes.base, cluster_id, fault: Fault::Changes(changes), now: None }
     }
 }
@@ -70,7 +70,7 @@ impl MissingChanges {
         revision: Revision,
         time: DateTime<Utc>,
     ) -> bool {
-        let is_same_cluster = cluster_id == Some(self.history.cluster_id);
+        let is_same_cluster = cluster_id == Some(self.timeline.cluster_id);
         time >= self.at || is_same_cluster && revision >= self.last
     }
 }
@@ -280,22 +280,22 @@ pub(crate) fn compare_with_local_state(
         // Read the deletion log only when needed, to exclude changes that retention has deleted.
         missing = collect_missing_changes(&expected, Some(cache.deletion_log()?), retained_since);
     }
-    let has_gap = |id| missing.iter().any(|changes| (changes.history, changes.base) == id);
+    let has_gap = |id| missing.iter().any(|changes| (changes.timeline, changes.base) == id);
 
-    let latest_heads = UncachedObjects::collect_all(
+    let latest_headers = UncachedObjects::collect_all(
         timelines.iter().map(|timeline| timeline.latest_segment_header(cache)),
     )?;
-    for (timeline, latest_head) in timelines.iter().zip(latest_heads) {
+    for (timeline, latest_header) in timelines.iter().zip(latest_headers) {
         let recorded =
             seen.iter().find(|entry| entry.timeline_key() == timeline.id_and_base_snapshot());
-        let current = latest_head.map(|head| SeenChanges {
+        let current = latest_header.map(|header| SeenChanges {
             repository_id: cache.repository_id.clone(),
             cluster: cache.name.clone(),
-            history: timeline.timeline_id,
+            timeline: timeline.timeline_id,
             base: timeline.base_snapshot,
-            last: head.last,
+            last: header.last,
             // The writer's clock may be ahead of this host's.
-            at: head.to.min(cache.now),
+            at: header.to.min(cache.now),
             accepted: recorded.is_some_and(|entry| entry.accepted),
         });
 
@@ -314,7 +314,7 @@ pub(crate) fn compare_with_local_state(
     let should_keep =
         |entry: &SeenChanges| !exists(entry) && (entry.accepted || has_gap(entry.timeline_key()));
     updated_entries.extend(seen.into_iter().filter(should_keep));
-    updated_entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.history)));
+    updated_entries.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.timeline)));
     Ok(ArchiveComparison { missing_changes: missing, updated_entries })
 }
 
@@ -379,20 +379,25 @@ fn collect_missing_changes(
 ) -> Vec<MissingChanges> {
     let mut missing = Vec::<MissingChanges>::new();
     for ExpectedArchivedChange {
-        timeline: (history, base),
+        timeline: (timeline, base),
         change,
         adjacent_segment_ranges: ranges,
     } in expected
     {
-        let pruned_until = ledger.and_then(|ledger| ledger.changes_until(*history));
+        let pruned_until = ledger.and_then(|ledger| ledger.changes_until(*timeline));
         let Some((first, last)) = find_revision_gap(*change, ranges, pruned_until, retained_since)
         else {
             continue;
         };
 
-        let gap =
-            MissingChanges { history: *history, base: *base, first, last, at: change.received_at };
-        match missing.iter_mut().find(|other| (other.history, other.base) == (*history, *base)) {
+        let gap = MissingChanges {
+            timeline: *timeline,
+            base: *base,
+            first,
+            last,
+            at: change.received_at,
+        };
+        match missing.iter_mut().find(|other| (other.timeline, other.base) == (*timeline, *base)) {
             Some(existing) => {
                 existing.first = existing.first.min(gap.first);
                 existing.last = existing.last.max(gap.last);
@@ -411,8 +416,8 @@ fn timelines_to_check(
     seen: &[SeenChanges],
 ) -> Result<Vec<Timeline>, UncachedObjects> {
     let listed_ids = cache.timeline_ids()?;
-    let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.history).collect();
-    selected_ids.retain(|history| listed_ids.contains(history));
+    let mut selected_ids: BTreeSet<_> = seen.iter().map(|entry| entry.timeline).collect();
+    selected_ids.retain(|timeline| listed_ids.contains(timeline));
 
     // The IDs are sorted, so a cluster's latest timeline is the last one with its cluster ID.
     for (index, id) in listed_ids.iter().enumerate() {
@@ -421,9 +426,9 @@ fn timelines_to_check(
         }
     }
 
-    let load_timeline = |history| {
-        let first_segments = cache.first_segments(history)?;
-        let (record_base, is_trusted) = match cache.timeline_record(history)? {
+    let load_timeline = |timeline| {
+        let first_segments = cache.first_segments(timeline)?;
+        let (record_base, is_trusted) = match cache.timeline_record(timeline)? {
             Ok((record, is_trusted)) => (Some(record.base), *is_trusted),
             Err(_) => (None, false),
         };
@@ -432,13 +437,14 @@ fn timelines_to_check(
         // not timeline records.
         let segment_base = match first_segments.first().filter(|_| !is_trusted) {
             Some(first) => usable_segment_header(cache, first)?
-                .and_then(|head| Some(head.begun.as_ref()?.base)),
+                .and_then(|header| Some(header.begun.as_ref()?.base)),
             None => None,
         };
-        let seen_base = seen.iter().find(|entry| entry.history == history).map(|entry| entry.base);
+        let seen_base =
+            seen.iter().find(|entry| entry.timeline == timeline).map(|entry| entry.base);
 
         let base = segment_base.or(record_base).or(seen_base);
-        Ok(base.map(|base| Timeline { timeline_id: history, base_snapshot: base, first_segments }))
+        Ok(base.map(|base| Timeline { timeline_id: timeline, base_snapshot: base, first_segments }))
     };
     Ok(UncachedObjects::collect_all(selected_ids.into_iter().map(load_timeline))?
         .into_iter()
@@ -479,7 +485,7 @@ impl Timeline {
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             let has_started = |it: &&ListedSegment| it.kind == kind && it.first <= revision;
             if let Some(previous) = listed.iter().rfind(has_started) {
-                let last = usable_segment_header(cache, previous)?.map(|head| head.last);
+                let last = usable_segment_header(cache, previous)?.map(|header| header.last);
                 ranges.push((previous.first, last.unwrap_or(Revision(i64::MAX))));
             }
         }
@@ -502,7 +508,7 @@ impl Timeline {
         Ok(cache
             .final_headers(self.timeline_id)?
             .into_iter()
-            .max_by_key(|head| (head.last, head.kind == SegmentKind::Pack)))
+            .max_by_key(|header| (header.last, header.kind == SegmentKind::Pack)))
     }
 }
 
