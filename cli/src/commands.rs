@@ -9,6 +9,7 @@ mod completions;
 mod config;
 mod copy;
 pub(crate) mod demo;
+mod diff;
 mod drill;
 mod etcdctl_compat;
 mod help;
@@ -92,6 +93,7 @@ enum Command {
     Copy(Box<copy::Args>),
     Restore(restore::Args),
     Recover(recover::Args),
+    Diff(Box<diff::Args>),
     Undelete(Box<undelete::Args>),
     Open(Box<open::Args>),
     Drill(Box<drill::Args>),
@@ -342,6 +344,7 @@ impl Cli {
             Command::Repository(command) => command.run(&global).await,
             Command::Restore(args) => args.run(&global, stop).await,
             Command::Recover(args) => args.run(&global, stop).await,
+            Command::Diff(args) => args.run(&global).await,
             Command::Undelete(args) => args.run(&global, stop).await,
             Command::Open(args) => args.run(&global, stop).await,
             Command::Drill(args) => args.run(&global, stop).await,

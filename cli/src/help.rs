@@ -66,7 +66,7 @@ const RARELY_USED_FLAGS: [&str; 27] = [
 
 /// Additional flags that `-h` omits for commands whose help would otherwise exceed two screens, as
 /// (command, space-separated argument IDs).
-const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 4] = [
+const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 5] = [
     (
         "etcdr restore",
         "mark_compacted target_version snapshot_only initial_cluster_token \
@@ -79,6 +79,7 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 4] = [
          expect_prefix endpoints cacert cert key user",
     ),
     ("etcdr recover", "manifests leases clients_stopped discard_v2_keys seed_revision"),
+    ("etcdr diff", "snapshot_only"),
     ("etcdr undelete", "snapshot_only watch receipt recipient passphrase_file user"),
 ];
 
@@ -96,7 +97,7 @@ const FULL_HELP_TEMPLATE: &str = "{before-help}{usage-heading} {usage}\n\n{all-a
 const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     (
         "Recover from an outage or data loss",
-        &["recover", "undelete", "restore", "open", "timeline", "stream history"],
+        &["recover", "diff", "undelete", "restore", "open", "timeline", "stream history"],
     ),
     ("Back up", &["agent install", "agent", "snapshot", "status"]),
     ("Test backups", &["verify", "drill", "audit", "inspect"]),

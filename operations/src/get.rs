@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use etcdr_repository::unpack;
+use chrono::{DateTime, Utc};
+use etcdr_repository::{SnapshotName, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::{FileState, Level};
 use etcdr_schemas::{
-    ClusterId, Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
+    ClusterId, Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, Revision,
+    SnapshotId,
 };
 
 use crate::archive::{FoundPoint, MakeFile};
@@ -35,16 +37,29 @@ pub struct Keys {
     pub listed: Option<Vec<SnapshotId>>,
     /// The ID of the etcd cluster that was backed up, if the source records it.
     pub cluster_id: Option<ClusterId>,
+    /// The position of a snapshot or point in time in its repository, or `None` for a file.
+    pub position: Option<KeysPosition>,
+}
+
+/// The revision and the time of a recovery point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeysPosition {
+    /// The revision of the keys.
+    pub revision: Revision,
+    /// The time at which the revision was archived, or else the time of the snapshot.
+    pub at: DateTime<Utc>,
 }
 
 impl Keys {
     const fn new(source: KeySource, label: String) -> Self {
-        Self { source, label, is_corrupt: false, listed: None, cluster_id: None }
+        Self { source, label, is_corrupt: false, listed: None, cluster_id: None, position: None }
     }
 
     fn from_point_in_time(source: KeySource, point: &FoundPoint) -> Self {
         let keys = Self::new(source, point.pinned_name());
-        Self { cluster_id: Some(point.timeline.cluster_id), ..keys }
+        let at = point.at.unwrap_or(point.base.time());
+        let position = Some(KeysPosition { revision: point.revision, at });
+        Self { cluster_id: Some(point.timeline.cluster_id), position, ..keys }
     }
 }
 
@@ -76,14 +91,9 @@ impl Resolver<'_> {
             Ok(FoundKeys { matches, is_corrupt, listed })
         };
 
-        let Resolution { result, secondary, mut notices } =
-            self.look_up(reference, Locate).await.into_resolution();
-        let is_point_in_time = matches!(result, Ok(Source::PointInTime(..)));
-        if let (Reference::Name(name), Ok(Source::PointInTime(_, point))) = (reference, &result) {
-            notices.splice(..0, describe_point_in_time(name, point));
-        }
-        let keys = async { self.open_verified_keyspace(result?, new_file, &mut notices).await };
-        let result = search(keys.await).await;
+        let (Resolution { result, secondary, notices }, is_point_in_time) =
+            self.locate_keys(reference, new_file).await;
+        let result = search(result).await;
         if !needs_fallback(&result, is_point_in_time) {
             return Resolution { result, secondary, notices };
         }
@@ -91,6 +101,41 @@ impl Resolver<'_> {
         drop(result);
         let Resolution { result, secondary, notices } = self.keys(reference, new_file).await;
         Resolution { result: search(result).await, secondary, notices }
+    }
+
+    /// Resolves a reference and opens its keys. Checks the checksum of a file, but not the HashKV
+    /// of a point in time.
+    pub async fn keys_in_place(
+        &self,
+        reference: &Reference,
+        new_file: &MakeFile<'_>,
+    ) -> Resolution<Keys> {
+        self.locate_keys(reference, new_file).await.0
+    }
+
+    /// Opens the keys of the newest recovery point, without its notices.
+    ///
+    /// # Errors
+    /// Fails if there is none, or if it cannot be opened.
+    pub async fn newest_keys(&self, new_file: &MakeFile<'_>) -> Result<Keys, Error> {
+        self.keys_in_place(&Reference::Name(SnapshotName::now()), new_file).await.result
+    }
+
+    /// Like [`Self::keys_in_place`], but also returns whether the source is a point in time.
+    async fn locate_keys(
+        &self,
+        reference: &Reference,
+        new_file: &MakeFile<'_>,
+    ) -> (Resolution<Keys>, bool) {
+        let Resolution { result, secondary, mut notices } =
+            self.look_up(reference, Locate).await.into_resolution();
+        let is_point_in_time = matches!(result, Ok(Source::PointInTime(..)));
+        if let (Reference::Name(name), Ok(Source::PointInTime(_, point))) = (reference, &result) {
+            notices.splice(..0, describe_point_in_time(name, point));
+        }
+        let keys = async { self.open_verified_keyspace(result?, new_file, &mut notices).await };
+        let result = keys.await;
+        (Resolution { result, secondary, notices }, is_point_in_time)
     }
 
     /// Resolves a reference and opens its keys. Runs the inexpensive checks first: the checksum of
@@ -156,7 +201,9 @@ impl Resolver<'_> {
                     (opened.finder(&identities), opened.cached_in(&self.scratch));
                 let finder = finder.with_repository(&cached);
                 let keys = KeySource::snapshot(&finder, &snapshot.id).await?;
+                let (revision, at) = (snapshot.id.revision(), snapshot.id.time());
                 Ok(Keys {
+                    position: Some(KeysPosition { revision, at }),
                     cluster_id: snapshot.cluster_id(),
                     listed: Some(snapshot.listing.ids),
                     ..Keys::new(keys, snapshot.id.to_string())

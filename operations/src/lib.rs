@@ -98,6 +98,7 @@ pub mod support;
 // The commands.
 pub mod audit;
 pub mod copy;
+pub mod diff;
 pub mod doctor;
 pub mod drill;
 pub mod export;

@@ -12,9 +12,12 @@ use key_rules::kubectl_resource_name;
 
 mod checklist;
 mod compare;
+mod decode;
 pub mod facts;
+mod fields;
 mod key_rules;
 mod kinds;
+mod labels;
 mod manifest;
 mod message;
 mod metadata;
@@ -22,13 +25,15 @@ mod selector;
 mod value;
 
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
-pub use compare::{PLAIN_KEYS, compare};
+pub use compare::{ComparedState, KeyFilter, KeyState, PLAIN_KEYS, VisitDifference, compare};
+pub use decode::{DecodedObject, UnknownFields, decode};
 pub use key_rules::{PREFIXES, is_internal};
 pub(crate) use key_rules::{
     api_server_lease_prefixes, is_api_server_lease_key, is_api_server_record,
 };
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
-pub use manifest::to_manifest;
+pub use labels::{InvalidLabelSelector, LabelSelector};
+pub use manifest::{LAST_APPLIED_ANNOTATION, ManifestMetadata, to_manifest};
 pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};
 pub use value::{Encoding, encoding, has_service};
@@ -101,6 +106,16 @@ impl<'a> ObjectKey<'a> {
         match self.group {
             Some(group) => format!("{}.{group}", self.resource),
             None => self.resource.to_owned(),
+        }
+    }
+
+    /// Returns the argument that selects this object within its namespace, such as `secret/db` or
+    /// `certificates.cert-manager.io/web`.
+    #[must_use]
+    pub fn to_argument(&self) -> String {
+        match (self.group, self.resource) {
+            (Some(_), _) | (None, "endpoints") => format!("{}/{}", self.full_resource(), self.name),
+            (None, plural) => format!("{}/{}", kinds::singular(plural), self.name),
         }
     }
 }

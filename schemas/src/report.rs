@@ -14,6 +14,7 @@ mod config_check;
 mod contents;
 mod copy;
 mod demo;
+mod diff;
 mod drill;
 mod drill_history;
 mod finding;
@@ -54,6 +55,10 @@ pub use contents::{
 };
 pub use copy::{CopiedChanges, CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals};
 pub use demo::{DemoReport, DemoStage};
+pub use diff::{
+    ChangeKind, DiffReport, FieldDifference, ObjectDifference, ObjectWrite, OmittedDifferences,
+    RevertState,
+};
 pub use drill::{
     DefectOutcome, DrillCheck, DrillDefects, DrillOutcome, DrillReport, DrillRpo, DrillRun,
     DrillStage, DrillStep, DrillVerdict, DrilledSnapshot, PlantedDefect,
@@ -178,6 +183,7 @@ impl_named! {
     KeyHistoryReport => "key-history",
     TimelineReport => "timeline",
     RecoverReport => "recover",
+    DiffReport => "diff",
     UndeleteReport => "undelete",
     OpenReport => "open",
     KeyListReport => "key-list",

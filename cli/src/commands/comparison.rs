@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::FoundPoint;
+use etcdr_operations::diff::{self, Detail, DiffRules, Differences};
 use etcdr_operations::lookup::{Locate, Reference, Source};
+use etcdr_operations::platform::LocalControlPlane;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
 use etcdr_restore_engine::plan::Selection;
-use etcdr_schemas::report::{Comparison, KindChanges};
+use etcdr_schemas::escape::shortened;
+use etcdr_schemas::report::{Comparison, KindChanges, ObjectDifference, OmittedDifferences};
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
 
+use super::objects;
 use crate::failure::{Failure, FailureContext as _, Result};
 use crate::options::Global;
 use crate::resolve::{self, PointFlags, RecoveryPointLookup};
@@ -23,6 +27,8 @@ use crate::{output, scratch};
 const REPOSITORY_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of rows in the table of changes.
 const MAX_CHANGE_TABLE_ROWS: usize = 20;
+/// The maximum number of names in a row of that table.
+const MAX_NAMES_PER_ROW: usize = 3;
 
 /// Compares the selected keys of `source`, a snapshot name or a file, with the latest recovery
 /// point.
@@ -80,14 +86,30 @@ async fn try_compare_with_latest_backup(
     let is_unfiltered = selection.only_prefixes.is_empty() && selection.exclude_prefixes.is_empty();
     let is_newest = source_recovery_point(&restored)
         .is_some_and(|(other_base, revision, _)| (other_base, revision) == (base, newest_revision));
-    if is_unfiltered && is_newest {
-        return Ok(Comparison { newest_revision, newest_at, kinds: Vec::new() });
-    }
 
-    let restored =
-        resolver.unchecked_keys(restored, &scratch::create_file_in_temp_dir).await?.source;
-    let newest = resolver.unchecked_keys(newest, &scratch::create_file_in_temp_dir).await?.source;
-    Ok(Comparison { newest_revision, newest_at, kinds: restored.compare(newest, selection).await? })
+    let mut differences = Differences::default();
+    if !(is_unfiltered && is_newest) {
+        // Without the keys, values that were only encrypted again count as changed.
+        let host = LocalControlPlane::detect();
+        let encryption = objects::read_encryption_config_or_default(None, host.as_ref());
+        let rules = DiffRules {
+            selector: DiffRules::all_keys(),
+            all_kinds: false,
+            detail: Detail::Names,
+            encryption: encryption.into_iter().collect(),
+        };
+        let restored = resolver.unchecked_keys(restored, &scratch::create_file_in_temp_dir).await?;
+        let newest = resolver.unchecked_keys(newest, &scratch::create_file_in_temp_dir).await?;
+        differences = diff::compare(&restored.source, &newest.source, &rules, &selection).await?;
+    }
+    Ok(Comparison {
+        newest_revision,
+        newest_at,
+        objects: differences.objects(),
+        omitted: differences.omitted,
+        kinds: differences.all_kinds.into_vec(),
+        shown_kinds: differences.shown_kinds.into_vec(),
+    })
 }
 
 /// Returns the base snapshot, the revision and the archive time of `source`, or `None` if it is not
@@ -105,7 +127,7 @@ fn source_recovery_point(
 /// Renders the comparison as lines of text: the totals, and the kinds with the most removed and
 /// restored keys. Names are escaped.
 pub(super) fn render_comparison(
-    Comparison { newest_revision, newest_at, kinds }: &Comparison,
+    Comparison { newest_revision, newest_at, kinds, shown_kinds, objects, omitted }: &Comparison,
 ) -> Vec<String> {
     let sum = |count: fn(&KindChanges) -> u64| kinds.iter().map(count).sum::<u64>();
     let removed = sum(|changes| changes.vanish);
@@ -122,32 +144,53 @@ pub(super) fn render_comparison(
         format!("keys          {totals}"),
     ];
 
-    let mut largest: Vec<_> = kinds.iter().collect();
-    // Events are listed last, because they change by the thousands and are rarely important.
-    largest.sort_by_key(|changes| {
-        (changes.kind == "events", Reverse((changes.vanish + changes.come_back, changes.change)))
-    });
-
-    let row = |changes: &&KindChanges| {
-        let namespace = escape(changes.namespace.as_deref().unwrap_or("-")).into_owned();
-        let [removed, restored, changed] =
-            [changes.vanish, changes.come_back, changes.change].map(|count| count.to_string());
-        let kind = if changes.kind == PLAIN_KEYS { "(other keys)" } else { &changes.kind };
-        [namespace, escape(kind).into_owned(), removed, restored, changed]
-    };
-    let rows: Vec<_> = largest.iter().take(MAX_CHANGE_TABLE_ROWS).map(row).collect();
-
-    // Without Kubernetes objects, the table would only repeat the totals.
-    if kinds.iter().any(|changes| changes.kind != PLAIN_KEYS) {
-        let columns =
-            [("NAMESPACE", 0), ("KIND", 0), ("REMOVED", 0), ("RESTORED", 0), ("CHANGED", 1)];
+    let mut largest: Vec<_> = shown_kinds.iter().collect();
+    largest.sort_by_key(|changes| Reverse((changes.vanish + changes.come_back, changes.change)));
+    let shown = largest.iter().take(MAX_CHANGE_TABLE_ROWS);
+    let rows: Vec<_> = shown.map(|changes| table_row(changes, objects)).collect();
+    if !rows.is_empty() {
+        let columns = [
+            ("NAMESPACE", 0),
+            ("KIND", 0),
+            ("REMOVED", 0),
+            ("RESTORED", 0),
+            ("CHANGED", 0),
+            ("NAMES", 1),
+        ];
         lines.extend(output::render_table(columns, &rows).lines().map(str::to_owned));
     }
-    if kinds.len() > MAX_CHANGE_TABLE_ROWS {
+    if largest.len() > MAX_CHANGE_TABLE_ROWS {
         lines.push(format!(
             "… and {} more; use --output json to see all",
-            kinds.len() - MAX_CHANGE_TABLE_ROWS
+            largest.len() - MAX_CHANGE_TABLE_ROWS
+        ));
+    }
+
+    let OmittedDifferences { routine, status_only, .. } = omitted;
+    if routine + status_only > 0 {
+        lines.push(format!(
+            "not listed    routine objects: {routine}, status updates: {status_only}"
         ));
     }
     lines
+}
+
+fn table_row(changes: &KindChanges, objects: &[ObjectDifference]) -> [String; 6] {
+    let KindChanges { kind, namespace, vanish, come_back, change } = changes;
+    let own =
+        objects.iter().filter(|object| (&object.kind, &object.namespace) == (kind, namespace));
+    let mut names: Vec<_> =
+        own.take(MAX_NAMES_PER_ROW).map(|object| shortened(&object.name)).collect();
+    if vanish + come_back + change > names.len() as u64 {
+        names.push("…".into());
+    }
+
+    [
+        escape(namespace.as_deref().unwrap_or("-")).into_owned(),
+        escape(if kind == PLAIN_KEYS { "(other keys)" } else { kind }).into_owned(),
+        vanish.to_string(),
+        come_back.to_string(),
+        change.to_string(),
+        escape(&names.join(", ")).into_owned(),
+    ]
 }

@@ -5,8 +5,10 @@ use std::path::Path;
 use etcdr_operations::get::Keys;
 use etcdr_operations::lookup::key_reader::{KeyMatches, Values};
 use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::support::at_rest::EncryptionConfig;
-use etcdr_restore_engine::kubernetes::{AmbiguousKind, ObjectName, Selector};
+use etcdr_repository::SnapshotName;
+use etcdr_restore_engine::kubernetes::{AmbiguousKind, LabelSelector, ObjectName, Selector};
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
@@ -16,6 +18,9 @@ use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{self, PointFlags, RecoveryPointLookup};
 use crate::{name_cache, output, scratch};
+
+/// Suffixes that mark an argument as a mistyped file name, rather than a custom kind or a key.
+const BACKUP_FILE_SUFFIXES: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
 
 /// The arguments that select etcd keys or Kubernetes objects.
 #[derive(Debug, Clone, clap::Args)]
@@ -39,9 +44,13 @@ pub(super) struct ObjectFlags {
     #[arg(long, short, value_name = "NAME", conflicts_with = "prefix")]
     namespace: Option<String>,
 
-    /// Match objects in all namespaces
+    /// Match objects in all namespaces. Without a kind, match every Kubernetes object
     #[arg(long, short = 'A', conflicts_with_all = ["namespace", "prefix"])]
     all_namespaces: bool,
+
+    /// Match only objects with these labels, as in kubectl: app=web, tier!=db or 'env in (a,b)'
+    #[arg(long = "selector", short = 'l', value_name = "LABELS", conflicts_with = "prefix")]
+    labels: Option<LabelSelector>,
 
     /// Match all keys with this prefix
     #[arg(long)]
@@ -54,6 +63,14 @@ impl ObjectFlags {
         &self.objects
     }
 
+    /// Returns `true` if nothing is selected.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.objects.is_empty()
+            && self.namespace.is_none()
+            && !self.all_namespaces
+            && self.labels.is_none()
+    }
+
     /// Returns these flags with one more key or object in front.
     pub(super) fn with_leading_name(&self, name: &str) -> Self {
         Self { objects: [&[name.to_owned()], self.key_or_object_names()].concat(), ..self.clone() }
@@ -62,14 +79,14 @@ impl ObjectFlags {
     /// Converts the flags into a selector. Without a namespace, an argument that does not start
     /// with `/` can match either an etcd key or a Kubernetes object.
     pub(super) fn to_key_selector(&self) -> Result<Selector, CliError> {
-        let Self { objects: words, namespace, all_namespaces, prefix } = self;
-        if words.is_empty() && namespace.is_none() {
+        let Self { objects: words, namespace, all_namespaces, labels, prefix } = self;
+        if self.is_empty() {
             let next = "Pass a key, an object such as `secret/db -n shop`, or a namespace with `-n \
                 shop`.";
             return Err(CliError::usage("no key or object specified", next));
         }
 
-        let only_objects = namespace.is_some() || *all_namespaces;
+        let only_objects = namespace.is_some() || *all_namespaces || labels.is_some();
         let key_count = words.iter().filter(|word| *prefix || word.starts_with('/')).count();
         if key_count > 0 && (key_count < words.len() || only_objects) {
             let next = "Pass either Kubernetes objects or etcd keys (which start with /).";
@@ -88,12 +105,17 @@ impl ObjectFlags {
             _ => Vec::new(),
         };
 
+        let mut namespace = namespace.clone();
+        if words.is_empty() && !all_namespaces {
+            namespace.get_or_insert_with(|| "default".to_owned());
+        }
         Ok(Selector {
             keys: words.iter().filter(|_| !only_objects).map(|key| key.clone().into()).collect(),
             prefix: *prefix,
             objects,
-            namespace: namespace.clone(),
+            namespace,
             all_namespaces: *all_namespaces,
+            labels: labels.clone(),
         })
     }
 
@@ -118,6 +140,30 @@ impl ObjectFlags {
         ];
         CliError::usage(failure.to_string(), next).into()
     }
+}
+
+/// Returns `true` if an optional argument names a source, rather than the first object or key.
+pub(super) fn is_backup_source_argument(
+    word: &str,
+    rest: &[String],
+    has_external_snapshots: bool,
+) -> bool {
+    let path = Path::new(word);
+    if path.join(DATABASE).exists() || path.exists() && !path.is_dir() {
+        return true;
+    }
+    // Check built-in kinds first, because `crd` and `rc` look like parts of a snapshot ID.
+    if ObjectName::parse(word).is_some_and(|object| object.is_built_in()) {
+        return false;
+    }
+
+    let is_name = word.parse::<SnapshotName>().is_ok()
+        || ["@", "latest~", "latest@", "now@"].iter().any(|prefix| word.starts_with(prefix));
+    let looks_like_file = BACKUP_FILE_SUFFIXES.iter().any(|suffix| word.ends_with(suffix))
+        || word.starts_with('.')
+        || word.starts_with('/') && rest.iter().any(|next| !next.starts_with('/'));
+    let is_directory = path.is_dir() && word != "/" && !rest.is_empty();
+    is_name || looks_like_file || is_directory || has_external_snapshots && !word.starts_with('/')
 }
 
 /// Opens the keys of a `NAME|FILE` argument, and returns the exit code for a successful command.
@@ -212,6 +258,30 @@ pub(super) fn similar_names_suffix(search: &KeyMatches) -> String {
         [] => String::new(),
         names => format!("; similar names: {}", names.join(", ")),
     }
+}
+
+/// Returns the encryption configurations that a search of the saved host files has found. If the
+/// search failed, prints a note and returns none.
+pub(super) fn saved_configs_or_note(
+    result: Result<Vec<EncryptionConfig>, etcdr_operations::Error>,
+) -> Vec<EncryptionConfig> {
+    result.unwrap_or_else(|error| {
+        let text = format!("cannot search the saved host files for the key: {error}");
+        output::print_notice(&NoticeKind::GetSavedKeysUnreadable.with(text));
+        Vec::new()
+    })
+}
+
+/// Warns that `count` objects could not be matched against `--selector`. Returns `true` if there
+/// are any.
+pub(super) fn warn_about_unreadable_labels(count: usize) -> bool {
+    if count > 0 {
+        output::print_notice(&NoticeKind::GetUnreadableLabels.with(format!(
+            "cannot read the labels of {count} objects, so they are left out: pass \
+             --encryption-config if they are encrypted"
+        )));
+    }
+    count > 0
 }
 
 /// Reads the file of `--encryption-config`, or else the one that this host's API server uses.

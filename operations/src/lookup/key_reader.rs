@@ -11,19 +11,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::SealedImage;
 use etcdr_restore_engine::index::IndexSearch;
-use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector, compare};
+use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey, TakeRow};
-use etcdr_restore_engine::plan::Selection;
 use etcdr_restore_engine::replay::RowSource as _;
 use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::escape::key_text;
-use etcdr_schemas::report::{KindChanges, StoredKey, UnreadRevisions};
+use etcdr_schemas::report::{StoredKey, UnreadRevisions};
 use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::{Finder, FoundPoint};
+use crate::support::at_rest::EncryptionConfig;
 use crate::support::file_stamp::FileStamp;
 
 mod saved_keys;
@@ -116,6 +116,20 @@ impl KeyMatches {
         all_keys_exist
     }
 
+    /// Drops the objects that lack the selector's labels. Their values must be loaded. Returns the
+    /// number of objects that were dropped because they cannot be decrypted or decoded.
+    pub fn retain_labeled(&mut self, encryption: &[EncryptionConfig]) -> usize {
+        let Some(labels) = &self.selector.labels else { return 0 };
+        let mut unreadable = 0;
+        self.keys.retain(|key, version| {
+            let value = EncryptionConfig::open_with_any(encryption, key, &version.value);
+            let is_selected = labels.matches_object(&value);
+            unreadable += usize::from(is_selected.is_none() && !version.is_value_omitted);
+            is_selected == Some(true)
+        });
+        unreadable
+    }
+
     /// Returns the names of the custom kinds in the backup, such as `widgets.example.com`.
     #[must_use]
     pub fn custom_kinds(&self) -> Vec<String> {
@@ -172,6 +186,27 @@ pub(crate) async fn read_with_progress(
         Some(stamp) => stamp.check(result, |matches| !matches.unread.is_empty()),
         None => result,
     }
+}
+
+/// Resolves the custom kinds of `selector` through the CRDs of the first source that has a match.
+///
+/// # Errors
+/// Returns the same errors as [`read`].
+pub async fn resolve_kinds(
+    sources: [&KeySource; 2],
+    mut selector: Selector,
+) -> Result<Selector, Error> {
+    for source in sources {
+        if !selector.needs_definitions() {
+            break;
+        }
+        let matches = read(source.clone(), selector, Values::Single).await?;
+        selector = matches.selector;
+        if !matches.keys.is_empty() {
+            break;
+        }
+    }
+    Ok(selector)
 }
 
 /// The options for a key search.
@@ -374,9 +409,10 @@ fn similar_keys(rows: &Rows<DatabaseReader>, selector: &Selector) -> Result<Vec<
 const MAX_READER_THREADS: usize = 4;
 
 /// A snapshot, file or point in time whose keys can be read without a restore.
+#[derive(Clone)]
 pub struct KeySource {
     /// Opens a new reader, whose caches are freed when it is dropped.
-    open_reader: Box<dyn Fn() -> DatabaseReader + Send>,
+    open_reader: Arc<dyn Fn() -> DatabaseReader + Send + Sync>,
     /// The archived changes to apply on top of the snapshot, for a point in time.
     archived_changes: Option<Changes>,
     /// The stored snapshot data, used to read its key index.
@@ -411,7 +447,7 @@ impl KeySource {
     pub(crate) fn from_file(file: LocalFile) -> Self {
         let file = Arc::new(file);
         Self {
-            open_reader: Box::new(move || DatabaseReader(file.clone())),
+            open_reader: Arc::new(move || DatabaseReader(file.clone())),
             archived_changes: None,
             stamp: None,
             snapshot_data: None,
@@ -427,7 +463,7 @@ impl KeySource {
         let image = finder.repository.open_image(&manifest.image, finder.identities).await?;
         Ok(Self {
             snapshot_data: Some(image.clone()),
-            open_reader: Box::new(move || DatabaseReader(Arc::new(image.random()))),
+            open_reader: Arc::new(move || DatabaseReader(Arc::new(image.random()))),
             archived_changes: None,
             stamp: None,
         })
@@ -445,29 +481,6 @@ impl KeySource {
         });
         let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
         Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &point.base).await? })
-    }
-
-    /// Computes, for each kind, how restoring `selection` from this source would change the keys in
-    /// `newest`.
-    ///
-    /// # Errors
-    /// Fails if either source is corrupt or cannot be read.
-    pub async fn compare(
-        self,
-        newest: Self,
-        selection: Selection,
-    ) -> Result<Vec<KindChanges>, Error> {
-        let is_selected = move |key: &[u8]| {
-            let has_any_prefix = |prefixes: &[String]| {
-                prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
-            };
-            let Selection { only_prefixes: only, exclude_prefixes: excluded, .. } = &selection;
-            (only.is_empty() || has_any_prefix(only)) && !has_any_prefix(excluded)
-        };
-        spawn_blocking(move || {
-            Ok(compare(&|| self.open_mvcc_records(), &|| newest.open_mvcc_records(), &is_selected)?)
-        })
-        .await?
     }
 
     /// Opens the MVCC records for scanning. This function blocks.

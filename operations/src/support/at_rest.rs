@@ -111,6 +111,12 @@ impl EncryptionConfig {
         })
     }
 
+    /// Decrypts a value with the first of `configs` that can. Otherwise returns it unchanged.
+    #[must_use]
+    pub fn open_with_any<'v>(configs: &[Self], key: &[u8], value: &'v [u8]) -> Cow<'v, [u8]> {
+        configs.iter().find_map(|config| config.open(key, value)).unwrap_or(Cow::Borrowed(value))
+    }
+
     /// Returns the sockets of the KMS plugins, as the API server sees them.
     pub(crate) fn kms_sockets(&self) -> BTreeSet<PathBuf> {
         let providers = self.resources.iter().flat_map(|rule| &rule.providers);

@@ -1,18 +1,10 @@
 //! Decodes the fields of an object that determine how controllers react when it is written.
-//!
-//! The field numbers come from the `generated.proto` files in k8s.io/api, k8s.io/apimachinery and
-//! k8s.io/kube-aggregator.
 
 use chrono::{DateTime, Utc};
 
 use super::ObjectKey;
-use super::message::{FieldId, FieldValue, StoredObject};
+use super::message::{FieldValue, StoredObject};
 
-const METADATA_FIELD: FieldId = ("metadata", 1);
-const SPEC_FIELD: FieldId = ("spec", 2);
-const STATUS_FIELD: FieldId = ("status", 3);
-const LABELS_FIELD: FieldId = ("labels", 11);
-const ANNOTATIONS_FIELD: FieldId = ("annotations", 12);
 const MAX_OWNER_REFERENCES: usize = 64;
 
 /// The decoded fields of an object.
@@ -145,18 +137,18 @@ impl Task {
         }
         let document = StoredObject::parse(value)?;
         let object = document.root();
-        let spec = object.get(SPEC_FIELD);
+        let spec = object.get("spec");
         if key.resource == "pods" {
-            let policy = spec.get(("restartPolicy", 3)).bytes();
+            let policy = spec.get("restartPolicy").bytes();
             return matches!(policy, b"Never" | b"OnFailure").then_some(Self::Once);
         }
 
-        let deadline = spec.get(("startingDeadlineSeconds", 2));
-        let last_run = object.get(STATUS_FIELD).get(("lastScheduleTime", 4)).time();
-        let created = object.get(METADATA_FIELD).get(("creationTimestamp", 8)).time();
+        let deadline = spec.get("startingDeadlineSeconds");
+        let last_run = object.get("status").get("lastScheduleTime").time();
+        let created = object.get("metadata").get("creationTimestamp").time();
         Some(Self::Scheduled(CronSchedule {
-            expression: spec.get(("schedule", 1)).text(),
-            time_zone: spec.get(("timeZone", 8)).text(),
+            expression: spec.get("schedule").text(),
+            time_zone: spec.get("timeZone").text(),
             starting_deadline_seconds: deadline.is_present().then(|| deadline.number()),
             last_scheduled: last_run.or(created),
         }))
@@ -167,8 +159,8 @@ impl Task {
 #[must_use]
 pub fn lease_term(value: &[u8]) -> Option<(DateTime<Utc>, u64)> {
     let document = StoredObject::parse(value)?;
-    let spec = document.root().get(SPEC_FIELD);
-    Some((spec.get(("renewTime", 4)).time()?, spec.get(("leaseDurationSeconds", 2)).number()))
+    let spec = document.root().get("spec");
+    Some((spec.get("renewTime").time()?, spec.get("leaseDurationSeconds").number()))
 }
 
 /// The fields of a PersistentVolume.
@@ -220,15 +212,15 @@ impl ObjectFacts {
     pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
         let document = StoredObject::parse(value)?;
         let (api_version, kind) = document.type_meta();
-        let metadata = document.root().get(METADATA_FIELD);
+        let metadata = document.root().get("metadata");
 
         Some(Self {
             api_version,
             kind,
-            uid: metadata.get(("uid", 5)).text(),
-            is_terminating: metadata.get(("deletionTimestamp", 9)).is_present(),
+            uid: metadata.get("uid").text(),
+            is_terminating: metadata.get("deletionTimestamp").is_present(),
             owners: metadata
-                .list_items(("ownerReferences", 13))
+                .list_items("ownerReferences")
                 .take(MAX_OWNER_REFERENCES)
                 .map(decode_owner_reference)
                 .collect(),
@@ -238,122 +230,117 @@ impl ObjectFacts {
 }
 
 fn decode_owner_reference(reference: FieldValue<'_>) -> Owner {
-    let api_version = reference.get(("apiVersion", 5)).text();
+    let api_version = reference.get("apiVersion").text();
     let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
     Owner {
         group: group.to_owned(),
         version: version.to_owned(),
-        kind: reference.get(("kind", 1)).text(),
-        name: reference.get(("name", 3)).text(),
-        uid: reference.get(("uid", 4)).text(),
-        is_controller: reference.get(("controller", 6)).is_true(),
+        kind: reference.get("kind").text(),
+        name: reference.get("name").text(),
+        uid: reference.get("uid").text(),
+        is_controller: reference.get("controller").is_true(),
     }
 }
 
 fn decode_kind_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
-    let metadata = object.get(METADATA_FIELD);
-    let spec = object.get(SPEC_FIELD);
-    let status = object.get(STATUS_FIELD);
-    let phase = || status.get(("phase", 1)).text();
+    let metadata = object.get("metadata");
+    let spec = object.get("spec");
+    let status = object.get("status");
+    let phase = || status.get("phase").text();
 
     match (key.group, key.resource) {
         (None, "persistentvolumes") => Details::Volume(Volume {
-            claim: decode_object_reference(spec.get(("claimRef", 4)), [2, 3, 4]),
-            reclaim_policy: spec.get(("persistentVolumeReclaimPolicy", 5)).text(),
+            claim: decode_object_reference(spec.get("claimRef")),
+            reclaim_policy: spec.get("persistentVolumeReclaimPolicy").text(),
             phase: phase(),
         }),
         (None, "persistentvolumeclaims") => {
-            Details::Claim { volume: spec.get(("volumeName", 3)).text(), phase: phase() }
+            Details::Claim { volume: spec.get("volumeName").text(), phase: phase() }
         }
         (None, "services") => Details::Service(decode_service(spec)),
         (None, "secrets")
-            if object.get(("type", 3)).bytes() == b"kubernetes.io/service-account-token" =>
+            if object.get("type").bytes() == b"kubernetes.io/service-account-token" =>
         {
             Details::Token(Reference {
                 namespace: key.namespace.unwrap_or_default().to_owned(),
-                name: metadata.map_text(ANNOTATIONS_FIELD, "kubernetes.io/service-account.name"),
-                uid: metadata.map_text(ANNOTATIONS_FIELD, "kubernetes.io/service-account.uid"),
+                name: metadata.map_text("annotations", "kubernetes.io/service-account.name"),
+                uid: metadata.map_text("annotations", "kubernetes.io/service-account.uid"),
             })
         }
-        (None, "jobs") => Details::Job {
-            is_finished: status.list_items(("conditions", 1)).any(is_terminal_condition),
-        },
-        (None, "cronjobs") => Details::CronJob { is_suspended: spec.get(("suspend", 4)).is_true() },
+        (None, "jobs") => {
+            Details::Job { is_finished: status.list_items("conditions").any(is_terminal_condition) }
+        }
+        (None, "cronjobs") => Details::CronJob { is_suspended: spec.get("suspend").is_true() },
         (None, "pods") => Details::Pod { is_finished: matches!(&*phase(), "Succeeded" | "Failed") },
         (None, "statefulsets") => {
-            let name =
-                |template: FieldValue<'_>| template.get(METADATA_FIELD).get(("name", 1)).text();
-            Details::StatefulSet(spec.list_items(("volumeClaimTemplates", 4)).map(name).collect())
+            let name = |template: FieldValue<'_>| template.get("metadata").get("name").text();
+            Details::StatefulSet(spec.list_items("volumeClaimTemplates").map(name).collect())
         }
         (None, "endpointslices") => Details::EndpointSlice(
-            metadata.map_text(LABELS_FIELD, "endpointslice.kubernetes.io/managed-by"),
+            metadata.map_text("labels", "endpointslice.kubernetes.io/managed-by"),
         ),
-        (None, "ipaddresses") => Details::IpAddress(
-            decode_object_reference(spec.get(("parentRef", 1)), [3, 4, 0]).unwrap_or_default(),
-        ),
+        (None, "ipaddresses") => {
+            Details::IpAddress(decode_object_reference(spec.get("parentRef")).unwrap_or_default())
+        }
         (None, "servicecidrs") => {
-            Details::Ranges(spec.list_items(("cidrs", 1)).map(FieldValue::text).collect())
+            Details::Ranges(spec.list_items("cidrs").map(FieldValue::text).collect())
         }
         (None, "nodes") => Details::Node(decode_pod_cidrs(spec)),
-        (None, "leases") => Details::Lease(spec.get(("holderIdentity", 1)).text()),
-        (None, "ranges") => Details::Ranges(vec![object.get(("range", 2)).text()]),
+        (None, "leases") => Details::Lease(spec.get("holderIdentity").text()),
+        (None, "ranges") => Details::Ranges(vec![object.get("range").text()]),
         (None, "validatingwebhookconfigurations" | "mutatingwebhookconfigurations") => {
             Details::Backends(
-                object.list_items(("webhooks", 2)).filter_map(required_webhook_service).collect(),
+                object.list_items("webhooks").filter_map(required_webhook_service).collect(),
             )
         }
-        (Some("apiregistration.k8s.io"), "apiservices") => Details::Backends(Vec::from_iter(
-            decode_object_reference(spec.get(("service", 1)), [1, 2, 0]),
-        )),
+        (Some("apiregistration.k8s.io"), "apiservices") => {
+            Details::Backends(Vec::from_iter(decode_object_reference(spec.get("service"))))
+        }
         _ if key.is_definition() => Details::Definition(Definition {
-            kind: spec.get(("names", 3)).get(("kind", 4)).text(),
-            scope: spec.get(("scope", 4)).text(),
+            kind: spec.get("names").get("kind").text(),
+            scope: spec.get("scope").text(),
             versions: spec
-                .list_items(("versions", 7))
-                .map(|version| version.get(("name", 1)).text())
+                .list_items("versions")
+                .map(|version| version.get("name").text())
                 .collect(),
-            stored_versions: status
-                .list_items(("storedVersions", 3))
-                .map(FieldValue::text)
-                .collect(),
+            stored_versions: status.list_items("storedVersions").map(FieldValue::text).collect(),
         }),
         _ => Details::None,
     }
 }
 
-/// Decodes an object reference, given the protobuf numbers of its fields. Pass 0 for a field that
-/// the reference does not have.
-fn decode_object_reference(
-    node: FieldValue<'_>,
-    [namespace, name, uid]: [u64; 3],
-) -> Option<Reference> {
-    node.is_present().then(|| Reference {
-        namespace: node.get(("namespace", namespace)).text(),
-        name: node.get(("name", name)).text(),
-        uid: node.get(("uid", uid)).text(),
+/// Decodes an object reference. Not every type of reference has a UID.
+fn decode_object_reference(reference: FieldValue<'_>) -> Option<Reference> {
+    if !reference.is_present() {
+        return None;
+    }
+    Some(Reference {
+        namespace: reference.get("namespace").text(),
+        name: reference.get("name").text(),
+        uid: reference.get("uid").text(),
     })
 }
 
 fn decode_service(spec: FieldValue<'_>) -> Service {
-    let addresses = spec.list_items(("clusterIPs", 18)).chain([spec.get(("clusterIP", 3))]);
+    let addresses = spec.list_items("clusterIPs").chain([spec.get("clusterIP")]);
     let mut cluster_ips: Vec<_> = addresses.filter_map(|ip| ip.text().parse().ok()).collect();
     cluster_ips.sort_unstable();
     cluster_ips.dedup();
 
-    let ports = spec.list_items(("ports", 1)).map(|port| port.get(("nodePort", 5)));
-    let ports = ports.chain([spec.get(("healthCheckNodePort", 12))]).map(FieldValue::number);
+    let ports = spec.list_items("ports").map(|port| port.get("nodePort"));
+    let ports = ports.chain([spec.get("healthCheckNodePort")]).map(FieldValue::number);
     let mut node_ports: Vec<_> = ports.filter(|port| *port != 0).collect();
     node_ports.sort_unstable();
     node_ports.dedup();
 
-    let has_selector = spec.map_entries(("selector", 2)).next().is_some();
-    let is_alias = spec.get(("type", 4)).bytes() == b"ExternalName";
+    let has_selector = spec.map_entries("selector").next().is_some();
+    let is_alias = spec.get("type").bytes() == b"ExternalName";
     Service { cluster_ips, node_ports, has_managed_endpoints: has_selector && !is_alias }
 }
 
 fn decode_pod_cidrs(spec: FieldValue<'_>) -> Vec<String> {
     // `podCIDR` repeats the first of the `podCIDRs`, which has one entry for each IP family.
-    let cidrs = spec.list_items(("podCIDRs", 7)).take(2).chain([spec.get(("podCIDR", 1))]);
+    let cidrs = spec.list_items("podCIDRs").take(2).chain([spec.get("podCIDR")]);
     let mut cidrs: Vec<_> = cidrs.map(FieldValue::text).filter(|cidr| !cidr.is_empty()).collect();
     cidrs.sort_unstable();
     cidrs.dedup();
@@ -361,15 +348,14 @@ fn decode_pod_cidrs(spec: FieldValue<'_>) -> Vec<String> {
 }
 
 fn is_terminal_condition(condition: FieldValue<'_>) -> bool {
-    matches!(condition.get(("type", 1)).bytes(), b"Complete" | b"Failed")
-        && condition.get(("status", 2)).bytes() == b"True"
+    matches!(condition.get("type").bytes(), b"Complete" | b"Failed")
+        && condition.get("status").bytes() == b"True"
 }
 
 /// Returns the Service that a webhook calls, unless the webhook's failures are ignored.
 fn required_webhook_service(webhook: FieldValue<'_>) -> Option<Reference> {
-    let service = webhook.get(("clientConfig", 2)).get(("service", 1));
-    decode_object_reference(service, [1, 2, 0])
-        .filter(|_| webhook.get(("failurePolicy", 4)).bytes() != b"Ignore")
+    let service = webhook.get("clientConfig").get("service");
+    decode_object_reference(service).filter(|_| webhook.get("failurePolicy").bytes() != b"Ignore")
 }
 
 #[cfg(test)]
@@ -378,24 +364,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    /// Encodes length-delimited fields.
-    fn message(fields: &[(u64, &[u8])]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for (number, content) in fields {
-            prost::encoding::encode_varint(number << 3 | 2, &mut bytes);
-            prost::encoding::encode_varint(content.len() as u64, &mut bytes);
-            bytes.extend_from_slice(content);
-        }
-        bytes
-    }
+    use crate::kubernetes::message::encode::{self, message};
 
     fn decode(path: &str, value: &[u8]) -> Option<ObjectFacts> {
         ObjectFacts::decode(&ObjectKey::parse(format!("/registry/{path}").as_bytes())?, value)
     }
 
-    fn envelope(object: &[u8]) -> Vec<u8> {
-        [b"k8s\0", &*message(&[(2, object)])].concat()
+    /// Wraps an object in the envelope of the kind that is stored under `path`, without a version.
+    fn envelope(path: &str, object: &[u8]) -> Vec<u8> {
+        let kind = match path.trim_start_matches("/registry/").split('/').next().unwrap() {
+            "cronjobs" => "CronJob",
+            "jobs" => "Job",
+            "leases" => "Lease",
+            "minions" => "Node",
+            "persistentvolumes" => "PersistentVolume",
+            "pods" => "Pod",
+            "secrets" => "Secret",
+            "services" => "Service",
+            _ => "Unknown",
+        };
+        encode::envelope("", kind, object)
     }
 
     #[test]
@@ -407,7 +395,7 @@ mod tests {
         let account = message(&[(1, b"kubernetes.io/service-account.name"), (2, b"robot")]);
         let cases = [
             (
-                "configmaps/a/b",
+                "routes/a/b",
                 message(&[(1, &message(&[(5, b"u"), (9, b""), (13, &owner.concat())]))]),
                 json!({"metadata": {"uid": "u", "deletionTimestamp": "t", "ownerReferences": [{
                     "apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "o",
@@ -447,7 +435,8 @@ mod tests {
             ),
         ];
         for (path, protobuf, json) in cases {
-            let facts = decode(path, &envelope(&protobuf)).unwrap();
+            let facts = decode(path, &envelope(path, &protobuf)).unwrap();
+            let facts = ObjectFacts { kind: String::new(), ..facts };
             assert_ne!(Some(&facts), decode(path, b"{}").as_ref(), "{path}");
             assert_eq!(Some(facts), decode(path, json.to_string().as_bytes()), "{path}");
         }
@@ -491,9 +480,9 @@ mod tests {
                 None,
             ),
         ];
-        for (key, protobuf, json, expected) in cases {
-            let key = ObjectKey::parse(key.as_bytes()).unwrap();
-            assert_eq!(Task::decode(&key, &envelope(&protobuf)), expected);
+        for (path, protobuf, json, expected) in cases {
+            let key = ObjectKey::parse(path.as_bytes()).unwrap();
+            assert_eq!(Task::decode(&key, &envelope(path, &protobuf)), expected);
             assert_eq!(Task::decode(&key, json.to_string().as_bytes()), expected);
         }
     }
@@ -501,9 +490,10 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_objects_do_not_panic(spec: Vec<u8>, metadata: Vec<u8>) {
-            let value = envelope(&message(&[(1, &metadata), (2, &spec), (3, &spec)]));
+            let object = message(&[(1, &metadata), (2, &spec), (3, &spec)]);
             for path in ["services/specs/a/b", "persistentvolumes/v", "jobs/a/b", "secrets/a/b"] {
-                prop_assert!(decode(path, &value).unwrap().owners.len() <= MAX_OWNER_REFERENCES);
+                let facts = decode(path, &envelope(path, &object)).unwrap();
+                prop_assert!(facts.owners.len() <= MAX_OWNER_REFERENCES);
             }
         }
     }

@@ -3,12 +3,10 @@
 use chrono::{DateTime, Utc};
 use serde_json::Value as Json;
 
+use super::fields::Message;
 use super::metadata::MAX_OBJECT_BYTES;
 use super::value::{Encoding, PROTOBUF_PREFIX, encoding, protobuf_bytes_field};
 use crate::format::fields::{ProtobufFields, ProtobufValue};
-
-/// The JSON name and the protobuf number of a field.
-pub(super) type FieldId = (&'static str, u64);
 
 /// The length at which text fields are truncated. Kubernetes names have at most 253 characters.
 const MAX_TEXT_CHARS: usize = 512;
@@ -39,7 +37,12 @@ impl<'a> StoredObject<'a> {
     pub(super) fn root(&self) -> FieldValue<'_> {
         match self {
             Self::Json(json) => FieldValue::Json(json),
-            Self::Protobuf { object, .. } => FieldValue::Protobuf(ProtobufValue::Bytes(object)),
+            Self::Protobuf { api_version, kind, object } => {
+                let message = Message::of_kind(api_version, kind)
+                    .or_else(|| Message::of_stable_kind(kind))
+                    .unwrap_or_else(Message::metadata_only);
+                FieldValue::Protobuf(ProtobufValue::Bytes(object), Some(message))
+            }
         }
     }
 
@@ -62,21 +65,23 @@ impl<'a> StoredObject<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum FieldValue<'a> {
     Json(&'a Json),
-    Protobuf(ProtobufValue<'a>),
+    /// A stored value, with its type if that is a message with named fields.
+    Protobuf(ProtobufValue<'a>, Option<&'static Message>),
     Absent,
 }
 
 impl<'a> FieldValue<'a> {
-    pub(super) fn get(self, (name, number): FieldId) -> Self {
+    /// Returns the field with this JSON name. The fields of an inlined message are not found.
+    pub(super) fn get(self, name: &str) -> Self {
         match self {
             Self::Json(json) => json.get(name).filter(|json| !json.is_null()).map(Self::Json),
-            _ => self.protobuf_occurrences(number).next(),
+            _ => self.protobuf_occurrences(name).next(),
         }
         .unwrap_or(Self::Absent)
     }
 
     /// Returns the items of a repeated field.
-    pub(super) fn list_items(self, (name, number): FieldId) -> impl Iterator<Item = Self> {
+    pub(super) fn list_items(self, name: &str) -> impl Iterator<Item = Self> {
         let array = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_array),
             _ => None,
@@ -85,29 +90,28 @@ impl<'a> FieldValue<'a> {
             .into_iter()
             .flatten()
             .map(Self::Json)
-            .chain(self.protobuf_occurrences(number))
+            .chain(self.protobuf_occurrences(name))
             .take(MAX_LIST_ITEMS)
     }
 
-    /// Returns the entries of a map field.
-    pub(super) fn map_entries(
-        self,
-        (name, number): FieldId,
-    ) -> impl Iterator<Item = (&'a str, Self)> {
+    /// Returns the entries of a map of strings.
+    pub(super) fn map_entries(self, name: &str) -> impl Iterator<Item = (&'a str, Self)> {
         let object = match self {
             Self::Json(json) => json.get(name).and_then(Json::as_object),
             _ => None,
         };
         let from_json = object.into_iter().flatten().map(|(key, json)| (&**key, Self::Json(json)));
-        let from_protobuf = self.protobuf_occurrences(number).filter_map(|entry| {
-            let key = std::str::from_utf8(entry.get(("key", 1)).bytes()).ok()?;
-            Some((key, entry.get(("value", 2))))
+        let from_protobuf = self.protobuf_occurrences(name).filter_map(|entry| {
+            let [key, value] =
+                [1, 2].map(|number| protobuf_bytes_field(entry.bytes(), number).unwrap_or(&[]));
+            let value = Self::Protobuf(ProtobufValue::Bytes(value), None);
+            Some((str::from_utf8(key).ok()?, value))
         });
         from_json.chain(from_protobuf)
     }
 
     /// Returns the text under a key of a map field, such as a label.
-    pub(super) fn map_text(self, field: FieldId, key: &str) -> String {
+    pub(super) fn map_text(self, field: &str, key: &str) -> String {
         let entry = self.map_entries(field).find(|(entry_key, _)| *entry_key == key);
         entry.map(|(_, value)| value.text()).unwrap_or_default()
     }
@@ -119,7 +123,7 @@ impl<'a> FieldValue<'a> {
     pub(super) fn bytes(self) -> &'a [u8] {
         match self {
             Self::Json(json) => json.as_str().map(str::as_bytes),
-            Self::Protobuf(value) => value.as_bytes(),
+            Self::Protobuf(value, _) => value.as_bytes(),
             Self::Absent => None,
         }
         .unwrap_or_default()
@@ -132,7 +136,7 @@ impl<'a> FieldValue<'a> {
     pub(super) fn number(self) -> u64 {
         match self {
             Self::Json(json) => json.as_u64().or(json.as_bool().map(u64::from)),
-            Self::Protobuf(value) => value.as_u64(),
+            Self::Protobuf(value, _) => value.as_u64(),
             Self::Absent => None,
         }
         .unwrap_or_default()
@@ -143,27 +147,51 @@ impl<'a> FieldValue<'a> {
         if let Self::Json(json) = self {
             return json.as_str()?.parse().ok();
         }
-        let seconds = Some(self.get(("seconds", 1))).filter(|seconds| seconds.is_present())?;
-        DateTime::from_timestamp(seconds.number().try_into().ok()?, 0)
+        let (_, seconds) =
+            ProtobufFields::new(self.bytes()).flatten().find(|field| field.0 == 1)?;
+        DateTime::from_timestamp(seconds.as_i64()?, 0)
     }
 
     pub(super) fn is_true(self) -> bool {
         self.number() != 0
     }
 
-    /// Returns every occurrence of the protobuf field with the given number.
-    fn protobuf_occurrences(self, number: u64) -> impl Iterator<Item = Self> {
-        let message = match self {
-            Self::Protobuf(ProtobufValue::Bytes(message)) => message,
-            _ => &[],
+    /// Returns every occurrence of the protobuf field with this JSON name.
+    fn protobuf_occurrences(self, name: &str) -> impl Iterator<Item = Self> {
+        let field = match self {
+            Self::Protobuf(_, Some(message)) => message.field_with_name(name),
+            _ => None,
         };
-        let fields = ProtobufFields::new(message)
-            .flatten()
-            .filter(move |(field_number, _)| *field_number == number);
-        fields.map(|(_, value)| Self::Protobuf(value))
+        let stored = ProtobufFields::new(if field.is_some() { self.bytes() } else { &[] });
+        stored.flatten().filter_map(move |(number, value)| match field {
+            Some(field) if field.number == number => {
+                Some(Self::Protobuf(value, field.value_type.message()))
+            }
+            _ => None,
+        })
     }
 }
 
 fn truncate_text(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
+}
+
+/// Builds protobuf values for tests.
+#[cfg(test)]
+pub(super) mod encode {
+    /// Encodes length-delimited fields.
+    pub(in crate::kubernetes) fn message(fields: &[(u64, &[u8])]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (number, content) in fields {
+            prost::encoding::encode_varint(number << 3 | 2, &mut bytes);
+            prost::encoding::encode_varint(content.len() as u64, &mut bytes);
+            bytes.extend_from_slice(content);
+        }
+        bytes
+    }
+
+    pub(in crate::kubernetes) fn envelope(api_version: &str, kind: &str, object: &[u8]) -> Vec<u8> {
+        let type_meta = message(&[(1, api_version.as_bytes()), (2, kind.as_bytes())]);
+        [b"k8s\0", &*message(&[(1, &type_meta), (2, object)])].concat()
+    }
 }

@@ -6,6 +6,7 @@ use etcdr_schemas::escape::key_text;
 
 use super::ObjectKey;
 use super::kinds::{ObjectKind, singular};
+use super::labels::LabelSelector;
 
 /// A selection of etcd keys and Kubernetes objects. A key is selected if it matches either list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,8 +20,12 @@ pub struct Selector {
     /// The namespace of the objects, or `None` for `default`. With no keys or objects, this selects
     /// the namespace and everything in it.
     pub namespace: Option<String>,
-    /// Whether to select matching objects in every namespace.
+    /// Whether to select matching objects in every namespace. With no keys or objects, this selects
+    /// every Kubernetes object.
     pub all_namespaces: bool,
+    /// The labels that the objects must have. [`Self::matches`] sees only the key, so a caller that
+    /// reads values must also apply these.
+    pub labels: Option<LabelSelector>,
 }
 
 /// A kubectl-style resource type or object name, such as `deployments`, `secret/db` or
@@ -160,6 +165,9 @@ impl Selector {
         }
 
         let Some(object) = ObjectKey::parse(key) else { return false };
+        if self.is_every_object() {
+            return true;
+        }
         let namespace = self.namespace.as_deref().unwrap_or("default");
         if self.is_whole_namespace() {
             return object.namespace == Some(namespace)
@@ -173,6 +181,24 @@ impl Selector {
     #[must_use]
     pub const fn is_whole_namespace(&self) -> bool {
         self.keys.is_empty() && self.objects.is_empty() && self.namespace.is_some()
+    }
+
+    /// Returns `true` if this selects the objects of every kind in every namespace.
+    #[must_use]
+    pub const fn is_every_object(&self) -> bool {
+        self.keys.is_empty() && self.objects.is_empty() && self.all_namespaces
+    }
+
+    /// Returns `true` if `key` is selected by its own name, and not as part of a list.
+    #[must_use]
+    pub fn names_individually(&self, key: &[u8]) -> bool {
+        if !self.prefix && self.keys.iter().any(|selected| selected == key) {
+            return true;
+        }
+        let Some(object) = ObjectKey::parse(key) else { return false };
+        !self.all_namespaces
+            && self.matches(key)
+            && self.objects.iter().any(|name| name.name.is_some() && name.matches(&object))
     }
 
     /// Returns `true` if this selects a single key or object rather than a list.
@@ -191,13 +217,14 @@ impl Selector {
     /// a key or an object yields one selector that matches both.
     #[must_use]
     pub fn split(&self) -> Vec<Self> {
-        if self.is_whole_namespace() {
+        if self.is_whole_namespace() || self.is_every_object() {
             return vec![self.clone()];
         }
         let empty = Self {
             prefix: self.prefix,
             namespace: self.namespace.clone(),
             all_namespaces: self.all_namespaces,
+            labels: self.labels.clone(),
             ..Self::default()
         };
 
@@ -328,6 +355,9 @@ impl Selector {
         if self.all_namespaces {
             arguments.push("-A".to_owned());
         }
+        if let Some(labels) = &self.labels {
+            arguments.extend(["-l".to_owned(), labels.to_string()]);
+        }
         arguments
     }
 }
@@ -399,6 +429,28 @@ mod tests {
         assert_eq!((ObjectName::parse("secret/"), ObjectName::parse("/a")), (None, None));
         let raw = |prefix| Selector { keys: vec!["/shop/".into()], prefix, ..Selector::default() };
         assert!(raw(true).matches(b"/shop/a") && !raw(false).matches(b"/shop/a"));
+    }
+
+    #[test]
+    fn all_namespaces_without_a_kind_selects_every_object() {
+        let selector = Selector { all_namespaces: true, ..Selector::default() };
+        assert!(
+            selector.matches(b"/registry/pods/a/b") && selector.matches(b"/registry/minions/n")
+        );
+        assert!(
+            !selector.matches(b"/app/a") && !selector.names_individually(b"/registry/pods/a/b")
+        );
+        assert_eq!(selector.split(), [selector]);
+    }
+
+    #[test]
+    fn argument_of_an_object_selects_it() {
+        let directories = ObjectKind::built_in().map(|kind| kind.key_directory());
+        for directory in directories.chain(["a.io/mice".into(), "routes".into()]) {
+            let key = format!("/registry/{directory}/shop/a.b");
+            let argument = ObjectKey::parse(key.as_bytes()).unwrap().to_argument();
+            assert!(select("shop", &argument).names_individually(key.as_bytes()), "{argument}");
+        }
     }
 
     /// Parses and resolves object arguments, which could also be keys.

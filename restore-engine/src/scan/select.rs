@@ -84,6 +84,18 @@ impl<R: ReadAt> Rows<R> {
         Self { includes_bumps: true, ..self }
     }
 
+    /// Returns the revision of the point in time, or else that of the snapshot's last record.
+    ///
+    /// # Errors
+    /// Fails if a page on the path to that record is corrupt or unreadable.
+    pub fn last_revision(&self) -> Result<Revision> {
+        if let Some(changes) = &self.archived_changes {
+            return Ok(changes.up_to);
+        }
+        let last = self.db.last(&self.bucket)?.and_then(|(key, _)| RowKey::parse(&key));
+        Ok(last.map_or(Revision(0), |row_key| row_key.main))
+    }
+
     /// Passes each value that `choose` returns to `take`, in revision order.
     ///
     /// Skips corrupt pages, and returns the ranges of revisions that they may have contained.

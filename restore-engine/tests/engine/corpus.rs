@@ -60,6 +60,13 @@ fn generated_corpus_files_are_up_to_date() {
     let member = cluster.members()[0].clone();
     check_corpus_file("wal", "own", &wal::initial_segment(&cluster, member.id));
     check_corpus_file("snap", "own", &snap::initial_snapshot(&cluster));
+    let pod = b"k8s\x00\x0a\x09\x0a\x02v1\x12\x03Pod\x12J\x0a\x20\x0a\x01a\
+        B\x02\x08\x09Z\x06\x0a\x01k\x12\x01v\x8a\x01\x0e\x3a\x0c\x0a\x0a\x7b\x22f\
+        \x3aa\x22\x3a\x7b\x7d\x7d\x12\x26\x12\x1d\x0a\x01cB\x0c\x0a\x0a\x0a\x03cp\
+        u\x12\x03\x0a\x011R\x0a\x0a\x08\x1a\x06\x0a\x04\x08\x00\x10P\x1a\x05Ne\
+        ver";
+    check_corpus_file("objects", "own-pod", pod);
+    check_corpus_file("objects", "own-json", br#"{"kind":"A","metadata":{"uid":"u"}}"#);
     check_corpus_file("rows", "own-member", &member.json());
     check_corpus_file("rows", "own-put", &put_record(7, 1, "/key", b"value").1);
     check_corpus_file("rows", "own-key", &RowKey::put(Revision(7), 1).encode());

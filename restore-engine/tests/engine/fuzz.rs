@@ -9,6 +9,8 @@ mod bolt;
 mod bounded;
 #[path = "../../../fuzz/bodies/initial_cluster.rs"]
 mod initial_cluster;
+#[path = "../../../fuzz/bodies/objects.rs"]
+mod objects;
 #[path = "../../../fuzz/bodies/rows.rs"]
 mod rows;
 #[path = "../../../fuzz/bodies/salvage.rs"]
@@ -29,6 +31,7 @@ targets! {
     salvage: wal::fix, 600;
     snap: snap::fix, 5000;
     rows: nothing_to_fix, 30_000;
+    objects: nothing_to_fix, 10_000;
     blocks: nothing_to_fix, 30_000;
     initial_cluster: nothing_to_fix, 10_000;
 }

@@ -89,6 +89,12 @@ notice_kinds! {
     CopyUnsigned = "copy.unsigned", Warning;
     /// A snapshot was not deleted.
     DeleteKept = "delete.kept", Warning;
+    /// The revert may discard changes after the second point.
+    DiffLaterChangesUnknown = "diff.later_changes_unknown", Note;
+    /// The selection matches nothing at either point.
+    DiffNoMatch = "diff.no_match", Note;
+    /// The times and writers of the changes cannot be read.
+    DiffWritersUnknown = "diff.writers_unknown", Note;
     /// Earlier drill reports could not be read.
     DrillHistoryUnreadable = "drill.history_unreadable", Warning;
     /// The drill report could not be stored.
@@ -165,6 +171,10 @@ notice_kinds! {
     GetMissing = "get.missing", Note;
     /// The saved host files could not be searched for an encryption key.
     GetSavedKeysUnreadable = "get.saved_keys_unreadable", Note;
+    /// A decoded object has protobuf fields that etcdr does not know.
+    GetUnknownFields = "get.unknown_fields", Warning;
+    /// Objects are left out because their labels cannot be read.
+    GetUnreadableLabels = "get.unreadable_labels", Warning;
     /// A range of revisions cannot be read.
     GetUnreadableRevisions = "get.unreadable_revisions", Warning;
     /// The command that shows the keys before their deletion.

@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::diff::{ObjectDifference, OmittedDifferences};
 use super::undelete::{ObjectVerdict, UndeleteTarget, UndoEntry};
 use crate::Revision;
 
@@ -16,6 +17,16 @@ pub struct Comparison {
     pub newest_at: DateTime<Utc>,
     /// The differences, sorted by namespace and kind.
     pub kinds: Vec<KindChanges>,
+    /// The same without routine objects and status updates.
+    #[serde(default)]
+    pub shown_kinds: Vec<KindChanges>,
+    /// The first 1,000 objects of `shown_kinds`, as `etcdr diff` lists them from the restored point
+    /// to the newest one, without fields. The restore removes those that were `created`.
+    #[serde(default)]
+    pub objects: Vec<ObjectDifference>,
+    /// The differences that `objects` does not have.
+    #[serde(default)]
+    pub omitted: OmittedDifferences,
 }
 
 /// The effect of a restore on the objects of one kind in one namespace.

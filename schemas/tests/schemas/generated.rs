@@ -107,6 +107,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::StoredKeysReport>();
     check_report_schema::<report::TimelineReport>();
     check_report_schema::<report::RecoverReport>();
+    check_report_schema::<report::DiffReport>();
     check_report_schema::<report::UndeleteReport>();
     check_report_schema::<report::OpenReport>();
     check_report_schema::<report::KeyListReport>();

@@ -3,11 +3,13 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
+use etcdr_operations::exit_code;
 use etcdr_operations::lookup::key_reader::{
     KeyMatches, Values, Version, find_saved_encryption_configs,
 };
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_operations::support::at_rest::EncryptionConfig;
+use etcdr_restore_engine::kubernetes::ManifestMetadata;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::units::format_bytes;
@@ -40,6 +42,7 @@ mod decode;
 /// For a point in time, `snapshot get` builds no database. It checks the signatures, checksums and
 /// continuity of what it reads, but does not compare the HashKV. `etcdr verify` does that.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("reads_values").args(["decode", "labels"]).multiple(true))]
 #[command(after_long_help = "Examples:
   etcdr snapshot get latest /registry/configmaps/shop/prices > value
   etcdr snapshot get latest configmap/prices -n shop --decode
@@ -54,18 +57,24 @@ pub(in crate::commands) struct Args {
     #[command(flatten)]
     objects: ObjectFlags,
 
-    /// Print ConfigMaps, Secrets and JSON-stored objects as YAML for kubectl diff and kubectl apply
+    /// Print Kubernetes objects as YAML for kubectl diff and kubectl apply
     ///
-    /// The YAML omits all metadata except the name, namespace, labels and annotations. Custom
-    /// resources are stored as JSON. To view other kinds of objects, use `etcdr open`. A value that
-    /// is encrypted at rest needs its key from this host, from the host files of a snapshot, or
-    /// from `--encryption-config`. Without it, the command exits with code 12.
+    /// This works for custom resources and every built-in kind, in the API version in which the
+    /// object is stored. The YAML omits all metadata except the name, namespace, labels and
+    /// annotations. If an object has fields of a newer Kubernetes, a warning names them by number,
+    /// and the exit code is 3. A value that is encrypted at rest needs its key from this host, from
+    /// the host files of a snapshot, or from `--encryption-config`. Without it, the command exits
+    /// with code 12.
     #[arg(long)]
     decode: bool,
 
+    /// With --decode, keep all stored metadata, such as the UID, owners and field managers
+    #[arg(long, requires = "decode")]
+    all_metadata: bool,
+
     /// The API server's EncryptionConfiguration file [default: the --encryption-provider-config of
     /// the API server on this host, and the saved ones]
-    #[arg(long, value_name = "FILE", requires = "decode")]
+    #[arg(long, value_name = "FILE", requires = "reads_values")]
     encryption_config: Option<PathBuf>,
 
     #[command(flatten)]
@@ -76,13 +85,22 @@ impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
         let selector = self.objects.to_key_selector()?;
 
-        let is_table = global.output == OutputFormat::Table && !self.decode;
+        let reads_values = self.decode || selector.labels.is_some();
+        let is_table = global.output == OutputFormat::Table && !reads_values;
         let values = if is_table { Values::Single } else { Values::All };
-        let (search, code) =
+        let (mut search, code) =
             objects::search_backup_keyspace(global, &self.from, self.point, &selector, values)
                 .await
                 .map_err(|failure| self.objects.explain_ambiguous_name(failure))?;
         name_cache::record_custom_resource_kinds(global, search.custom_kinds());
+
+        let mut encryption = Vec::new();
+        if reads_values {
+            encryption = self.read_encryption_configs(global, &search).await?;
+        }
+        let has_unreadable =
+            objects::warn_about_unreadable_labels(search.retain_labeled(&encryption));
+        let code = exit_code::with_warnings(code, has_unreadable);
 
         let Some((key, version)) = search.keys.first_key_value() else {
             return Err(objects::no_matching_keys_error(&self.from, &search).into());
@@ -96,13 +114,11 @@ impl Args {
         }
 
         if self.decode {
-            let encryption = self.read_encryption_configs(global, &search).await?;
-            let has_skipped = decode::print_decoded_objects(&search, &encryption, global.output)?;
-            return Ok(if has_skipped && code == ExitCode::Done {
-                ExitCode::Warnings
-            } else {
-                code
-            });
+            let kept =
+                if self.all_metadata { ManifestMetadata::All } else { ManifestMetadata::Portable };
+            let is_incomplete =
+                decode::print_decoded_objects(&search, &encryption, kept, global.output)?;
+            return Ok(exit_code::with_warnings(code, is_incomplete));
         }
 
         if values == Values::Single && search.selector.is_single() && search.keys.len() == 1 {
@@ -130,17 +146,16 @@ impl Args {
     ) -> Result<Vec<EncryptionConfig>> {
         let (path, host) = (self.encryption_config.as_deref(), LocalControlPlane::detect());
         let known = objects::read_encryption_config_or_default(path, host.as_ref())?;
-        let mut saved = Vec::new();
+        let mut configs = vec![known];
         if path.is_none() {
-            match Box::pin(find_saved_encryption_configs(&global.settings, search, &known)).await {
-                Ok(configs) => saved = configs,
-                Err(error) => output::print_notice(
-                    &NoticeKind::GetSavedKeysUnreadable
-                        .with(format!("cannot search the saved host files for the key: {error}")),
-                ),
-            }
+            let stored = search.keys.iter();
+            let stored: Vec<_> =
+                stored.map(|(key, version)| (&**key, &*version.value, version.at.main)).collect();
+            let search = find_saved_encryption_configs(&global.settings, &stored, &configs);
+            let saved = objects::saved_configs_or_note(Box::pin(search).await);
+            configs.extend(saved);
         }
-        Ok([vec![known], saved].concat())
+        Ok(configs)
     }
 }
 
@@ -158,7 +173,7 @@ fn write_raw_value(
         let next = message![
             "Redirect the output to a file, or run ",
             Subcommand::Open,
-            " to view objects with kubectl."
+            " to view objects with kubectl. To print an object as YAML, add --decode."
         ];
         return Err(CliError::usage(
             format!("cannot print the binary value of {key} to a terminal"),

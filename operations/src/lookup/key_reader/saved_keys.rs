@@ -3,29 +3,33 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{Error, KeyMatches};
+use etcdr_schemas::Revision;
+
+use super::Error;
 use crate::platform::snapshot_files::SavedFileSearch;
 use crate::save::host_files::needs;
 use crate::setup::settings::Settings;
 use crate::support::at_rest::EncryptionConfig;
 
-/// Returns the saved configurations that decrypt the values in `matches` which `known` cannot, as
-/// after a rotation of the key.
+/// Returns the saved configurations that decrypt the values which `known` cannot, as after a
+/// rotation of the key. `stored` has the key, the value and the revision of each.
 ///
 /// # Errors
 /// Fails if a key is not found and some host files cannot be read.
 pub async fn find_saved_encryption_configs(
     settings: &Settings,
-    matches: &KeyMatches,
-    known: &EncryptionConfig,
+    stored: &[(&[u8], &[u8], Revision)],
+    known: &[EncryptionConfig],
 ) -> Result<Vec<EncryptionConfig>, Error> {
-    let unreadable = matches.keys.iter().filter(|(key, it)| known.open(key, &it.value).is_none());
+    let unreadable = stored
+        .iter()
+        .filter(|(key, value, _)| known.iter().all(|config| config.open(key, value).is_none()));
     let values: Arc<[_]> =
-        unreadable.clone().map(|(key, it)| (key.to_vec(), it.value.to_vec())).collect();
+        unreadable.clone().map(|(key, value, _)| (key.to_vec(), value.to_vec())).collect();
     let mut needs = needs::of_values(&values, &[]);
     needs.retain(needs::Need::is_irreplaceable);
     // All of these values existed when the last one was written, and so did their keys.
-    let revision = unreadable.map(|(_, version)| version.at.main).max();
+    let revision = unreadable.map(|(.., revision)| *revision).max();
     let repository = &settings.config.repository;
     let has_host_files = !repository.url.is_empty() && !repository.has_files();
     let Some(revision) = revision.filter(|_| has_host_files && !needs.is_empty()) else {

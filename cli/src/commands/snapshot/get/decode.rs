@@ -8,9 +8,11 @@ use std::io::Write as _;
 
 use etcdr_operations::lookup::key_reader::KeyMatches;
 use etcdr_operations::support::at_rest::EncryptionConfig;
-use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding, to_manifest};
+use etcdr_restore_engine::kubernetes::{
+    DecodedObject, Encoding, ManifestMetadata, ObjectKey, encoding, to_manifest,
+};
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 use serde_json::{Value, json};
 
 use crate::exit::CliError;
@@ -22,17 +24,29 @@ use crate::output;
 const YAML_RESERVED_WORDS: [&str; 9] =
     ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
 
-/// Prints every object that can be decoded. Returns `true` if any object had to be skipped.
+/// Prints every object that can be decoded. Returns `true` if any object or field had to be
+/// skipped.
 pub(super) fn print_decoded_objects(
     search: &KeyMatches,
     encryption: &[EncryptionConfig],
+    kept: ManifestMetadata,
     format: OutputFormat,
 ) -> Result<bool> {
     let mut manifests = Vec::new();
     let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     for (key, version) in &search.keys {
-        match decode_kubernetes_object(key, &version.value, encryption) {
-            Ok(manifest) => manifests.push(manifest),
+        match decode_kubernetes_object(key, &version.value, encryption, kept) {
+            Ok(DecodedObject { json, unknown_fields, .. }) => {
+                manifests.push(json);
+                if !unknown_fields.is_empty() {
+                    warnings.push(NoticeKind::GetUnknownFields.with(format!(
+                        "the output lacks fields of {} that this version of etcdr does not know: {}",
+                        shortened(&key_text(key)),
+                        unknown_fields.join(", ")
+                    )));
+                }
+            }
             Err(error) => errors.push(error),
         }
     }
@@ -51,9 +65,10 @@ pub(super) fn print_decoded_objects(
     out.write_all(text.as_bytes())?;
     out.flush()?;
 
+    warnings.iter().for_each(output::print_notice);
     errors.iter().for_each(|error| output::print_stderr(format!("warning: {error}")));
     errors.first().into_iter().for_each(|error| output::print_stderr(error.next.to_string()));
-    Ok(!errors.is_empty())
+    Ok(!errors.is_empty() || !warnings.is_empty())
 }
 
 /// Decrypts a stored value if necessary, and converts it into a Kubernetes manifest.
@@ -61,10 +76,12 @@ fn decode_kubernetes_object(
     key: &[u8],
     value: &[u8],
     encryption: &[EncryptionConfig],
-) -> Result<Value, CliError> {
-    let decrypted = encryption.iter().find_map(|config| config.open(key, value));
-    let plaintext = decrypted.as_deref().unwrap_or(value);
-    if let Some(manifest) = ObjectKey::parse(key).and_then(|name| to_manifest(&name, plaintext)) {
+    kept: ManifestMetadata,
+) -> Result<DecodedObject, CliError> {
+    let plaintext = &*EncryptionConfig::open_with_any(encryption, key, value);
+    if let Some(name) = ObjectKey::parse(key)
+        && let Some(manifest) = to_manifest(&name, plaintext, kept)
+    {
         return Ok(manifest);
     }
 
@@ -83,8 +100,8 @@ fn decode_kubernetes_object(
         },
         _ => CliError::usage(
             describe(
-                "only ConfigMaps, Secrets and JSON-encoded objects can be decoded, and only if \
-                 they are not encrypted with KMS",
+                "only built-in kinds and JSON-encoded objects can be decoded, and only if they are \
+                 not encrypted with KMS",
             ),
             message!["Run ", Subcommand::Open, " to read objects of any kind with kubectl."],
         ),

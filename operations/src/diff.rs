@@ -1,0 +1,259 @@
+//! Compares the objects and keys of two recovery points.
+//!
+//! [`compare`] finds the differences, for `etcdr diff` and for the preview of a restore. `etcdr diff`
+//! then adds their writers from the change archive, and plans the commands that revert them.
+
+use std::collections::BTreeMap;
+
+use etcdr_restore_engine::kubernetes::{
+    self, ComparedState, Encoding, KeyState, ObjectKey, PLAIN_KEYS, encoding,
+};
+use etcdr_restore_engine::plan::Selection;
+use etcdr_schemas::escape::{key_text, shortened};
+use etcdr_schemas::report::{
+    ChangeKind, KindChanges, ObjectDifference, OmittedDifferences, RevertState,
+};
+use tokio::task::spawn_blocking;
+
+use crate::Error;
+use crate::lookup::key_reader::KeySource;
+
+mod content;
+mod fields;
+mod managed;
+mod revert;
+mod routine;
+mod rules;
+
+use content::{Content, Digest};
+pub use revert::RevertGroup;
+pub use rules::{Detail, DiffRules};
+
+/// The maximum number of listed objects in a diff, and in a preview.
+const MAX_LISTED_OBJECTS: usize = 10_000;
+const MAX_PREVIEWED_OBJECTS: usize = 1_000;
+/// The maximum size of the keys, paths and values of the listed objects.
+const MAX_LISTED_BYTES: usize = 8 << 20;
+/// The maximum number of pairs of kind and namespace. Objects in further pairs count as plain keys.
+const MAX_KIND_GROUPS: usize = 30_000;
+/// The maximum number of encryption keys for which a value is kept.
+const MAX_UNDECRYPTED_SAMPLES: usize = 16;
+
+/// The result of [`compare`].
+#[derive(Default)]
+pub struct Differences {
+    listed: BTreeMap<Vec<u8>, ListedObject>,
+    listed_bytes: usize,
+    /// The differences that are not listed.
+    pub omitted: OmittedDifferences,
+    /// The counts of all differences, as the effect of going back to the first point.
+    pub all_kinds: KindCounts,
+    /// The same counts without routine objects and status updates.
+    pub shown_kinds: KindCounts,
+    /// The number of selected keys that exist at one of the points.
+    pub key_count: u64,
+    /// One value for each encryption key that is missing, by provider and key name.
+    undecrypted: BTreeMap<String, KeyState>,
+}
+
+struct ListedObject {
+    difference: ObjectDifference,
+    /// The digests of the compared content before and after.
+    digests: [Digest; 2],
+    memory_bytes: usize,
+}
+
+/// Counts of differences by namespace and kind.
+#[derive(Default)]
+pub struct KindCounts(BTreeMap<(Option<String>, String), KindChanges>);
+
+/// Compares the keys that `rules` selects. Keys of `before` that `restored` excludes count as
+/// absent, as they would be after a restore.
+///
+/// # Errors
+/// Fails if either source is corrupt or cannot be read.
+pub async fn compare(
+    before: &KeySource,
+    after: &KeySource,
+    rules: &DiffRules,
+    restored: &Selection,
+) -> Result<Differences, Error> {
+    let (before, after) = (before.clone(), after.clone());
+    let (rules, restored) = (rules.clone(), restored.clone());
+    spawn_blocking(move || {
+        let before = ComparedState {
+            open: &|| before.open_mvcc_records(),
+            includes: &|key| rules.selector.matches(key) && is_restored(&restored, key),
+        };
+        let after = ComparedState {
+            open: &|| after.open_mvcc_records(),
+            includes: &|key| rules.selector.matches(key),
+        };
+
+        let mut differences = Differences::default();
+        let mut visit = |old, new| differences.add(&rules, old, new);
+        let key_count =
+            kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &mut visit)?;
+        Ok(Differences { key_count, ..differences })
+    })
+    .await?
+}
+
+fn is_restored(selection: &Selection, key: &[u8]) -> bool {
+    let has_prefix = |prefix: &String| key.starts_with(prefix.as_bytes());
+    (selection.only_prefixes.is_empty() || selection.only_prefixes.iter().any(has_prefix))
+        && !selection.exclude_prefixes.iter().any(has_prefix)
+}
+
+impl Differences {
+    /// Returns the listed objects, sorted by etcd key.
+    #[must_use]
+    pub fn objects(&self) -> Vec<ObjectDifference> {
+        self.listed.values().map(|listed| listed.difference.clone()).collect()
+    }
+
+    /// Returns a value for each encryption key that the rules lack.
+    #[must_use]
+    pub fn undecrypted_values(&self) -> Vec<KeyState> {
+        self.undecrypted.values().cloned().collect()
+    }
+
+    /// Counts or lists a key whose stored values differ.
+    fn add(&mut self, rules: &DiffRules, before: Option<KeyState>, after: Option<KeyState>) {
+        let (key, change) = match (&before, &after) {
+            (Some(state), Some(_)) => (&state.key, ChangeKind::Changed),
+            (Some(state), None) => (&state.key, ChangeKind::Deleted),
+            (None, Some(state)) => (&state.key, ChangeKind::Created),
+            (None, None) => return,
+        };
+        let states = [&before, &after];
+        let mut contents = states.map(|state| Content::of_state(rules, state.as_ref()));
+        if contents[0] == contents[1] || !contents.iter().any(|side| side.has_labels(rules)) {
+            return;
+        }
+        self.all_kinds.add(key, change);
+
+        let mut is_routine = true;
+        for (state, content) in states.into_iter().zip(&contents) {
+            let Some(state) = state else { continue };
+            is_routine &= routine::is_routine(state, content);
+        }
+        if is_routine && rules.omits_routine(key) {
+            self.omitted.routine += 1;
+            return;
+        }
+
+        let digests = contents.each_ref().map(Content::digest);
+        let is_status_only = digests[0] == digests[1];
+        if is_status_only && !rules.all_kinds {
+            self.omitted.status_only += 1;
+            return;
+        }
+        self.shown_kinds.add(key, change);
+
+        let mut difference = new_difference(key, change);
+        if is_routine || is_status_only {
+            difference.revert = RevertState::Routine;
+        }
+        for (state, content) in states.into_iter().zip(&mut contents) {
+            if let (Some(state), Content::Encrypted(_)) = (state, &content) {
+                difference.encrypted = true;
+                self.keep_undecrypted(state);
+            }
+            if !rules.all_kinds {
+                content.remove_bookkeeping();
+            }
+        }
+        if let (Some(before), Some(after), Detail::Fields) = (&before, &after, rules.detail) {
+            let visibility = rules.visibility(key, [&before.value, &after.value], &contents);
+            (difference.fields, difference.more_fields) = fields::compare(&contents, visibility);
+        }
+        self.list(key, difference, digests, rules.detail);
+    }
+
+    /// Lists an object. If the list is full, the objects with the last keys are dropped.
+    fn list(
+        &mut self,
+        key: &[u8],
+        difference: ObjectDifference,
+        digests: [Digest; 2],
+        detail: Detail,
+    ) {
+        let memory_bytes = serde_json::to_vec(&difference).map_or(0, |json| json.len());
+        self.listed_bytes += memory_bytes;
+        self.listed.insert(key.to_vec(), ListedObject { difference, digests, memory_bytes });
+
+        let max_objects = match detail {
+            Detail::Names => MAX_PREVIEWED_OBJECTS,
+            Detail::Fields => MAX_LISTED_OBJECTS,
+        };
+        while (self.listed.len() > max_objects || self.listed_bytes > MAX_LISTED_BYTES)
+            && let Some((_, dropped)) = self.listed.pop_last()
+        {
+            self.listed_bytes -= dropped.memory_bytes;
+            self.omitted.over_limit += 1;
+        }
+    }
+
+    fn keep_undecrypted(&mut self, state: &KeyState) {
+        if let Encoding::Encrypted { provider, key } = encoding(&state.value)
+            && self.undecrypted.len() < MAX_UNDECRYPTED_SAMPLES
+        {
+            self.undecrypted.entry(format!("{provider}:{key}")).or_insert_with(|| state.clone());
+        }
+    }
+}
+
+fn new_difference(key: &[u8], change: ChangeKind) -> ObjectDifference {
+    let (kind, namespace, name) = match ObjectKey::parse(key) {
+        Some(object) => {
+            (object.full_resource(), object.namespace.map(str::to_owned), object.name.to_owned())
+        }
+        None => (PLAIN_KEYS.to_owned(), None, key_text(key)),
+    };
+    ObjectDifference {
+        key: key_text(key),
+        kind,
+        namespace,
+        name,
+        change,
+        fields: Vec::new(),
+        more_fields: 0,
+        encrypted: false,
+        writes: Vec::new(),
+        revert: revert::initial_state(key, change),
+    }
+}
+
+impl KindCounts {
+    /// Returns the counts, sorted by namespace and kind.
+    #[must_use]
+    pub fn into_vec(self) -> Vec<KindChanges> {
+        let mut kinds = Vec::new();
+        for ((namespace, kind), counts) in self.0 {
+            kinds.push(KindChanges { kind, namespace, ..counts });
+        }
+        kinds
+    }
+
+    fn add(&mut self, key: &[u8], change: ChangeKind) {
+        let mut group = (None, PLAIN_KEYS.to_owned());
+        if let Some(object) = ObjectKey::parse(key) {
+            let namespace = object.namespace.map(|name| shortened(name).into_owned());
+            let own_group = (namespace, shortened(&object.full_resource()).into_owned());
+            if self.0.len() < MAX_KIND_GROUPS || self.0.contains_key(&own_group) {
+                group = own_group;
+            }
+        }
+
+        let counts = self.0.entry(group).or_default();
+        match change {
+            ChangeKind::Created => counts.vanish += 1,
+            ChangeKind::Deleted => counts.come_back += 1,
+            ChangeKind::Changed => counts.change += 1,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

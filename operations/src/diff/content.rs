@@ -1,0 +1,109 @@
+//! Turns a stored value into what is compared: the decrypted and decoded object, if there is one.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use etcdr_restore_engine::kubernetes::{KeyState, ObjectKey, UnknownFields, decode};
+use serde_json::Value;
+
+use super::DiffRules;
+use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+
+/// The metadata that the API server updates with other changes.
+const BOOKKEEPING_METADATA: [&str; 3] = ["managedFields", "resourceVersion", "generation"];
+/// The annotations in which Kubernetes counts the changes of a pod template.
+const BOOKKEEPING_ANNOTATIONS: [&str; 2] =
+    ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
+
+/// A hash of a [`Content`] without its status and bookkeeping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Digest(u64);
+
+/// The content of a key at one point.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Content {
+    Absent,
+    /// A Kubernetes object.
+    Object(Value),
+    /// A plaintext value that is not a readable object.
+    Bytes(Vec<u8>),
+    /// A value that cannot be decrypted.
+    Encrypted(Vec<u8>),
+    /// The checksum of a value that is not needed.
+    Checksum(u32),
+}
+
+impl Content {
+    pub(super) fn of_state(rules: &DiffRules, state: Option<&KeyState>) -> Self {
+        match state {
+            None => Self::Absent,
+            Some(state) if !rules.needs_value(&state.key) => Self::Checksum(state.checksum),
+            Some(state) => Self::decode(&rules.encryption, &state.key, &state.value),
+        }
+    }
+
+    /// Returns the same content as [`Self::of_state`], for a value that is at hand.
+    pub(super) fn of_value(rules: &DiffRules, key: &[u8], value: &[u8]) -> Self {
+        if rules.needs_value(key) {
+            Self::decode(&rules.encryption, key, value)
+        } else {
+            Self::Checksum(crc32c::crc32c(value))
+        }
+    }
+
+    pub(super) fn decode(encryption: &[EncryptionConfig], key: &[u8], value: &[u8]) -> Self {
+        let plaintext = EncryptionConfig::open_with_any(encryption, key, value);
+        if plaintext.starts_with(ENCRYPTED_PREFIX) {
+            return Self::Encrypted(value.to_vec());
+        }
+
+        // An application's own JSON has no status or metadata to omit.
+        match decode(&plaintext, UnknownFields::Numbered) {
+            Some(object) if ObjectKey::parse(key).is_some() || object.json["kind"].is_string() => {
+                Self::Object(object.json)
+            }
+            _ => Self::Bytes(plaintext.into_owned()),
+        }
+    }
+
+    pub(super) fn is_secret(&self) -> bool {
+        match self {
+            Self::Object(object) => object["kind"] == "Secret",
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if the content exists, and may have the labels that `rules` selects.
+    pub(super) fn has_labels(&self, rules: &DiffRules) -> bool {
+        match (self, &rules.selector.labels) {
+            (Self::Absent, _) => false,
+            (Self::Object(object), Some(selector)) => {
+                let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
+                selector.matches(labels.filter_map(|(key, value)| Some((&**key, value.as_str()?))))
+            }
+            _ => true,
+        }
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        let mut content = self.clone();
+        content.remove_bookkeeping();
+        let mut hasher = DefaultHasher::new();
+        content.hash(&mut hasher);
+        Digest(hasher.finish())
+    }
+
+    /// Removes the status of an object, and the metadata that changes as a side effect.
+    pub(super) fn remove_bookkeeping(&mut self) {
+        let Self::Object(Value::Object(object)) = self else { return };
+        object.remove("status");
+
+        let Some(Value::Object(metadata)) = object.get_mut("metadata") else { return };
+        metadata.retain(|name, _| !BOOKKEEPING_METADATA.contains(&name.as_str()));
+        if let Some(Value::Object(annotations)) = metadata.get_mut("annotations") {
+            annotations.retain(|name, _| !BOOKKEEPING_ANNOTATIONS.contains(&name.as_str()));
+            if annotations.is_empty() {
+                metadata.remove("annotations");
+            }
+        }
+    }
+}

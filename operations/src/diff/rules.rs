@@ -1,0 +1,75 @@
+//! Decides which keys a comparison reads, which it omits, and which values it may show.
+
+use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
+
+use super::content::Content;
+use super::fields::Visibility;
+use super::routine;
+use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+
+/// The options of a comparison.
+#[derive(Clone)]
+pub struct DiffRules {
+    /// The keys to compare. Its custom kinds must be resolved.
+    pub selector: Selector,
+    /// Whether routine objects and status updates are listed too.
+    pub all_kinds: bool,
+    /// What is recorded about each object.
+    pub detail: Detail,
+    /// The configurations that decrypt values.
+    pub encryption: Vec<EncryptionConfig>,
+}
+
+/// What a comparison records about an object that differs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Its name, for a preview.
+    Names,
+    /// Also its fields, with the values that are not confidential.
+    Fields,
+}
+
+impl DiffRules {
+    /// Returns a selector for every etcd key.
+    #[must_use]
+    pub fn all_keys() -> Selector {
+        Selector { keys: vec![Vec::new()], prefix: true, ..Selector::default() }
+    }
+
+    /// Returns `true` if `key` is omitted in case it is routine. As for `undelete`, that depends on
+    /// whether the user has asked for its kind or its name.
+    pub(super) fn omits_routine(&self, key: &[u8]) -> bool {
+        !self.all_kinds
+            && self.selector.objects.is_empty()
+            && !self.selector.names_individually(key)
+    }
+
+    /// Returns `false` if a checksum of the value is enough.
+    pub(super) fn needs_value(&self, key: &[u8]) -> bool {
+        if ObjectKey::parse(key).is_none() {
+            return self.selector.names_individually(key);
+        }
+        self.selector.labels.is_some() || !(routine::is_routine_key(key) && self.omits_routine(key))
+    }
+
+    /// Returns the values of a changed key that may be shown.
+    pub(super) fn visibility(
+        &self,
+        key: &[u8],
+        stored: [&[u8]; 2],
+        contents: &[Content; 2],
+    ) -> Visibility {
+        let is_encrypted = stored.iter().any(|value| value.starts_with(ENCRYPTED_PREFIX));
+        if is_encrypted && !self.selector.names_individually(key) {
+            return Visibility::None;
+        }
+
+        // Under a custom etcd prefix, only the value shows that it is a Secret.
+        let has_secret_key = ObjectKey::parse(key).is_some_and(|name| name.resource == "secrets");
+        if has_secret_key || contents.iter().any(Content::is_secret) {
+            Visibility::SecretMetadata
+        } else {
+            Visibility::All
+        }
+    }
+}
