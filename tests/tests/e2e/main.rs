@@ -14,6 +14,7 @@ mod compatibility;
 mod config;
 mod copy;
 mod demo;
+mod diff;
 mod docs;
 mod drill;
 mod etcdctl;

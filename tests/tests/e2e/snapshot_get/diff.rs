@@ -129,7 +129,13 @@ fn dry_run_reports_objects_that_restore_would_remove_or_recreate() {
         json!([expected[0]])
     );
 
+    let report = backup.run_json(&[&dry_run[..], &latest].concat());
+    let objects = report["comparison"]["objects"].as_array().unwrap();
+    assert!(objects.iter().map(|object| &object["name"]).eq(["new", "gone", "other"].iter()));
+    assert!(objects.iter().all(|object| object["fields"].is_null()), "{report:#}");
+
     let output = backup.run(&[&dry_run[..], &latest].concat()).assert_ok();
+    assert!(output.stdout_text().contains("gone, other"), "{output:?}");
     assert!(
         output.stdout_text().contains(&wording_with("restore.comparison", &[&1, &1, &1])),
         "{output:?}"

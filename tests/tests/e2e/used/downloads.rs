@@ -34,6 +34,7 @@ const ROWS: &[Row] = &[
     ("restore NAME --name m --data-dir out/data", ALL, Writes, Ample),
     ("restore NAME --name m --data-dir out/data --kubernetes", ALL, Writes, Ample),
     ("restore NAME --name m --data-dir out/data --dry-run", LATEST, Compares, Ample),
+    ("diff NAME now -A", &["latest", TIME], Compares, Ample),
     ("snapshot export NAME out/snapshot.db", ALL, Writes, Ample),
     ("drill NAME --sandbox out --nice 0 --no-report", ALL, Writes, Ample),
     ("open NAME --sandbox out", ALL, Writes, Ample),

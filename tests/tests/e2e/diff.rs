@@ -1,0 +1,144 @@
+//! `etcdr diff` shows what differs between two recovery points, and its commands revert that.
+
+mod random;
+
+use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::etcd::Cluster;
+use serde_json::{Value, json};
+
+use crate::one_member_cluster;
+use crate::stream::{start_archiving, wait_for_archive};
+
+/// Writes an object in the namespace `shop` as `manager`.
+#[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
+fn put_object(cluster: &Cluster, resource: &str, name: &str, manager: &str, mut object: Value) {
+    object["metadata"]["name"] = name.into();
+    object["metadata"]["managedFields"] = json!([{"manager": manager, "time": chrono::Utc::now()}]);
+    cluster.put(&format!("/registry/{resource}/shop/{name}"), object.to_string());
+}
+
+/// Runs the revert commands of a report with `--yes`.
+fn revert(backup: &BackupFixture, report: &Value) {
+    for command in report["revert_commands"].as_array().unwrap() {
+        let mut words: Vec<_> = command.as_str().unwrap().split(' ').skip(1).collect();
+        words.splice(1..1, ["--yes", "--watch=0s"]);
+        backup.run(&words).assert_ok();
+    }
+}
+
+/// Returns one field of each object in a report, by the object's name.
+fn column(report: &Value, field: &str) -> Value {
+    let objects = report["objects"].as_array().unwrap().iter();
+    objects.map(|object| (object["name"].as_str().unwrap(), object[field].clone())).collect()
+}
+
+#[test]
+fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    let secret = |password: &str| {
+        let applied = json!({"kubectl.kubernetes.io/last-applied-configuration": password});
+        json!({"data": {"password": password}, "metadata": {"annotations": applied}})
+    };
+    let web = |replicas: u8, ready: u8| {
+        json!({"spec": {"replicas": replicas}, "status": ready, "metadata": {"labels": {"a": "b"}}})
+    };
+    cluster.put("/registry/namespaces/shop", "{}");
+    put_object(&cluster, "deployments", "web", "helm", web(3, 3));
+    put_object(&cluster, "secrets", "db", "helm", secret("hunter2"));
+    put_object(&cluster, "configmaps", "gone", "helm", json!({}));
+    put_object(&cluster, "configmaps", "again", "helm", json!({"data": 1}));
+    let from = format!("@r{}", cluster.revision());
+
+    put_object(&cluster, "deployments", "web", "kubectl-edit", web(0, 3));
+    put_object(&cluster, "deployments", "web", "controller", web(0, 0));
+    put_object(&cluster, "secrets", "db", "vault", secret("hunter3"));
+    put_object(&cluster, "events", "scaled", "controller", json!({}));
+    put_object(&cluster, "configmaps", "new", "helm", json!({}));
+    put_object(&cluster, "configmaps", "again", "a", json!({"data": 2}));
+    cluster.ctl(&["del", "/registry/configmaps/shop/gone"]);
+    let to = format!("@r{}", cluster.revision());
+    put_object(&cluster, "configmaps", "again", "b", json!({"data": 3}));
+    put_object(&cluster, "deployments", "web", "controller", web(0, 1));
+    wait_for_archive(&cluster, &agents);
+
+    let args = ["diff", &from, &to, "-n", "shop"];
+    let report = backup.run_json(&args);
+    let expected = json!({"again": "changed_again", "gone": "included", "new": "created",
+        "web": "included", "db": "included"});
+    assert_eq!(column(&report, "revert"), expected);
+    assert_eq!(report["omitted"]["routine"], 1);
+    let replicas = json!([{"path": "spec.replicas", "change": "changed", "before": 3, "after": 0}]);
+    assert_eq!(column(&report, "fields")["web"], replicas);
+    let writes = column(&report, "writes")["web"].take();
+    assert_eq!((&writes[0]["manager"], &writes[1]), (&json!("kubectl-edit"), &Value::Null));
+
+    let text = backup.run(&args).assert_ok().stdout_text();
+    assert!(text.contains("spec.replicas: 3 -> 0") && text.contains("data.password"), "{text}");
+    assert!(text.contains(report["revert_commands"][0].as_str().unwrap()), "{text}");
+    for format in ["table", "json", "yaml"] {
+        let named = ["diff", &from, "secret/db", "-n", "shop", "--all-kinds", "--output", format];
+        let text = backup.run(&named).assert_ok().stdout_text();
+        assert!(text.contains("data.password") && !text.contains("hunter"), "{text}");
+    }
+    let labeled = backup.run_json(&["diff", &from, "-A", "-l", "a=b"]);
+    assert_eq!(column(&labeled, "change"), json!({"web": "changed"}));
+
+    revert(&backup, &report);
+    wait_for_archive(&cluster, &agents);
+    let left = backup.run_json(&["diff", &from]);
+    assert_eq!(column(&left, "change"), json!({"again": "changed", "new": "created"}));
+}
+
+#[test]
+fn snapshot_files_are_compared_and_plain_keys_are_reverted() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    let keys = ["/app/a", "-dash", "word"];
+    keys.iter().for_each(|key| cluster.put(key, "old"));
+    backup.run(&["snapshot", "save", "old.db"]).assert_ok();
+    keys.iter().for_each(|key| cluster.put(key, "new"));
+    backup.run(&["snapshot", "save", "new.db"]).assert_ok();
+
+    let files = ["diff", "old.db", "new.db"];
+    let output = backup.run(&[&files[..], &["--output", "json"]].concat()).assert_ok();
+    let report = output.assert_notice("diff.later_changes_unknown").json();
+    assert_eq!(column(&report, "fields"), json!({"/app/a": null, "-dash": null, "word": null}));
+    let named = backup.run_json(&[&files[..], &["/app/a"]].concat());
+    assert_eq!(column(&named, "fields")["/app/a"][0]["before"], "old");
+    let mistyped = [&files[..], &["/app/b", "--output", "json"]].concat();
+    backup.run(&mistyped).assert_ok().assert_notice("diff.no_match");
+
+    revert(&backup, &report);
+    backup.run(&["snapshot", "save", "reverted.db"]).assert_ok();
+    assert_eq!(backup.run_json(&["diff", "old.db", "reverted.db"])["objects"], json!([]));
+}
+
+#[test]
+fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    let names = json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
+    let definition = json!({"spec": {"group": "a.io", "names": names}}).to_string();
+    cluster.put("/registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io", definition);
+    cluster.put("/registry/namespaces/shop", "{}");
+    let labeled = |app: &str| json!({"metadata": {"labels": {"app": app}}});
+    for resource in ["a.io/mice", "configmaps"] {
+        put_object(&cluster, resource, "web", "helm", labeled("web"));
+        put_object(&cluster, resource, "db", "helm", labeled("db"));
+    }
+    let from = format!("@r{}", cluster.revision());
+    cluster.ctl(&["del", "/registry/a.io/", "--prefix"]);
+    cluster.ctl(&["del", "/registry/configmaps/", "--prefix"]);
+    wait_for_archive(&cluster, &agents);
+
+    let values = |args: &[&str], list: &str, field: &str| -> Vec<Value> {
+        let report = backup.run_json(args);
+        report[list].as_array().unwrap().iter().map(|entry| entry[field].clone()).collect()
+    };
+    let web = ["/registry/a.io/mice/shop/web", "/registry/configmaps/shop/web"];
+    assert_eq!(values(&["diff", &from, "ms", "web", "-n", "shop"], "objects", "key"), web[..1]);
+    assert_eq!(values(&["diff", &from, "-A", "-l", "app=web"], "objects", "key"), web);
+    assert_eq!(values(&["snapshot", "get", &from, "-A", "-l", "app=web"], "keys", "key"), web);
+    backup.run(&["diff", &from, "-l", "app in"]).assert_code(2);
+}
