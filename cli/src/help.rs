@@ -79,7 +79,7 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 4] = [
          expect_prefix endpoints cacert cert key user",
     ),
     ("etcdr recover", "manifests leases clients_stopped discard_v2_keys seed_revision"),
-    ("etcdr undelete", "snapshot_only watch receipt recipient passphrase_file user"),
+    ("etcdr undelete", "snapshot_only incident watch receipt recipient passphrase_file user"),
 ];
 
 /// The global flags that `recover -h` shows, because a replacement machine has no configuration.

@@ -272,6 +272,22 @@ impl Client {
         self.connection.call_unary(call::RANGE, request).await
     }
 
+    /// Reads `keys` in one read-only transaction, and returns those that exist.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails. See [`Error::is_too_large`].
+    pub async fn get_keys(&self, keys: &[bytes::Bytes]) -> Result<Vec<pb::KeyValue>, Error> {
+        let mut request = pb::TxnRequest::default();
+        for key in keys {
+            let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
+            let operation = pb::request_op::Request::RequestRange(range);
+            request.success.push(pb::RequestOp { request: Some(operation) });
+        }
+        let reply: pb::TxnResponse = self.connection.call_unary(call::TXN, request).await?;
+        let ranges = reply.responses.into_iter().filter_map(|response| response.response_range);
+        Ok(ranges.flat_map(|range| range.kvs).collect())
+    }
+
     /// Watches all keys for changes, starting at revision `from`. The user must have permission to
     /// read all keys.
     ///

@@ -294,6 +294,13 @@ impl Error {
             _ => self.is_auth_error(),
         }
     }
+
+    /// Returns `true` if a request may have exceeded etcd's limits, or its response the client's.
+    #[must_use]
+    pub const fn is_too_large(&self) -> bool {
+        use Code::{InvalidArgument, OutOfRange, ResourceExhausted};
+        matches!(self, Self::Rpc { code: InvalidArgument | OutOfRange | ResourceExhausted, .. })
+    }
 }
 
 // Statements of what is safe after an error, shared by several diagnoses.

@@ -29,19 +29,15 @@ pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
 pub use reading::builder::WrittenPoint;
-pub use reading::deletions::{
-    Deletion, MassDeletion, deletion_history, last_deletion, last_mass_deletion,
-};
-pub(crate) use reading::deletions::{
-    deleted_keys_created_after, is_routinely_deleted, read_object_lifecycle_history,
-    start_of_last_deletion,
-};
 pub use reading::fallback::{BuiltPoint, MakeFile};
 pub(crate) use reading::finder::Search;
 pub use reading::finder::{Finder, FoundPoint, LastChange, PointName};
 pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
-pub use reading::key_history::{HistoryQuestion, key_history, key_history_without_noise};
+pub use reading::incidents::{
+    Deletion, MassDeletion, last_deletion, last_mass_deletion, spans_all_kinds,
+};
+pub use reading::key_history::{HistoryQuestion, key_history};
 pub(crate) use reading::lineages::{
     read_losses_before, read_timelines, read_timelines_and_missing_changes,
 };

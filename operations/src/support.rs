@@ -7,6 +7,7 @@ pub(crate) mod fan_out;
 pub(crate) mod file_stamp;
 pub(crate) mod go_yaml;
 pub(crate) mod key_prefix;
+pub(crate) mod memory;
 pub(crate) mod peer_addresses;
 pub(crate) mod response_timeout;
 pub mod schedule;
@@ -16,3 +17,6 @@ pub(crate) mod text_file;
 pub mod wait;
 pub mod webhook;
 pub(crate) mod yaml_edit;
+
+/// etcd's default quota, which applies without `--quota-backend-bytes`.
+pub(crate) const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;

@@ -2,27 +2,38 @@
 //! were stored, with their UIDs, so that owner references and volume bindings still match.
 //!
 //! ```text
-//! choose_point ─▶ read_objects ─▶ (file) ─▶ preflight ─▶ receipt ─▶ carry_out ─▶ confirm
+//! choose ─▶ read_objects ─▶ (file) ─▶ preflight ─▶ receipt ─▶ carry_out ─▶ confirm
 //! ```
+//! `search` finds the deletions, the pure rules in `loss` pick one, and `caused` adds what a
+//! selected object's deletion has caused.
+//!
 //! A write to etcd bypasses the API server's validation and allocators, and controllers react to
 //! the write immediately. To make the writes safe, `live` reads the related objects, the pure rules
 //! in `preflight` give each object a verdict, and `schedule` orders the writes. [`undo()`] reverts
 //! the writes that are recorded in a receipt.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use etcdr_schemas::report::UnreadRevisions;
 
+use crate::support::memory::available_memory_bytes;
+
+mod adjustments;
+mod backups;
+mod batches;
 mod candidate;
+mod caused;
+mod choice;
 mod confirm;
 mod cron_job;
 mod file;
 mod identity;
 mod keys;
-mod later_values;
 mod live;
+mod loss;
 mod options;
 mod plan;
-mod point;
 mod preflight;
 mod reads;
 mod receipt;
@@ -30,24 +41,37 @@ mod request;
 mod restart;
 mod reversal;
 mod schedule;
+mod search;
 mod skip;
 mod source;
+mod states;
 mod undo;
 mod write;
 
+pub use adjustments::Adjustments;
+pub use choice::{Candidate, Choice, ChosenPoint, DeletionSearch};
 pub use identity::SourceIdentity;
+pub use loss::Doubt;
 pub use options::Options;
 pub use plan::{PendingWrite, Plan};
-pub use point::{ChosenPoint, choose_point_for};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Planned, Rejection, Request};
 pub use reversal::{Reversal, WrongCluster};
-pub use source::read_objects;
+pub use source::{ReadObjects, read_objects};
 pub use undo::{UndoOptions, undo};
 pub use write::Outcome;
 
 /// The maximum number of concurrent requests to etcd.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// The size of the objects that one run can always hold.
+const MIN_OBJECT_BYTES_LIMIT: usize = 64 << 20;
+
+/// Returns the maximum size of the objects of one run. etcd often runs on the same host, so most
+/// of the available memory is left to it.
+fn max_object_bytes() -> usize {
+    let share = usize::try_from(available_memory_bytes().unwrap_or(0) / 4).unwrap_or(usize::MAX);
+    share.max(MIN_OBJECT_BYTES_LIMIT)
+}
 
 /// The objects that were read from a recovery point for an undelete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,6 +89,20 @@ pub struct Objects {
 }
 
 impl Objects {
+    /// Adds the objects of another recovery point. A requested object replaces a dependency.
+    pub fn merge(&mut self, other: Self) {
+        let is_requested = |object: &Object| object.inclusion_reason != InclusionReason::Dependency;
+        let requested: HashSet<_> =
+            other.all.iter().filter(|it| is_requested(it)).map(|it| it.key.clone()).collect();
+        self.all.retain(|object| is_requested(object) || !requested.contains(&object.key));
+
+        let known: HashSet<_> = self.all.iter().map(|object| object.key.clone()).collect();
+        self.all.extend(other.all.into_iter().filter(|object| !known.contains(&object.key)));
+        self.from = format!("{} and {}", self.from, other.from);
+        self.unread.extend(other.unread);
+        self.not_found.extend(other.not_found);
+    }
+
     /// Returns `true` if any object was requested by name, rather than by kind, namespace or
     /// prefix.
     #[must_use]
@@ -83,6 +121,8 @@ pub struct Object {
     inclusion_reason: InclusionReason,
     /// Whether the key was attached to an etcd lease.
     had_lease: bool,
+    /// The selected object that brings this one with it, if the object was not selected itself.
+    cause: Option<caused::Cause>,
 }
 
 impl Object {

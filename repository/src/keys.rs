@@ -16,6 +16,7 @@ use file_key::FileKeyRecorder;
 
 use crate::error::{Error, Result};
 use crate::files;
+use crate::image::age_file::AgeFileReader;
 
 mod file_key;
 mod ssh;
@@ -497,7 +498,12 @@ impl Identities {
         input: R,
         name: &str,
     ) -> Result<impl io::Read + use<R>> {
-        self.decrypt(input, name, &[])
+        // age buffers a header of any length.
+        let file = AgeFileReader::open(input).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => Error::damaged(name, "not an age file"),
+            _ => Error::from_io(name, error),
+        })?;
+        self.decrypt(file, name, &[])
     }
 }
 

@@ -52,6 +52,15 @@ impl CommandLine {
         self
     }
 
+    /// Removes `flag` and its value.
+    pub(super) fn without_option(mut self, flag: &str) -> Self {
+        if let Some(index) = self.words.iter().position(|word| word == flag) {
+            self.words.drain(index..self.words.len().min(index + 2));
+        }
+        self.words.retain(|word| !word.starts_with(&format!("{flag}=")));
+        self
+    }
+
     /// Removes the first positional argument.
     pub(super) fn without_first_argument(mut self) -> Self {
         if let Some(index) = self.positionals().indexes.first() {

@@ -10,8 +10,9 @@ use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::undelete::{self, Options, Outcome, Plan, Planned, Rejection};
 use etcdr_schemas::escape::shortened;
-use etcdr_schemas::units::Span;
-use etcdr_schemas::{Diagnose as _, ExitCode, message};
+use etcdr_schemas::message::quote;
+use etcdr_schemas::units::{Span, format_bytes};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, message};
 use layout::Layout;
 use receipt::UndeleteReceiptWriter;
 use source::ObjectsToRestore;
@@ -44,12 +45,15 @@ const OTHER_CLUSTER_FLAG: &str = "--allow-other-cluster";
 /// and objects that controllers manage are skipped. If restoring an object would do harm, that
 /// object is blocked and the exit code is 3.
 ///
+/// A deleted namespace, CRD, owner or Helm release comes back with the objects that were deleted
+/// along with it. An object that is still terminating is saved.
+///
 /// Exit codes:
 ///
 /// - 0: The preview has no warnings, or every object was restored and still exists.
 ///
-/// - 1: The recovery point has none of the objects; the receipt cannot be stored; or etcd rejected
-///   a write.
+/// - 1: The recovery point has none of the objects; the receipt cannot be stored; etcd rejected a
+///   write; or the writes would fill its quota.
 ///
 /// - 2: A name is ambiguous, or the target is unrelated to the backup.
 ///
@@ -63,6 +67,8 @@ const OTHER_CLUSTER_FLAG: &str = "--allow-other-cluster";
 ///
 /// - 20: The `--from` input is truncated or corrupt; or the snapshot is corrupt, and only its
 ///   readable part is used.
+///
+/// - 21: You must choose a deletion with one of the printed commands.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr undelete configmap/prices -n shop
@@ -79,25 +85,33 @@ pub(super) struct Args {
     /// snapshot ID or a unique part of one, @TIME, @rREVISION or now [default: the point just
     /// before the most recent deletion]
     ///
-    /// Unless you name a recovery point, etcdr tries the following in order, and uses the first one
-    /// that contains the objects:
+    /// Unless you name a recovery point, etcdr searches the change archive and the snapshots for
+    /// the deletion, and restores each object as it was just before. An object counts as deleted
+    /// once it or its namespace has a `deletionTimestamp`.
     ///
-    /// - The revision just before the objects were last deleted. etcdr finds this revision in the
-    ///   change archive. An object counts as deleted as soon as a `deletionTimestamp` is set on the
-    ///   object or its namespace. If you name several objects that were deleted at different times,
-    ///   etcdr uses the revision before the earliest of those deletions. For a namespace or a kind,
-    ///   deletions in quick succession count as one. A note names the deleted objects that were
-    ///   created after the chosen revision; restore them by name.
+    /// - A named object uses its own last deletion.
     ///
-    /// - The latest revision in the change archive.
+    /// - A namespace, a kind or a prefix uses the last incident that left some of its objects
+    ///   missing: one command's deletions, with all that they caused. If another incident did so in
+    ///   the day before, you must choose, unless the last one deleted a whole namespace, CRD or
+    ///   Helm release.
     ///
-    /// - The newest snapshot in which the objects are not terminating. etcdr searches only the 100
-    ///   newest snapshots.
+    /// - You must also confirm a point from before a restore or rollback, and a deletion of several
+    ///   objects that the change archive lacks.
+    ///
+    /// The search reads at most 100 recovery points and a million deletions.
     #[arg(value_name = "NAME|FILE")]
     source: Option<String>,
 
     #[command(flatten)]
     objects: ObjectFlags,
+
+    /// Undo only the incident that follows this recovery point, as listed by a preview
+    ///
+    /// Unlike a recovery point as the first argument, this leaves out the objects that were deleted
+    /// later, and includes those that were written while the incident went on.
+    #[arg(long, value_name = "POINT", conflicts_with_all = ["from", "undo", "snapshot_only"])]
+    incident: Option<String>,
 
     /// Restore the objects instead of only showing them
     #[arg(long)]
@@ -237,7 +251,7 @@ impl Args {
             || connection.get_or_try_init(|| TargetEtcdConnection::open(global, host.as_ref()));
         let request = if self.transfer.reads_from_export() {
             let objects = self.transfer.read_exported_objects(global).await?;
-            ObjectsToRestore { objects, exit_code: ExitCode::Done, repeatable_command: None }
+            ObjectsToRestore::from_export(objects)
         } else {
             let target = async {
                 if destination.is_some() { Ok(None) } else { Ok(Some(&connect().await?.client)) }
@@ -248,7 +262,10 @@ impl Args {
             objects::warn_about_unreadable_revisions(&request.objects.unread, request.exit_code);
 
         let has_warnings = match destination {
-            Some(destination) => destination.export(global, request).await?,
+            Some(destination) => {
+                request.require_certain_choice()?;
+                destination.export(global, request).await?
+            }
             None => {
                 self.restore_objects(global, connect().await?, &request, &encryption, &stop).await?
             }
@@ -262,14 +279,17 @@ impl Args {
         &self,
         global: &Global,
         etcd: &TargetEtcdConnection,
-        ObjectsToRestore { objects, repeatable_command, .. }: &ObjectsToRestore,
+        source: &ObjectsToRestore,
         encryption: &EncryptionConfig,
         stop: &StopFlag,
     ) -> Result<bool> {
-        let TargetEtcdConnection { client, initial_status: status, .. } = etcd;
+        let ObjectsToRestore { objects, repeatable_command, .. } = source;
+        let TargetEtcdConnection { client, initial_status: status, options: connect, .. } = etcd;
         let request = undelete::Request {
             objects,
             client,
+            connect,
+            metrics_url: global.settings.config.etcd.metrics_url.as_deref(),
             status,
             options: self.options(),
             is_preview: !self.yes,
@@ -278,8 +298,16 @@ impl Args {
         let planned = request.plan(output::print_notice).await?;
         let Planned { plan, preview: mut report, has_doubtful_target } =
             planned.map_err(|rejection| {
-                undelete_rejected_error(rejection, &objects.from, repeatable_command.as_ref())
+                undelete_rejected_error(rejection, source, &etcd.kubectl_command())
             })?;
+
+        report.incidents = source.incidents();
+        if self.yes {
+            source.require_certain_choice()?;
+        } else if let Some(doubt) = source.doubt {
+            let text = format!("{}; --yes needs a choice", source::describe_doubt(doubt));
+            output::print_notice(&NoticeKind::UndeleteResolved.with(text).into_warning());
+        }
 
         let mut completion = Ok(());
         if !self.yes {
@@ -304,7 +332,10 @@ impl Args {
             completion = ensure_all_writes_finished(&plan, outcome, stop).and(watch_result);
         }
 
-        let has_warnings = has_doubtful_target || plan.lost.is_empty() || report.has_warnings();
+        let has_warnings = has_doubtful_target
+            || source.doubt.is_some()
+            || plan.lost.is_empty()
+            || report.has_warnings();
         let layout = Layout::new(global.wide);
         let render_text =
             |report: &_| render::restore_report(report, layout, self.transfer.reads_stdin());
@@ -361,13 +392,13 @@ impl Args {
     }
 }
 
-/// Returns the error for a request that the preflight checks rejected. `from` is its recovery
-/// point, and `pinned` the command line that names it. An export has no such command line.
+/// Returns the error for a request that the preflight checks rejected.
 fn undelete_rejected_error(
     rejection: Rejection,
-    from: &str,
-    pinned: Option<&CommandLine>,
+    source: &ObjectsToRestore,
+    kubectl: &str,
 ) -> CliError {
+    let (from, pinned) = (&source.objects.from, source.repeatable_command.as_ref());
     let safe = "Nothing was changed.".into();
     match rejection {
         Rejection::UnrelatedCluster(target) => {
@@ -389,13 +420,35 @@ fn undelete_rejected_error(
             "--force applies only to objects that you specify by name",
             "Specify each object as KIND/NAME, or by its key.",
         ),
-        Rejection::Terminating(key) => CliError {
-            what: format!(
+        Rejection::Terminating { key, volumes } => {
+            let mut next =
+                "Wait until `kubectl get` no longer shows the object, then try again.".to_owned();
+            if !volumes.is_empty() {
+                let names: Vec<_> = volumes.iter().map(|volume| quote(volume)).collect();
+                next = format!(
+                    "Its volumes would be erased. First keep them, with `{kubectl} patch pv {} -p \
+                     '{{\"spec\":{{\"persistentVolumeReclaimPolicy\":\"Retain\"}}}}'`. Then try again \
+                     when `kubectl get` no longer shows the object.",
+                    names.join(" ")
+                );
+            }
+            let what = format!(
                 "Kubernetes is still deleting {key}, and would delete the restored objects again"
+            );
+            CliError { what, safe, next: next.into(), code: ExitCode::Claimed }
+        }
+        Rejection::Quota { needed, quota } => CliError {
+            what: format!(
+                "cannot write the objects: etcd's database would grow to about {}, and its quota \
+                 is {}",
+                format_bytes(needed),
+                format_bytes(quota)
             ),
             safe,
-            next: "Wait until `kubectl get` no longer shows the object, then try again.".into(),
-            code: ExitCode::Claimed,
+            next: "Compact and defragment etcd, or raise its --quota-backend-bytes. The deleted \
+                values take up space until they are compacted."
+                .into(),
+            code: ExitCode::Failed,
         },
         Rejection::Unreadable(mut unreadable) => {
             unreadable.truncate(5);

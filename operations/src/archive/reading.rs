@@ -6,12 +6,13 @@
 
 pub(super) mod accounts;
 pub(super) mod builder;
+pub(crate) mod changes;
 pub mod check;
-pub(super) mod deletions;
 pub(super) mod fallback;
 pub(super) mod finder;
 pub(super) mod forks;
-pub(super) mod gaps;
+pub(crate) mod gaps;
+pub(crate) mod incidents;
 pub(super) mod joins;
 pub(super) mod key_history;
 pub(super) mod lineages;

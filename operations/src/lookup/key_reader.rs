@@ -30,8 +30,6 @@ mod saved_keys;
 
 pub use saved_keys::find_saved_encryption_configs;
 
-/// The maximum number of bytes of keys and values to hold in memory.
-pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.
 const MAX_REPORT_BYTES: usize = 256 << 20;
 /// The maximum number of similar keys to suggest.

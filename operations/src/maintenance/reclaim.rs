@@ -21,6 +21,7 @@ use crate::Error;
 use crate::maintenance::{
     self, Members, ObservedMember, Refusal, RoundConditions, RoundEvent, plan,
 };
+use crate::support::DEFAULT_QUOTA_BYTES;
 use crate::support::stop::StopFlag;
 
 mod failure;
@@ -28,8 +29,6 @@ mod usage;
 
 pub use failure::Failure;
 
-/// etcd's default quota, which applies without `--quota-backend-bytes`.
-const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 /// The amount of free space that is enough at any quota: ten requests of etcd's default maximum
 /// size.
 const SUFFICIENT_HEADROOM_BYTES: u64 = 16 << 20;

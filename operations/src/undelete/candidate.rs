@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner, Task};
-use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, encoding};
+use etcdr_restore_engine::kubernetes::{Encoding, Metadata, ObjectKey, encoding};
 use etcdr_schemas::Sha256Digest;
 
 use super::Object;
 use super::keys::RegistryRoot;
+use crate::archive::reading::incidents::removals::recorded_release;
 use crate::support::at_rest::EncryptionConfig;
 
 /// The workload resources, whose controllers create pods or other workloads.
@@ -66,6 +67,8 @@ pub(super) struct ObjectContent {
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) decoded_fields: Option<Box<ObjectFacts>>,
     pub(super) task: Option<Box<Task>>,
+    /// The metadata, if the value is Helm's record of a release.
+    release_record: Option<Box<Metadata>>,
 }
 
 impl ObjectContent {
@@ -75,12 +78,18 @@ impl ObjectContent {
         let name = ObjectKey::parse(key);
         let facts = name.and_then(|name| ObjectFacts::decode(&name, plaintext));
 
+        let mut release_record = None;
+        if name.is_some_and(|name| recorded_release(&name).is_some()) {
+            release_record = Some(Box::new(Metadata::parse(plaintext)));
+        }
+
         let is_kubernetes_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
         Self {
             checksum: Sha256Digest::of(plaintext),
             is_undecodable: name.is_some() && facts.is_none() && is_kubernetes_object(),
             decoded_fields: facts.map(Box::new),
             task: name.and_then(|name| Task::decode(&name, plaintext)).map(Box::new),
+            release_record,
         }
     }
 
@@ -96,6 +105,13 @@ impl ObjectContent {
 
     pub(super) fn is_terminating(&self) -> bool {
         self.decoded_fields.as_ref().is_some_and(|facts| facts.is_terminating)
+            || self.release_record.as_ref().is_some_and(|record| record.is_amid_deletion())
+    }
+
+    /// Like [`Self::is_terminating`], but includes the record that an uninstall has left behind.
+    pub(super) fn has_deletion_begun(&self) -> bool {
+        self.is_terminating()
+            || self.release_record.as_ref().is_some_and(|record| record.has_deletion_begun())
     }
 
     pub(super) fn owners(&self) -> &[Owner] {

@@ -5,6 +5,7 @@
 //! "etcdr undelete 2\n"
 //! header         length, JSON
 //! each object    origin (1 byte), length, key, length, value
+//!                if the origin has its high bit set: length, key of the cause, its revision
 //! trailer        number of preceding bytes, their SHA-256
 //! ```
 //! Numbers are 8 bytes long and big-endian. Version 1 has no trailer, and relies on age to detect
@@ -12,17 +13,19 @@
 
 use std::io::{self, Read, Write};
 
-use etcdr_schemas::RunningSha256;
 use etcdr_schemas::report::UnreadRevisions;
+use etcdr_schemas::{Revision, RunningSha256};
 use serde::{Deserialize, Serialize};
 
+use super::caused::Cause;
 use super::identity::SourceIdentity;
-use super::{InclusionReason, Object, Objects};
-use crate::lookup::key_reader::MAX_BUFFERED_BYTES;
+use super::{InclusionReason, MIN_OBJECT_BYTES_LIMIT, Object, Objects, max_object_bytes};
 
 const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
 const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
 const MAX_HEADER_BYTES: usize = 4 << 20;
+/// The bit of the origin that announces a cause. A reader that does not know causes refuses it.
+const HAS_CAUSE: u8 = 0x80;
 const INCLUSION_REASONS: [InclusionReason; 5] = [
     InclusionReason::Dependency,
     InclusionReason::RequestedKind,
@@ -65,9 +68,14 @@ impl Objects {
         checksummed.write_all(MAGIC)?;
         write_length_prefixed(&mut checksummed, &serde_json::to_vec(&header)?)?;
         for object in &self.all {
-            checksummed.write_all(&[object.inclusion_reason as u8])?;
+            let flag = if object.cause.is_some() { HAS_CAUSE } else { 0 };
+            checksummed.write_all(&[object.inclusion_reason as u8 | flag])?;
             write_length_prefixed(&mut checksummed, &object.key)?;
             write_length_prefixed(&mut checksummed, &object.value)?;
+            if let Some(cause) = &object.cause {
+                write_length_prefixed(&mut checksummed, &cause.key)?;
+                checksummed.write_all(&cause.revision.0.to_be_bytes())?;
+            }
         }
 
         let trailer = checksummed.trailer();
@@ -108,21 +116,29 @@ impl Objects {
 
 fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
-    let mut remaining_bytes = MAX_BUFFERED_BYTES;
+    let mut remaining_bytes = max_object_bytes();
     for _ in 0..count {
         let [discriminant] = read_array(input)?;
-        let origin = INCLUSION_REASONS.into_iter().find(|origin| *origin as u8 == discriminant);
+        let origin =
+            INCLUSION_REASONS.into_iter().find(|origin| *origin as u8 == discriminant & !HAS_CAUSE);
         let origin = origin.ok_or_else(|| invalid_data_error("an object has an unknown origin"))?;
-        let key = read_length_prefixed(input, remaining_bytes)?;
-        let value = read_length_prefixed(input, remaining_bytes - key.len())?;
+        let key = read_length_prefixed(input, MIN_OBJECT_BYTES_LIMIT)?;
+        let value = read_length_prefixed(input, MIN_OBJECT_BYTES_LIMIT - key.len())?;
+        let mut cause = None;
+        if discriminant & HAS_CAUSE != 0 {
+            let key = read_length_prefixed(input, MAX_HEADER_BYTES)?.into();
+            cause = Some(Cause { key, revision: Revision(i64::from_be_bytes(read_array(input)?)) });
+        }
 
-        let object_bytes = Object::estimated_memory_bytes(key.len() + value.len());
+        let cause_bytes = cause.as_ref().map_or(0, |cause| cause.key.len());
+        let object_bytes = Object::estimated_memory_bytes(key.len() + value.len() + cause_bytes);
         remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
         objects.push(Object {
             key: key.into(),
             value: value.into(),
             inclusion_reason: origin,
             had_lease: false,
+            cause,
         });
     }
     Ok(objects)
@@ -200,7 +216,7 @@ fn read_exact(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
 }
 
 fn too_large_error() -> io::Error {
-    invalid_data_error("the file exceeds the size limit for a single undelete")
+    invalid_data_error("the objects exceed the size limit, a quarter of the available memory")
 }
 
 fn invalid_data_error(problem: &'static str) -> io::Error {
@@ -222,6 +238,8 @@ mod tests {
             value: "v".into(),
             inclusion_reason: origin,
             had_lease: origin == InclusionReason::RequestedKind,
+            cause: (origin == InclusionReason::BulkSelection)
+                .then(|| Cause { key: "owner".into(), revision: Revision(4) }),
         };
         let objects = Objects {
             from: "@r5".into(),
@@ -254,6 +272,7 @@ mod tests {
             value: "v".into(),
             inclusion_reason: InclusionReason::RequestedKind,
             had_lease: false,
+            cause: None,
         };
         assert_eq!(try_read(file).unwrap().all, [object]);
     }

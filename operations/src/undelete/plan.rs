@@ -10,6 +10,7 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, UndeleteVerdict};
 
 use super::candidate::UndeleteCandidate;
+use super::caused::without_uncaused;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
 use super::options::Options;
@@ -54,6 +55,8 @@ pub struct Plan {
     pub being_deleted: Vec<String>,
     /// The terminating namespaces and CRDs that objects would be written into.
     pub terminating: Vec<String>,
+    /// The live volumes whose disks Kubernetes erases once it has removed their claims.
+    pub(super) endangered_volumes: BTreeSet<String>,
 }
 
 impl Plan {
@@ -64,8 +67,9 @@ impl Plan {
         options: Options,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
+        let wanted = without_uncaused(client, &objects.all, encryption).await?;
         let candidates: Vec<_> =
-            objects.all.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
+            wanted.into_iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
         let live = LiveClusterState::read(client, &candidates, options, encryption).await?;
         let newest_revision = objects.identity.newest_revision;
         let decisions = preflight::decide_candidates(&candidates, &live, options, newest_revision);
@@ -87,6 +91,9 @@ impl Plan {
         let mut plan = Self::default();
         for (candidate, decision) in candidates.iter().zip(decisions) {
             let key = candidate.key();
+            if matches!(candidate.content.details(), Details::Claim { .. }) {
+                plan.endangered_volumes.extend(volume_erased_on_delete(candidate, live));
+            }
             if decision.is_unneeded_dependency {
                 continue;
             }
@@ -136,6 +143,12 @@ impl Plan {
             live.objects.get(key).is_some_and(|object| object.content.is_terminating())
         });
         terminating.collect::<BTreeSet<_>>().iter().map(|key| key_text(key)).collect()
+    }
+
+    /// Estimates the bytes that the writes add to etcd's database, whose pages are partly empty.
+    pub(super) fn database_bytes(&self) -> u64 {
+        let sizes = self.lost.iter().map(|it| it.object.key.len() + it.object.value.len() + 64);
+        sizes.sum::<usize>() as u64 * 3 / 2
     }
 
     /// Describes the values that an API server with the `encryption` configuration could not read.

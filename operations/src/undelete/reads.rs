@@ -5,7 +5,10 @@ use etcdr_node::{Client, Error};
 use etcdr_schemas::pb::etcd as pb;
 use futures_util::{StreamExt as _, stream};
 
-use super::MAX_CONCURRENT_REQUESTS;
+use super::batches::MAX_TXN_OPERATIONS;
+
+/// The maximum number of concurrent transactions that read many keys.
+const MAX_CONCURRENT_BATCHES: usize = 8;
 
 /// The maximum number of keys in one page of a range request.
 const MAX_KEYS_PER_PAGE: i64 = 10_000;
@@ -38,12 +41,34 @@ pub(super) async fn get_each_key(
     keys: impl IntoIterator<Item = Bytes>,
     mut visit: impl FnMut(pb::KeyValue),
 ) -> Result<(), Error> {
+    let batches = stream::iter(keys).chunks(MAX_TXN_OPERATIONS);
     let mut responses =
-        stream::iter(keys).map(|key| get_key_value(client, key)).buffered(MAX_CONCURRENT_REQUESTS);
+        batches.map(|batch| get_batch(client, batch)).buffered(MAX_CONCURRENT_BATCHES);
     while let Some(response) = responses.next().await {
-        response?.into_iter().for_each(&mut visit);
+        for stored in response? {
+            visit(stored);
+        }
     }
     Ok(())
+}
+
+/// Reads `keys` in one transaction, or in several if the request or the response is too large.
+async fn get_batch(client: &Client, keys: Vec<Bytes>) -> Result<Vec<pb::KeyValue>, Error> {
+    let mut found = Vec::new();
+    let mut size = keys.len();
+    let mut rest = keys.as_slice();
+    while !rest.is_empty() {
+        let (batch, later) = rest.split_at(size.min(rest.len()));
+        match client.get_keys(batch).await {
+            Ok(stored) => {
+                found.extend(stored);
+                rest = later;
+            }
+            Err(error) if batch.len() > 1 && error.is_too_large() => size = batch.len() / 2,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
 }
 
 /// Lists the keys under `prefix` that satisfy `is_wanted`. The prefix must end with a slash.

@@ -1,13 +1,14 @@
 //! Runs every check that must pass before an undelete writes to a cluster.
 
-use etcdr_node::{Client, Error, Status};
+use etcdr_node::{Client, ConnectOptions, Error, Metrics, Status};
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{Notice, NoticeKind};
 
-use super::Objects;
 use super::options::Options;
 use super::plan::Plan;
+use super::{MIN_OBJECT_BYTES_LIMIT, Objects};
+use crate::support::DEFAULT_QUOTA_BYTES;
 use crate::support::at_rest::EncryptionConfig;
 
 /// The objects to restore, and the cluster to restore them into.
@@ -17,6 +18,10 @@ pub struct Request<'a> {
     pub objects: &'a Objects,
     /// The connection to the target cluster.
     pub client: &'a Client,
+    /// The options of that connection.
+    pub connect: &'a ConnectOptions,
+    /// The URL of the target's metrics, if it is not the client endpoint.
+    pub metrics_url: Option<&'a str>,
     /// The status of the target cluster before any comparison or write.
     pub status: &'a Status,
     /// The settings that affect what is written.
@@ -46,9 +51,21 @@ pub enum Rejection {
     /// The target is proved unrelated to the backup, and [`Options::allow_other_cluster`] is not
     /// set.
     UnrelatedCluster(UndeleteTarget),
-    /// Kubernetes is still deleting the namespace or CRD with this etcd key, and would delete the
-    /// restored objects again.
-    Terminating(String),
+    /// Kubernetes is still deleting a namespace or CRD, and would delete the restored objects
+    /// again.
+    Terminating {
+        /// The etcd key of the namespace or CRD.
+        key: String,
+        /// The volumes whose disks the deletion erases if it completes.
+        volumes: Vec<String>,
+    },
+    /// The writes would fill etcd's quota, after which it refuses all writes.
+    Quota {
+        /// The estimated size of the database after the writes, in bytes.
+        needed: u64,
+        /// The quota, in bytes.
+        quota: u64,
+    },
     /// The API server may not be able to read these values, as listed by [`Plan::unreadable`].
     Unreadable(Vec<String>),
 }
@@ -66,7 +83,7 @@ impl Request<'_> {
         self,
         warn: impl FnOnce(&Notice),
     ) -> Result<Result<Planned, Rejection>, Error> {
-        let Self { objects, client, status, options, is_preview, encryption } = self;
+        let Self { objects, client, status, options, is_preview, encryption, .. } = self;
         if options.force && !objects.has_individual_names() {
             return Ok(Err(Rejection::ForceWithoutNames));
         }
@@ -83,7 +100,8 @@ impl Request<'_> {
 
         let plan = Plan::preflight(client, objects, options, encryption).await?;
         if let Some(key) = plan.terminating.first() {
-            return Ok(Err(Rejection::Terminating(key.clone())));
+            let volumes = plan.endangered_volumes.iter().cloned().collect();
+            return Ok(Err(Rejection::Terminating { key: key.clone(), volumes }));
         }
 
         let unreadable = plan.unreadable(encryption);
@@ -91,9 +109,35 @@ impl Request<'_> {
             return Ok(Err(Rejection::Unreadable(unreadable)));
         }
 
+        if !plan.lost.is_empty() {
+            let metrics = Metrics::read(self.connect, self.metrics_url).await;
+            let quota = metrics.ok().and_then(|metrics| metrics.quota);
+            let sizes = (status.db_size, status.db_size_in_use);
+            if let Some(rejection) = check_quota(sizes, plan.database_bytes(), quota) {
+                return Ok(Err(rejection));
+            }
+        }
+
         let preview = UndeleteReport { target: Some(target), ..plan.preview(objects) };
         Ok(Ok(Planned { plan, preview, has_doubtful_target }))
     }
+}
+
+/// Rejects writes of `added` bytes that would fill the quota of a database, whose `sizes` are those
+/// of its file and of its used pages. If etcd does not report a quota, large writes assume the
+/// default.
+fn check_quota(sizes: (u64, u64), added: u64, reported: Option<u64>) -> Option<Rejection> {
+    let (file, used) = sizes;
+    let quota = match reported {
+        Some(0) => return None,
+        Some(quota) => quota,
+        None if file < DEFAULT_QUOTA_BYTES && added > MIN_OBJECT_BYTES_LIMIT as u64 => {
+            DEFAULT_QUOTA_BYTES
+        }
+        None => return None,
+    };
+    let needed = file.max(used.saturating_add(added));
+    if needed < quota { None } else { Some(Rejection::Quota { needed, quota }) }
 }
 
 fn other_cluster_warning(target: &UndeleteTarget, from: &str) -> Notice {
@@ -103,4 +147,28 @@ fn other_cluster_warning(target: &UndeleteTarget, from: &str) -> Notice {
          cluster; check --endpoints and --cluster",
         target.endpoint
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writes_that_would_fill_the_quota_are_rejected() {
+        // The file, its used pages, the writes and the quota, in MiB.
+        let cases = [
+            (90, 90, 9, Some(100), false),
+            (90, 90, 10, Some(100), true),
+            (90, 10, 80, Some(100), false),
+            (100, 10, 1, Some(100), true),
+            (2040, 2040, 10, None, false),
+            (2000, 2000, 100, None, true),
+            (4000, 4000, 100, None, false),
+        ];
+        for (file, used, added, quota, expected) in cases {
+            let quota = quota.map(|quota: u64| quota << 20);
+            let rejection = check_quota((file << 20, used << 20), added << 20, quota);
+            assert_eq!(rejection.is_some(), expected, "{file} {used} {added}");
+        }
+    }
 }

@@ -1,47 +1,60 @@
 //! Reads the requested objects and their dependencies from a recovery point.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts};
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
-use etcdr_restore_engine::mvcc::KeyValue;
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
 use tokio::task::spawn_blocking;
 
+use super::adjustments::Adjustments;
 use super::candidate::UndeleteCandidate;
+use super::caused::find_caused;
 use super::identity::SourceIdentity;
 use super::keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
-use super::{InclusionReason, Object, Objects, skip};
+use super::{InclusionReason, Object, Objects, max_object_bytes, skip};
 use crate::Error;
-use crate::lookup::key_reader::{
-    DatabaseReader, KeyMatches, KeySearch, KeySource, MAX_BUFFERED_BYTES, Values,
-};
+use crate::archive::spans_all_kinds;
+use crate::lookup::key_reader::{DatabaseReader, KeyMatches, KeySearch, KeySource, Values};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::key_prefix::resource_kind_prefix;
 
-/// Reads the selected objects, their namespaces and CRDs, and the PersistentVolumeClaims of
-/// StatefulSets.
+/// The result of [`read_objects`].
+#[derive(Debug)]
+pub struct ReadObjects {
+    /// The objects. The caller must set [`Objects::from`] and the cluster ID.
+    pub objects: Objects,
+    /// The selected keys at the recovery point, without their values.
+    pub matches: KeyMatches,
+    /// Whether the adjustments have changed the result.
+    pub is_adjusted: bool,
+}
+
+/// Reads the selected objects, the objects that their deletion would cause, their namespaces and
+/// CRDs, and the PersistentVolumeClaims of StatefulSets.
 ///
 /// For a terminating object, the version from before the deletion is read if the source has it. If
 /// `all_kinds` is set, a namespace or a prefix also selects the objects that controllers manage.
-/// The caller must set [`Objects::from`] and the cluster ID. The returned [`KeyMatches`] has no
-/// values.
 ///
 /// # Errors
 /// Returns the same errors as [`crate::lookup::key_reader::read`].
 pub async fn read_objects(
     source: KeySource,
     selector: Selector,
+    adjustments: Adjustments,
     all_kinds: bool,
     encryption: EncryptionConfig,
-) -> Result<(Objects, KeyMatches), Error> {
+) -> Result<ReadObjects, Error> {
     spawn_blocking(move || {
         let reader = ObjectReader {
             mvcc_records: source.open_mvcc_records()?,
             include_all_kinds: all_kinds,
             encryption,
+            max_bytes: max_object_bytes(),
         };
-        reader.read(selector)
+        reader.read(selector, adjustments)
     })
     .await?
 }
@@ -51,13 +64,14 @@ struct ObjectReader {
     mvcc_records: Rows<DatabaseReader>,
     include_all_kinds: bool,
     encryption: EncryptionConfig,
+    max_bytes: usize,
 }
 
 impl ObjectReader {
-    fn read(&self, selector: Selector) -> Result<(Objects, KeyMatches), Error> {
+    fn read(&self, selector: Selector, mut adjustments: Adjustments) -> Result<ReadObjects, Error> {
         let mut matches = self.search(selector)?;
         let names = matches.selector.split();
-        let mut objects = MemoryLimitedObjects::default();
+        let mut objects = MemoryLimitedObjects::new(self.max_bytes);
 
         for (key, version) in &mut matches.keys {
             let origin = if version.is_value_omitted {
@@ -71,42 +85,99 @@ impl ObjectReader {
             self.add_stateful_set_pvcs(&matches, &mut objects)?;
         }
         self.add_namespaces_and_crds(&matches, &mut objects)?;
+        if !(matches.selector.prefix && spans_all_kinds(&matches.selector)) {
+            self.add_caused(&matches, &mut objects)?;
+        }
+
+        let count = objects.objects.len();
+        objects.objects.retain(|_, object| !adjustments.excludes(object));
+        let is_adjusted = objects.objects.len() < count || !adjustments.later_values.is_empty();
+        for (key, later) in std::mem::take(&mut adjustments.later_values) {
+            let origin = if later.is_dependency && !matches.selector.matches(&key) {
+                InclusionReason::Dependency
+            } else {
+                self.inclusion_reason(&names, &key)
+            };
+            objects.add(&key, later.value, later.lease, origin)?;
+        }
+        self.add_namespaces_and_crds(&matches, &mut objects)?;
 
         let mut identity = SourceIdentity::read(&self.mvcc_records, &matches, &self.encryption)?;
         identity.newest_revision = matches.keys.values().map(|version| version.at.main).max();
 
         let unmatched =
-            names.iter().filter(|name| !matches.keys.keys().any(|key| name.matches(key)));
+            names.iter().filter(|name| !objects.objects.keys().any(|key| name.matches(key)));
         let objects = Objects {
             from: String::new(),
-            all: objects.objects,
-            unread: matches.unread.clone(),
             not_found: unmatched.map(Selector::to_string).collect(),
+            all: objects.objects.into_values().collect(),
+            unread: matches.unread.clone(),
             identity,
         };
-        Ok((objects, matches))
+        Ok(ReadObjects { objects, matches, is_adjusted })
     }
 
     /// Finds the keys that match `selector`, omitting the values of objects that will be skipped.
     fn search(&self, selector: Selector) -> Result<KeyMatches, Error> {
-        let Self { encryption, .. } = self;
+        let Self { encryption, include_all_kinds, .. } = self;
         let names = selector.split();
-        let includes_all = self.include_all_kinds;
-
         let omits_value = |row: &KeyValue<'_>| {
-            let Some(name) = ObjectKey::parse(row.key) else { return false };
-            let decode = || ObjectFacts::decode(&name, &encryption.open(row.key, row.value)?);
-            !includes_all
+            !include_all_kinds
+                && is_managed(row, encryption)
                 && most_specific_inclusion_reason(&names, row.key) == InclusionReason::BulkSelection
-                && skip::is_managed_by_kubernetes(&name, decode)
         };
         let search = KeySearch {
             values: Values::All,
-            max_buffered_bytes: MAX_BUFFERED_BYTES,
+            max_buffered_bytes: self.max_bytes,
             omits_value: &omits_value,
-            skips_version: &|row| encryption.metadata(row.key, row.value).is_being_deleted(),
+            skips_version: &|row| encryption.metadata(row.key, row.value).is_amid_deletion(),
         };
         search.run(&self.mvcc_records, selector)
+    }
+
+    /// Adds the objects that Kubernetes or Helm would delete along with the selected ones.
+    fn add_caused(
+        &self,
+        matches: &KeyMatches,
+        objects: &mut MemoryLimitedObjects,
+    ) -> Result<(), Error> {
+        let Self { mvcc_records, include_all_kinds, encryption, .. } = self;
+        let mut selected = BTreeMap::new();
+        for (key, version) in &matches.keys {
+            if ObjectKey::parse(key).is_some() && !version.is_value_omitted {
+                selected.insert(Bytes::copy_from_slice(key), version.at.main);
+            }
+        }
+        if selected.is_empty() {
+            return Ok(());
+        }
+        let mut caused = find_caused(mvcc_records, &selected, *include_all_kinds, encryption)?;
+        for version in matches.keys.values() {
+            caused.remove(&version.at);
+        }
+        if caused.is_empty() {
+            return Ok(());
+        }
+
+        let bulk = self.inclusion_reason(&[], &[]);
+        let choose = |at: RowKey, row: &KeyValue<'_>| {
+            let cause = caused.get(&at)?.clone();
+            let (value, origin) = if !include_all_kinds && is_managed(row, encryption) {
+                (Vec::new(), InclusionReason::SkippedAsManaged)
+            } else {
+                (row.value.to_vec(), bulk)
+            };
+            let object =
+                Object { cause: Some(cause), ..new_object(row.key, value, row.lease, origin) };
+            Some((object, row.value.len()))
+        };
+        let mut result = Ok(());
+        mvcc_records.select(&choose, &mut |object: Object| {
+            if result.is_ok() && !objects.objects.contains_key(&object.key) {
+                result = objects.insert(object);
+            }
+        })?;
+        result
     }
 
     /// Like [`most_specific_inclusion_reason`], but treats a bulk selection as a selection by kind
@@ -128,7 +199,7 @@ impl ObjectReader {
         objects: &mut MemoryLimitedObjects,
     ) -> Result<(), Error> {
         let mut prefixes = Vec::new();
-        for object in &objects.objects {
+        for object in objects.objects.values() {
             if ObjectKey::parse(&object.key).is_some_and(|name| name.resource == "statefulsets")
                 && let candidate = UndeleteCandidate::new(object, &self.encryption)
                 && let Some((root, name)) = candidate.parsed_key
@@ -161,14 +232,15 @@ impl ObjectReader {
         matches: &KeyMatches,
         objects: &mut MemoryLimitedObjects,
     ) -> Result<(), Error> {
-        let needed: BTreeSet<_> =
-            matches.keys.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
+        let mut needed: BTreeSet<_> =
+            objects.objects.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
+        needed.retain(|key| !objects.objects.contains_key(key));
         let versions: Vec<_> = needed
             .iter()
             .filter_map(|key| matches.namespaces_and_crds.get_key_value(&**key))
             .collect();
-        if versions.iter().map(|(_, it)| it.value_size).sum::<u64>() > MAX_BUFFERED_BYTES as u64 {
-            return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
+        if versions.iter().map(|(_, it)| it.value_size).sum::<u64>() > self.max_bytes as u64 {
+            return Err(Error::TooMuch { most: self.max_bytes });
         }
 
         let records = versions.iter().map(|(_, version)| version.at).collect();
@@ -180,6 +252,13 @@ impl ObjectReader {
         }
         Ok(())
     }
+}
+
+/// Returns `true` if Kubernetes manages the object in a record.
+fn is_managed(row: &KeyValue<'_>, encryption: &EncryptionConfig) -> bool {
+    let Some(name) = ObjectKey::parse(row.key) else { return false };
+    let decode = || ObjectFacts::decode(&name, &encryption.open(row.key, row.value)?);
+    skip::is_managed_by_kubernetes(&name, decode)
 }
 
 /// Returns the most specific way in which the requested names select a key.
@@ -205,14 +284,23 @@ fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
     ObjectKey::parse(key).is_none() || prefix.len() + 1 >= resource_kind_prefix(key).len()
 }
 
-/// A list of objects whose estimated memory use is limited to [`MAX_BUFFERED_BYTES`].
-#[derive(Default)]
+fn new_object(key: &[u8], value: Vec<u8>, lease: i64, inclusion_reason: InclusionReason) -> Object {
+    let key = Bytes::copy_from_slice(key);
+    Object { key, value: value.into(), inclusion_reason, had_lease: lease != 0, cause: None }
+}
+
+/// Objects by key, whose estimated memory use is limited.
 struct MemoryLimitedObjects {
-    objects: Vec<Object>,
+    objects: BTreeMap<Bytes, Object>,
     memory_bytes: usize,
+    max_bytes: usize,
 }
 
 impl MemoryLimitedObjects {
+    const fn new(max_bytes: usize) -> Self {
+        Self { objects: BTreeMap::new(), memory_bytes: 0, max_bytes }
+    }
+
     fn add(
         &mut self,
         key: &[u8],
@@ -220,16 +308,15 @@ impl MemoryLimitedObjects {
         lease: i64,
         inclusion_reason: InclusionReason,
     ) -> Result<(), Error> {
-        self.memory_bytes += Object::estimated_memory_bytes(key.len() + value.len());
-        if self.memory_bytes > MAX_BUFFERED_BYTES {
-            return Err(Error::TooMuch { most: MAX_BUFFERED_BYTES });
+        self.insert(new_object(key, value, lease, inclusion_reason))
+    }
+
+    fn insert(&mut self, object: Object) -> Result<(), Error> {
+        self.memory_bytes += Object::estimated_memory_bytes(object.key.len() + object.value.len());
+        if self.memory_bytes > self.max_bytes {
+            return Err(Error::TooMuch { most: self.max_bytes });
         }
-        self.objects.push(Object {
-            key: key.to_vec().into(),
-            value: value.into(),
-            inclusion_reason,
-            had_lease: lease != 0,
-        });
+        self.objects.insert(object.key.clone(), object);
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
 use futures_util::{StreamExt as _, stream};
 
-use super::MAX_CONCURRENT_REQUESTS;
 use super::plan::{PendingWrite, Plan};
+use super::{MAX_CONCURRENT_REQUESTS, batches};
 use crate::support::stop::StopFlag;
 
 /// The result of applying a plan.
@@ -66,22 +66,18 @@ impl Plan {
             // A single oversized value must not stop the rest of its stage.
             let can_continue =
                 || error_count.load(Relaxed) < MAX_CONCURRENT_REQUESTS && !stop.is_raised();
-            let commits =
-                ready.into_iter().take_while(|_| can_continue()).map(|writes| async move {
-                    let committed = client
-                        .writer()
-                        .commit_if_unchanged(writes.iter().map(to_guarded_change))
-                        .await;
-                    error_count.fetch_add(usize::from(committed.is_err()), Relaxed);
-                    (writes, committed)
-                });
+            let batches = batches::pack(ready, |write| &write.object);
+            let commits = batches.iter().take_while(|_| can_continue());
+            let commits = commits.map(|batch| commit_batch(client, batch, error_count));
 
             let mut commits = stream::iter(commits).buffered(MAX_CONCURRENT_REQUESTS);
-            while let Some((writes, committed)) = commits.next().await {
-                if matches!(committed, Ok(None)) {
-                    conflicted.extend(writes.iter().map(|write| write.transaction_number));
+            while let Some(results) = commits.next().await {
+                for (writes, committed) in results {
+                    if matches!(committed, Ok(None)) {
+                        conflicted.extend(writes.iter().map(|write| write.transaction_number));
+                    }
+                    outcome.record_commit(&writes, committed);
                 }
-                outcome.record_commit(writes, committed);
             }
 
             if outcome.refused.is_some() {
@@ -90,6 +86,41 @@ impl Plan {
         }
         outcome
     }
+}
+
+/// The writes of one etcd transaction, and its revision unless another client wrote first.
+type Commit<'p> = (Vec<&'p PendingWrite>, Result<Option<Revision>, Error>);
+
+/// Commits a batch of atomic groups. If etcd rejects it, or one of its keys has changed, its halves
+/// are tried in turn, so that only the group at fault is lost.
+async fn commit_batch<'p>(
+    client: &Client,
+    batch: &[&'p [PendingWrite]],
+    error_count: &AtomicUsize,
+) -> Vec<Commit<'p>> {
+    let mut commits = Vec::new();
+    let mut pending = vec![batch];
+    while let Some(groups) = pending.pop() {
+        let writes: Vec<_> = groups.iter().copied().flatten().collect();
+        let changes: Vec<_> = writes.iter().copied().map(to_guarded_change).collect();
+        let committed = client.writer().commit_if_unchanged(changes).await;
+
+        let wrote_nothing = committed.as_ref().map_or_else(Error::is_rejection, Option::is_none);
+        if wrote_nothing && groups.len() > 1 {
+            let (first, second) = groups.split_at(groups.len() / 2);
+            pending.extend([second, first]);
+            continue;
+        }
+
+        let has_failed = committed.is_err();
+        commits.push((writes, committed));
+        if has_failed
+            && (error_count.fetch_add(1, Relaxed) >= MAX_CONCURRENT_REQUESTS || !wrote_nothing)
+        {
+            break;
+        }
+    }
+    commits
 }
 
 fn to_guarded_change(write: &PendingWrite) -> GuardedChange {
@@ -105,7 +136,7 @@ impl<'p> Outcome<'p> {
     /// Records the result of one transaction. `Ok(None)` means that another client wrote first.
     fn record_commit(
         &mut self,
-        writes: &'p [PendingWrite],
+        writes: &[&'p PendingWrite],
         committed: Result<Option<Revision>, Error>,
     ) {
         match committed {

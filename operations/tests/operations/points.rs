@@ -729,7 +729,7 @@ async fn reported_gaps(fixture: &TestRepository) -> [Vec<(i64, i64)>; 3] {
     let identities = Identities::none();
     let finder = Finder::new(repository, cluster, &identities, world::now());
     let selector = Selector { keys: vec![b"k".to_vec()], prefix: true, ..Selector::default() };
-    let question = HistoryQuestion { selector, since: at_second(0), to: None };
+    let question = HistoryQuestion { selector, since: at_second(0), to: None, hides_noise: false };
     let history = archive::key_history(&finder, question).await.unwrap();
     assert!(
         history.changes.is_sorted_by(|change, next| change.revision < next.revision),

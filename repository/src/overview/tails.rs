@@ -53,7 +53,7 @@ impl ArchiveTails {
     }
 
     /// Returns a revision, and all segments of one kind that start at or after it, in order.
-    /// `history` must be one of the [`Self::timelines`].
+    /// `timeline` must be one of the [`Self::timelines`].
     #[must_use]
     pub fn tail(&self, timeline: TimelineId, kind: SegmentKind) -> (Revision, Vec<ListedSegment>) {
         let dropped = self.dropped.get(&(timeline, kind));

@@ -2,8 +2,9 @@
 //!
 //! The field numbers come from `ObjectMeta` in k8s.io/apimachinery, pkg/apis/meta/v1.
 
+use std::collections::BTreeMap;
+
 use chrono::{DateTime, Utc};
-use etcdr_schemas::escape::shortened;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -17,25 +18,37 @@ const MAX_LIST_ITEMS: usize = 64;
 
 /// The metadata of a Kubernetes object. It is empty if the value is encrypted, malformed or not an
 /// object.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
     /// The object's UID.
     pub uid: String,
     deletion_timestamp: Option<IgnoredAny>,
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Option<HelmAnnotations>,
     #[serde(deserialize_with = "deserialize_bounded_list")]
     owner_references: Vec<OwnerReference>,
     #[serde(deserialize_with = "deserialize_bounded_list")]
     managed_fields: Vec<ManagedFieldsEntry>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+/// The annotations that Helm 3 puts on every object of a release.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct HelmAnnotations {
+    #[serde(rename = "meta.helm.sh/release-namespace")]
+    namespace: String,
+    #[serde(rename = "meta.helm.sh/release-name")]
+    name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct OwnerReference {
     uid: String,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct ManagedFieldsEntry {
     manager: String,
@@ -73,7 +86,7 @@ impl Metadata {
             let fields = ProtobufFields::new(meta)
                 .flatten()
                 .filter(move |(field_number, _)| *field_number == number);
-            fields.filter_map(|(_, value)| value.as_bytes()).take(MAX_LIST_ITEMS)
+            fields.filter_map(|(_, value)| value.as_bytes())
         };
         let time = |entry| {
             let (_, seconds) = ProtobufFields::new(protobuf_bytes_field(entry, 4)?)
@@ -83,13 +96,25 @@ impl Metadata {
         };
         let manager = |entry| ManagedFieldsEntry { manager: text(entry, 1), time: time(entry) };
 
+        let mut annotations = HelmAnnotations::default();
+        for entry in repeated(12) {
+            match protobuf_bytes_field(entry, 1) {
+                Some(b"meta.helm.sh/release-namespace") => annotations.namespace = text(entry, 2),
+                Some(b"meta.helm.sh/release-name") => annotations.name = text(entry, 2),
+                _ => {}
+            }
+        }
+
         Some(Self {
+            labels: Some(repeated(11).map(|entry| (text(entry, 1), text(entry, 2))).collect()),
+            annotations: Some(annotations),
             uid: text(meta, 5),
             deletion_timestamp: protobuf_bytes_field(meta, 9).map(|_| IgnoredAny),
             owner_references: repeated(13)
+                .take(MAX_LIST_ITEMS)
                 .map(|owner| OwnerReference { uid: text(owner, 4) })
                 .collect(),
-            managed_fields: repeated(17).map(manager).collect(),
+            managed_fields: repeated(17).take(MAX_LIST_ITEMS).map(manager).collect(),
         })
     }
 
@@ -106,16 +131,46 @@ impl Metadata {
         self.owner_references.iter().map(|owner| owner.uid.as_str())
     }
 
-    /// Returns the field manager that changed the object last, and the time of the change.
-    /// Timestamps have a resolution of one second, so several managers may tie. Their names are
-    /// then joined by ` or `.
+    /// Returns each field manager with the time of its last change, to the second. A write that
+    /// only removes fields changes no time.
+    pub fn managers(&self) -> impl Iterator<Item = (&str, DateTime<Utc>)> {
+        self.managed_fields.iter().filter_map(|entry| Some((entry.manager.as_str(), entry.time?)))
+    }
+
+    /// Returns the object's labels.
     #[must_use]
-    pub fn last_manager(&self) -> Option<(String, DateTime<Utc>)> {
-        let time = self.managed_fields.iter().filter_map(|entry| entry.time).max()?;
-        let last = self.managed_fields.iter().filter(|entry| entry.time == Some(time));
-        let mut names: Vec<_> = last.map(|entry| entry.manager.as_str()).collect();
-        names.dedup();
-        Some((shortened(&names.join(" or ")).into_owned(), time))
+    pub fn labels(&self) -> &BTreeMap<String, String> {
+        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+        self.labels.as_ref().unwrap_or(&NO_LABELS)
+    }
+
+    /// Returns the Helm release that installed the object, as `NAMESPACE/NAME`.
+    #[must_use]
+    pub fn helm_release(&self) -> Option<String> {
+        let HelmAnnotations { namespace, name } = self.annotations.as_ref()?;
+        if name.is_empty() { None } else { Some(format!("{namespace}/{name}")) }
+    }
+
+    /// Returns the status of a Helm release, if the object is Helm's record of one.
+    fn helm_status(&self) -> Option<&str> {
+        if self.labels().get("owner")? != "helm" {
+            return None;
+        }
+        self.labels().get("status").map(String::as_str)
+    }
+
+    /// Returns `true` if Kubernetes is deleting the object, or Helm the release that it records.
+    /// Such a version is of no use to restore.
+    #[must_use]
+    pub fn is_amid_deletion(&self) -> bool {
+        self.is_being_deleted() || self.helm_status() == Some("uninstalling")
+    }
+
+    /// Like [`Self::is_amid_deletion`], but includes the record that `helm uninstall
+    /// --keep-history` leaves behind.
+    #[must_use]
+    pub fn has_deletion_begun(&self) -> bool {
+        self.is_amid_deletion() || self.helm_status() == Some("uninstalled")
     }
 }
 
@@ -183,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_and_last_manager_are_read_from_both_encodings() {
+    fn owners_and_managers_are_read_from_both_encodings() {
         let protobuf = protobuf_object(
             b"\x2a\x01u\x6a\x03\x22\x01o\
               \x8a\x01\x07\x0a\x01b\x22\x02\x08\x09\x8a\x01\x07\x0a\x01a\x22\x02\x08\x05",
@@ -192,9 +247,26 @@ mod tests {
             "managedFields": [{"manager": "b", "time": "1970-01-01T00:00:09Z"},
                               {"manager": "a", "time": "1970-01-01T00:00:05Z"}]}}"#;
         for metadata in [Metadata::parse(&protobuf), Metadata::parse(json)] {
-            let (manager, time) = metadata.last_manager().unwrap();
-            assert_eq!((&*metadata.uid, &*manager, time.timestamp()), ("u", "b", 9));
+            let managers = metadata.managers().map(|(name, time)| (name, time.timestamp()));
+            assert!(managers.eq([("b", 9), ("a", 5)]));
+            assert_eq!(metadata.uid, "u");
             assert!(metadata.owners().eq(["o"]));
+        }
+    }
+
+    #[test]
+    fn helm_metadata_is_read_from_both_encodings() {
+        let protobuf = protobuf_object(
+            b"\x5a\x0d\x0a\x05owner\x12\x04helm\x5a\x16\x0a\x06status\x12\x0cuninstalling\
+              \x62\x1e\x0a\x19meta.helm.sh/release-name\x12\x01r\
+              \x62\x23\x0a\x1emeta.helm.sh/release-namespace\x12\x01n",
+        );
+        let json = br#"{"metadata": {"labels": {"owner": "helm", "status": "uninstalling"},
+            "annotations": {"meta.helm.sh/release-name": "r", "other": "x",
+                            "meta.helm.sh/release-namespace": "n"}}}"#;
+        for metadata in [Metadata::parse(&protobuf), Metadata::parse(json)] {
+            assert_eq!(metadata.helm_release().as_deref(), Some("n/r"));
+            assert!(metadata.is_amid_deletion() && !metadata.is_being_deleted());
         }
     }
 

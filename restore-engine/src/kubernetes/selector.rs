@@ -102,6 +102,12 @@ impl ObjectName {
         ObjectKind::built_in().any(|kind| kind.has_name(&self.kind_as_entered))
     }
 
+    /// Returns `true` if the resource type is built in, or its definition has been found.
+    #[must_use]
+    pub const fn is_resolved(&self) -> bool {
+        self.kind.is_some()
+    }
+
     fn to_argument(&self) -> String {
         match &self.name {
             Some(name) => format!("{}/{name}", self.kind_as_entered),

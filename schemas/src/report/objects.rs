@@ -117,6 +117,10 @@ pub struct UndeleteReport {
     /// In a preview: the command that restores from exactly this recovery point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_command: Option<String>,
+    /// In a preview: the deletions that have left selected objects missing, newest first, if the
+    /// chosen one is not the only one or needs confirmation. The first is the chosen one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub incidents: Vec<super::undelete::IncidentChoice>,
     /// Whether this receipt was stored before the first write. Any of its writes may have happened.
     #[serde(default)]
     pub in_progress: bool,

@@ -37,6 +37,17 @@ pub enum ClusterRelation {
     Unknown,
 }
 
+/// A deletion that `undelete` can undo.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct IncidentChoice {
+    /// The time of the deletion, and what it has left missing.
+    pub description: String,
+    /// The recovery point before the deletion.
+    pub from: String,
+    /// The command that undoes it.
+    pub command: String,
+}
+
 /// The decision about one object or key, and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObjectVerdict {

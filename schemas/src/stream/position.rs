@@ -107,7 +107,7 @@ pub enum TimelineAnswer {
 }
 
 impl TimelineCheck {
-    /// Creates the result of a comparison with `history` up to `revision`.
+    /// Creates the result of a comparison with `timeline` up to `revision`.
     #[must_use]
     pub const fn new(
         timeline: TimelineId,

@@ -4,18 +4,14 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::{
-    Deletion, Finder, HistoryQuestion, key_history, key_history_without_noise, last_deletion,
-    last_mass_deletion,
+    Deletion, Finder, HistoryQuestion, key_history, last_deletion, spans_all_kinds,
 };
 use etcdr_operations::lookup::key_reader::{self, KeyMatches, KeySource, Values};
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
+use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::{
-    ExitCode, Notice, NoticeKind, Revision, Subcommand, SuggestedCommand, message,
-};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;
@@ -49,7 +45,8 @@ const MIN_READABLE_KEY_CHARS: usize = 32;
 /// pods, jobs, events and leases.
 ///
 /// The `BY` column shows the Kubernetes field manager that made the change. A field manager is a
-/// client program, not a user. The column is empty for deletions and for encrypted values.
+/// client program, not a user. The column is empty for deletions, for encrypted values, and for a
+/// write that changed no `managedFields` entry, such as one that only removes fields.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr stream history / --from 02:40 --to 02:42
@@ -88,12 +85,9 @@ impl Args {
 
         let hides_noise = global.output == OutputFormat::Table
             && !self.all_kinds
-            && matches_all_resource_kinds(&query.selector);
-        let mut report = if hides_noise {
-            key_history_without_noise(&finder, query.clone()).await?
-        } else {
-            key_history(&finder, query.clone()).await?
-        };
+            && spans_all_kinds(&query.selector);
+        query.hides_noise = hides_noise;
+        let mut report = key_history(&finder, query.clone()).await?;
 
         // Only a snapshot has the definitions of custom kinds, and the keys that never change.
         let selector = &query.selector;
@@ -116,9 +110,11 @@ impl Args {
         let note = if report.changes.is_empty() {
             let reason = explain_empty_history(&finder, query, snapshot_search).await?;
             reason.map(|text| NoticeKind::HistoryEmpty.with(text))
+        } else if shows_deletion(&report, &query.selector) && !global.quiet {
+            let deletion = last_deletion(&finder, query.clone()).await?;
+            deletion.map(|deletion| undelete_hint(deletion, &query.selector))
         } else {
-            let timeline = timeline_of_last_deletion(&finder, &report).await?;
-            timeline.and_then(|timeline| undelete_hint(&report, &query.selector, timeline))
+            None
         };
 
         let damaged = report.damaged.clone();
@@ -163,14 +159,8 @@ impl Args {
                 "Specify a later time with --to.",
             ));
         }
-        Ok(HistoryQuestion { selector, since, to })
+        Ok(HistoryQuestion { selector, since, to, hides_noise: false })
     }
-}
-
-/// Returns `true` if a selector matches objects of every kind, rather than naming specific kinds.
-fn matches_all_resource_kinds(selector: &Selector) -> bool {
-    selector.is_whole_namespace()
-        || PREFIXES.iter().any(|prefix| selector.matches(prefix.as_bytes()))
 }
 
 /// Looks up `selector` in the latest snapshot. Returns `None` if the snapshot cannot be read,
@@ -221,63 +211,43 @@ async fn explain_empty_history(
     }))
 }
 
-/// Returns the timeline that contains the first change of the last deletion.
-async fn timeline_of_last_deletion(
-    finder: &Finder<'_>,
-    report: &KeyHistoryReport,
-) -> Result<Option<TimelineId>> {
-    let first_change = last_deletion(report).and_then(|Deletion { cluster_id, before, .. }| {
-        let revision = Revision(before.0.saturating_add(1));
-        let mut changes = report.changes.iter();
-        let is_first = |change: &&KeyChange| {
-            (change.cluster_id, change.revision) == (cluster_id, revision)
-                && (change.deleted || change.deleting)
-        };
-        changes.rfind(is_first)
-    });
-    let Some(change) = first_change else { return Ok(None) };
-
-    let name = finder.pin_change(Some(change.cluster_id), change.revision, change.at).await?;
-    Ok(name.and_then(|name| name.timeline()))
+/// Returns `true` if the selection may have a deletion to undo.
+fn shows_deletion(report: &KeyHistoryReport, selector: &Selector) -> bool {
+    let is_deletion = |change: &KeyChange| change.deleted || change.deleting;
+    if selector.is_single() {
+        return report.changes.last().is_some_and(is_deletion);
+    }
+    report.cut || report.changes.iter().any(is_deletion)
 }
 
-/// Returns a hint with the commands that show and restore the data from before the last deletion.
-fn undelete_hint(
-    report: &KeyHistoryReport,
-    selector: &Selector,
-    timeline: TimelineId,
-) -> Option<Notice> {
-    let matches_several = !selector.is_single();
-    if !matches_several && !report.changes.last()?.deleted {
-        return None;
-    }
-
-    let Deletion { before, keys, .. } = last_deletion(report)?;
+/// Returns a hint with the commands that show and restore the data from before a deletion.
+fn undelete_hint(Deletion { before, keys, mass }: Deletion, selector: &Selector) -> Notice {
     let command = |subcommand: Subcommand, args: &[String]| {
-        let command = subcommand.command().value(SnapshotName::in_timeline(before, timeline));
-        args.iter().fold(command, SuggestedCommand::value)
+        args.iter().fold(subcommand.command().value(&before), SuggestedCommand::value)
     };
 
     let mut selector_args = selector.to_arguments();
-    selector_args.extend(selector.prefix.then(|| "--prefix".to_owned()));
-    let mass_deletion = last_mass_deletion(report)
-        .filter(|deletion| deletion.before == before && matches_all_resource_kinds(selector));
-    let undelete_args = mass_deletion
-        .map_or_else(|| selector_args.clone(), |mass_deletion| mass_deletion.undelete_arguments());
-
-    let description = match (matches_several, keys) {
-        (false, _) => "the deletion".to_owned(),
-        (true, 1) => "the last deletion".to_owned(),
-        (true, count) => format!("the deletion of {count} keys"),
+    if selector.prefix {
+        selector_args.push("--prefix".to_owned());
+    }
+    let undelete_args = match mass {
+        Some(mass) if spans_all_kinds(selector) => mass.undelete_arguments(),
+        _ => selector_args.clone(),
     };
-    Some(NoticeKind::HistoryBeforeDeletion.with(message![
+
+    let description = match keys {
+        _ if selector.is_single() => "the deletion".to_owned(),
+        1 => "the last deletion".to_owned(),
+        count => format!("the deletion of {count} keys"),
+    };
+    NoticeKind::HistoryBeforeDeletion.with(message![
         command(Subcommand::SnapshotGet, &selector_args),
         " shows the data before ",
         description,
         ", and ",
         command(Subcommand::Undelete, &undelete_args),
         " previews restoring it"
-    ]))
+    ])
 }
 
 fn render_text(report: &KeyHistoryReport) -> String {
@@ -359,60 +329,4 @@ fn build_narrow_table_rows(report: &KeyHistoryReport, width: usize) -> Vec<[Stri
 fn column_width(rows: &[[String; 5]], column: usize) -> usize {
     let cells = rows.iter().map(|row| row[column].chars().count());
     cells.fold(KEY_HISTORY_COLUMNS[column].0.len(), usize::max) + 2
-}
-
-#[cfg(test)]
-mod tests {
-    use etcdr_schemas::{ClusterId, ClusterName};
-
-    use super::*;
-
-    #[test]
-    fn hint_names_the_revision_before_the_object_was_marked_for_deletion() {
-        // The revision, the key, and the event: `c` changed, `m` marked for deletion, `d` deleted.
-        type Row = (i64, &'static str, char);
-        let cases: [(&[Row], bool, i64); 6] = [
-            (&[(5, "a", 'c'), (9, "a", 'd')], false, 8),
-            (&[(5, "a", 'c'), (7, "a", 'm'), (9, "a", 'd')], false, 6),
-            (&[(5, "a", 'c'), (6, "a", 'm'), (7, "a", 'm'), (9, "a", 'd')], false, 5),
-            // An earlier object with the same name is ignored.
-            (&[(2, "a", 'm'), (3, "a", 'd'), (5, "a", 'c'), (9, "a", 'd')], false, 8),
-            // A namespace is marked first, and deleted last.
-            (&[(4, "ns", 'm'), (6, "a", 'd'), (7, "b", 'd'), (9, "ns", 'd')], true, 3),
-            // An object that is marked but still exists does not count as deleted.
-            (&[(4, "b", 'm'), (9, "a", 'd')], true, 8),
-        ];
-        for (rows, prefix, expected) in cases {
-            let change = |(revision, key, event): &Row| KeyChange {
-                cluster_id: ClusterId(1),
-                revision: Revision(*revision),
-                at: DateTime::UNIX_EPOCH,
-                late: false,
-                key: (*key).to_owned(),
-                deleted: *event == 'd',
-                deleting: *event == 'm',
-                version: 2,
-                size: 1,
-                manager: None,
-                lease: None,
-            };
-            let report = KeyHistoryReport {
-                cluster: ClusterName::default(),
-                key: "a".to_owned(),
-                since: DateTime::UNIX_EPOCH,
-                until: None,
-                to: None,
-                damaged: Vec::new(),
-                changes: rows.iter().map(change).collect(),
-                cut: false,
-                missing: Vec::new(),
-                restored: Vec::new(),
-                newest: Some(ClusterId(1)),
-            };
-            let selector = Selector { keys: vec!["a".into()], prefix, ..Selector::default() };
-            let timeline = TimelineId { cluster_id: ClusterId(1), number: 2 };
-            let note = undelete_hint(&report, &selector, timeline).unwrap().text;
-            assert!(note.contains(&format!("get @r{expected}@{timeline} ")), "{rows:?}: {note}");
-        }
-    }
 }

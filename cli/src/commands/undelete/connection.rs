@@ -17,7 +17,7 @@ pub(super) struct TargetEtcdConnection {
     pub(super) client: Client,
     /// etcd's status at connection time, before any comparison or write.
     pub(super) initial_status: Status,
-    options: ConnectOptions,
+    pub(super) options: ConnectOptions,
     /// The administrator's kubeconfig, if the endpoint is that of this host's control plane.
     kubeconfig: Option<PathBuf>,
 }

@@ -11,6 +11,7 @@ use etcdr_schemas::report::undelete::{
 
 use super::OTHER_CLUSTER_FLAG;
 use super::layout::Layout;
+use super::source::MAX_LISTED_INCIDENTS;
 
 /// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
 const MAX_PRINTED_UNDO_COMMAND_BYTES: usize = 1200;
@@ -34,6 +35,14 @@ pub(super) fn restore_report(report: &UndeleteReport, layout: Layout, is_remote:
         lines.extend(render_commands("To undo:", &report.undo_commands));
     }
     lines.extend(report.undo_limits.iter().map(|limit| layout.paragraph(limit)));
+
+    if report.incidents.len() > 1 {
+        lines.push("Earlier deletions have left objects missing too:".to_owned());
+        for incident in report.incidents.iter().skip(1).take(MAX_LISTED_INCIDENTS) {
+            lines.push(layout.paragraph(&incident.description));
+            lines.push(format!("  {}", incident.command));
+        }
+    }
 
     let result = render_result(report, "restored");
     if is_remote {

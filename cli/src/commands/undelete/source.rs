@@ -9,10 +9,13 @@ use etcdr_operations::get::Keys;
 use etcdr_operations::lookup::Reference;
 use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::support::at_rest::EncryptionConfig;
-use etcdr_operations::undelete::{self, Objects};
+use etcdr_operations::undelete::{
+    self, Adjustments, Choice, ChosenPoint, DeletionSearch, Doubt, Objects, ReadObjects,
+};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
-use etcdr_schemas::{ExitCode, NoticeKind, message};
+use etcdr_schemas::report::undelete::IncidentChoice;
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, message};
 
 use super::Args;
 use crate::commands::objects;
@@ -26,6 +29,10 @@ use crate::{name_cache, output};
 /// Suffixes that mark an argument as a mistyped file name, rather than a custom kind or a key.
 const BACKUP_FILE_SUFFIXES: [&str; 7] = [".db", ".age", ".zst", ".gz", ".tgz", ".zip", ".tar"];
 
+const INCIDENT_FLAG: &str = "--incident";
+/// The maximum number of deletions to print. JSON output has all of them.
+pub(super) const MAX_LISTED_INCIDENTS: usize = 10;
+
 /// The objects to restore, as read from a backup or an export.
 pub(super) struct ObjectsToRestore {
     pub(super) objects: Objects,
@@ -33,6 +40,58 @@ pub(super) struct ObjectsToRestore {
     pub(super) exit_code: ExitCode,
     /// The user's command line with a fixed recovery point, so that a rerun selects the same data.
     pub(super) repeatable_command: Option<CommandLine>,
+    /// The reason why the automatic choice needs confirmation.
+    pub(super) doubt: Option<Doubt>,
+    /// The deletions to choose from, each with its description, its point and its command line.
+    pub(super) candidates: Vec<(undelete::Candidate, CommandLine)>,
+}
+
+impl ObjectsToRestore {
+    /// Wraps the objects of an export, whose recovery point has been chosen already.
+    pub(super) const fn from_export(objects: Objects) -> Self {
+        let exit_code = ExitCode::Done;
+        Self { objects, exit_code, repeatable_command: None, doubt: None, candidates: Vec::new() }
+    }
+
+    /// Returns the deletions to choose from, with the commands that undo them.
+    pub(super) fn incidents(&self) -> Vec<IncidentChoice> {
+        let mut incidents = Vec::new();
+        for (candidate, command) in &self.candidates {
+            incidents.push(IncidentChoice {
+                description: candidate.description.clone(),
+                from: candidate.point.clone(),
+                command: command.clone().with_flag("--yes").into_command().to_string(),
+            });
+        }
+        incidents
+    }
+
+    /// Refuses to go on with a choice that needs confirmation.
+    pub(super) fn require_certain_choice(&self) -> Result<(), CliError> {
+        let Some(doubt) = self.doubt else { return Ok(()) };
+        let mut next = message!["Run the command of the deletion that you mean."];
+        for (candidate, command) in self.candidates.iter().take(MAX_LISTED_INCIDENTS) {
+            let description = format!("\n{}\n  ", candidate.description);
+            next = message![next, description, command.clone().into_command()];
+        }
+        Err(CliError {
+            what: format!("cannot choose a recovery point: {}", describe_doubt(doubt)),
+            safe: "Nothing was changed.".into(),
+            next,
+            code: ExitCode::NotCovered,
+        })
+    }
+}
+
+pub(super) const fn describe_doubt(doubt: Doubt) -> &'static str {
+    match doubt {
+        Doubt::SeveralIncidents => "several deletions have left these objects missing",
+        Doubt::Unobserved => {
+            "the change archive lacks the deletion, so the objects may have changed since the backup"
+        }
+        Doubt::AcrossBreak => "the cluster was restored or replaced after the objects' last backup",
+        Doubt::Limit => "the search ended at a limit before it found the start of the deletion",
+    }
 }
 
 /// Reads the objects that `args` selects from the named or automatically chosen recovery point.
@@ -59,40 +118,98 @@ pub(super) async fn read_objects_to_restore(
     };
     let selector = flags.to_key_selector()?;
 
-    let (name, has_warning) = match named_source {
-        Some(name) => (name.to_owned(), false),
-        None => recovery_point_before_deletion(args, global, &selector, encryption, target)
+    let (choice, mut exit_code) = match named_source {
+        Some(_) if args.incident.is_some() => {
+            let what = "--incident cannot be combined with a recovery point";
+            return Err(CliError::usage(what, "Remove one of them.").into());
+        }
+        Some(_) => (Choice::default(), ExitCode::Done),
+        None => search_deletion(args, global, &selector, encryption, target)
             .await
             .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
+    let Choice { mut points, incident, doubt, candidates, .. } = choice;
+    if points.is_empty() {
+        // The lookup in the latest snapshot reports the missing objects and similar names.
+        let name = named_source.unwrap_or("latest").to_owned();
+        points.push(ChosenPoint { name, selector, adjustments: Adjustments::default() });
+    }
+
+    let has_one_point = points.len() == 1;
+    let mut all: Option<Objects> = None;
+    let mut repeatable_command = None;
+    for point in points {
+        let is_moving = named_source.is_none() || is_moving_name(&point.name);
+        let (read, code, notices) = read_point(args, global, point, encryption)
+            .await
+            .map_err(|failure| flags.explain_ambiguous_name(failure))?;
+        if code != ExitCode::Done && exit_code != ExitCode::Damaged {
+            exit_code = code;
+        }
+
+        let mut command = CommandLine::current();
+        if named_source.is_some() {
+            command = command.without_first_argument();
+        }
+        let at_point = pin_to_point(command.clone(), &read.objects.from);
+        if args.yes && is_moving && notices.iter().any(|it| it.is(NoticeKind::SnapshotUnverified)) {
+            return Err(unverified_source_error(at_point).into());
+        }
+        if has_one_point {
+            repeatable_command = Some(match &incident {
+                Some(incident) if read.is_adjusted => pin_to_incident(command, incident),
+                _ => at_point,
+            });
+        }
+        match &mut all {
+            Some(all) => all.merge(read.objects),
+            None => all = Some(read.objects),
+        }
+    }
+
+    let mut commands = Vec::new();
+    for candidate in candidates {
+        let pin = if candidate.is_incident { pin_to_incident } else { pin_to_point };
+        let command = pin(CommandLine::current(), &candidate.point);
+        commands.push((candidate, command));
+    }
+    let objects = all.unwrap_or_default();
+    Ok(ObjectsToRestore { objects, exit_code, repeatable_command, doubt, candidates: commands })
+}
+
+/// Reads the objects from one recovery point. Also returns the exit code and notices of its lookup.
+async fn read_point(
+    args: &Args,
+    global: &Global,
+    ChosenPoint { name, selector, adjustments }: ChosenPoint,
+    encryption: &EncryptionConfig,
+) -> Result<(ReadObjects, ExitCode, Vec<Notice>)> {
     let (Keys { source, label, cluster_id, .. }, code, notices) =
         objects::open_backup_keyspace(global, &name, args.point).await?;
-
-    let read = undelete::read_objects(source, selector, args.all_kinds, encryption.clone()).await;
-    let (mut objects, search) = read.map_err(|error| flags.explain_ambiguous_name(error.into()))?;
-    name_cache::record_custom_resource_kinds(global, search.custom_kinds());
-    if objects.all.is_empty() {
-        return Err(objects::no_matching_keys_error(&name, &search).into());
+    let read =
+        undelete::read_objects(source, selector, adjustments, args.all_kinds, encryption.clone());
+    let mut read = read.await?;
+    name_cache::record_custom_resource_kinds(global, read.matches.custom_kinds());
+    if read.objects.all.is_empty() {
+        return Err(objects::no_matching_keys_error(&name, &read.matches).into());
     }
 
-    objects.from = label;
-    objects.identity.cluster_id = cluster_id;
-    let mut command = CommandLine::current();
-    if named_source.is_some() {
-        command = command.without_first_argument();
-    }
-    let command = command.with_first_argument(&objects.from);
-    let is_moving = named_source.is_none()
-        || name
-            .parse::<SnapshotName>()
-            .is_ok_and(|name| name.is_now() || name.is_latest() || name.time().is_some());
-    if args.yes && is_moving && notices.iter().any(|it| it.is(NoticeKind::SnapshotUnverified)) {
-        return Err(unverified_source_error(command).into());
-    }
+    read.objects.from = label;
+    read.objects.identity.cluster_id = cluster_id;
+    Ok((read, code, notices))
+}
 
-    let repeatable_command = Some(command);
-    let exit_code = exit_code::with_warnings(code, has_warning);
-    Ok(ObjectsToRestore { objects, exit_code, repeatable_command })
+fn is_moving_name(name: &str) -> bool {
+    let name = name.parse::<SnapshotName>();
+    name.is_ok_and(|name| name.is_now() || name.is_latest() || name.time().is_some())
+}
+
+fn pin_to_point(command: CommandLine, point: &str) -> CommandLine {
+    command.without_option(INCIDENT_FLAG).with_first_argument(point)
+}
+
+fn pin_to_incident(command: CommandLine, point: &str) -> CommandLine {
+    pin_to_point(command, point).with_first_argument(INCIDENT_FLAG)
 }
 
 fn unverified_source_error(pinned: CommandLine) -> CliError {
@@ -128,15 +245,14 @@ fn is_backup_source_argument(word: &str, rest: &[String], has_external_snapshots
     is_name || looks_like_file || is_directory || has_external_snapshots && !word.starts_with('/')
 }
 
-/// Returns the name of the recovery point just before the selected objects were last deleted.
-/// Also returns whether the choice came with a warning.
-async fn recovery_point_before_deletion(
+/// Searches for the deletion of the selected objects. Also returns the exit code for the choice.
+async fn search_deletion(
     args: &Args,
     global: &Global,
     selector: &Selector,
     encryption: &EncryptionConfig,
     target: impl Future<Output = Result<Option<&Client>>>,
-) -> Result<(String, bool)> {
+) -> Result<(Choice, ExitCode)> {
     if global.settings.config.repository.has_files() {
         let what = "cannot choose a recovery point automatically when the repository contains \
              external snapshots";
@@ -155,18 +271,30 @@ async fn recovery_point_before_deletion(
     let identities = selected.load_identities()?;
     let finder = new_recovery_point_finder(selected, &repository, &identities);
 
-    let choice = undelete::choose_point_for(
-        target.await?,
-        &finder,
+    let search = DeletionSearch {
+        finder: &finder,
+        target: target.await?,
         selector,
-        args.point.snapshot_only,
         encryption,
-    );
-    // Fall back to the latest snapshot, whose lookup reports the missing objects and similar names.
-    let Some(point) = Box::pin(choice).await? else { return Ok(("latest".to_owned(), false)) };
-    let has_warning = point.notice.is_warning() || selection.exit_code() == ExitCode::Warnings;
-    output::print_notices(&[point.notice], global.quiet);
-    Ok((point.name, has_warning))
+        snapshot_only: args.point.snapshot_only,
+        incident: args.incident.as_deref(),
+    };
+    let choice = Box::pin(search.choose()).await?;
+    if let Some(point) = &args.incident
+        && choice.points.is_empty()
+    {
+        return Err(CliError {
+            what: format!("cannot find a deletion of these objects that follows {point}"),
+            safe: "Nothing was changed.".into(),
+            next: "To list the deletions, run the command without --incident and --yes.".into(),
+            code: ExitCode::NotCovered,
+        }
+        .into());
+    }
+
+    output::print_notices(&choice.notices, global.quiet);
+    let has_warning = choice.notices.iter().any(Notice::is_warning);
+    Ok((choice, exit_code::with_warnings(selection.exit_code(), has_warning)))
 }
 
 #[cfg(test)]

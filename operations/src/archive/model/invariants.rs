@@ -568,7 +568,7 @@ impl Trial {
     }
 }
 
-/// Returns `true` if `history` has expired changes, the snapshot `base` is of another history, and
+/// Returns `true` if `timeline` has expired changes, the snapshot `base` is of another history, and
 /// no save has found that.
 fn is_foreign_to_expired(store: &Store, timeline: TimelineId, base: SnapshotId) -> bool {
     let Some(base) = store.snapshot(&base) else { return false };

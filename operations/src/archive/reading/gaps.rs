@@ -1,8 +1,10 @@
-//! Finds the revisions that are missing between the archived ranges of all timelines.
+//! Finds the uninterrupted ranges of the archive, and the revisions that are missing between them.
 
 use chrono::{DateTime, Utc};
+use etcdr_repository::lineages::ArchivedChange;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::StreamPart;
+use etcdr_schemas::stream::TimelineId;
 
 use super::survey::SurveyedTimeline;
 use crate::archive::graph::timelines::shares_revision_history;
@@ -20,53 +22,97 @@ impl Gaps {
     /// Finds the revisions that are in no segment and are not the base snapshot of a timeline.
     #[must_use]
     pub fn of_revisions(timelines: &[SurveyedTimeline]) -> Self {
-        Self::find(timelines, DateTime::<Utc>::MIN_UTC, |_, part| part.first)
+        Self::between(&join_parts(timelines, |_, part| part.first), DateTime::<Utc>::MIN_UTC)
     }
 
     /// Finds the revisions whose changes are in no segment, ignoring gaps before ranges that
-    /// started by `since`. A base snapshot contains the state at its revision, but not the change.
+    /// started by `since`.
     pub(super) fn in_changes_since(timelines: &[SurveyedTimeline], since: DateTime<Utc>) -> Self {
-        Self::find(timelines, since, |timeline, part| {
-            part.first.max(Revision(timeline.record.base.revision().0.saturating_add(1)))
-        })
+        Self::between(&find_stretches(timelines), since)
     }
 
-    fn find(
-        timelines: &[SurveyedTimeline],
-        since: DateTime<Utc>,
-        first_revision_of: fn(&SurveyedTimeline, &StreamPart) -> Revision,
-    ) -> Self {
+    fn between(stretches: &[Stretch], since: DateTime<Utc>) -> Self {
         let mut gaps = Self::default();
-        let lineages = timelines
-            .chunk_by(|previous, next| shares_revision_history(&previous.record, &next.record));
-
-        let mut has_earlier_range = false;
-        for lineage in lineages {
-            let mut ranges = Vec::new();
-            for timeline in lineage {
-                let parts = timeline.parts().into_iter();
-                ranges.extend(
-                    parts.map(|part| (first_revision_of(timeline, &part), part.last, part.from)),
-                );
+        for (previous, next) in stretches.iter().zip(stretches.iter().skip(1)) {
+            if next.from <= since {
+                continue;
             }
-            ranges.sort_unstable();
-
-            let mut reached = None::<Revision>;
-            for (first, last, start_time) in ranges {
-                match reached {
-                    _ if start_time <= since => {}
-                    None if has_earlier_range => gaps.restored.push(first),
-                    Some(end) if end.0.saturating_add(1) < first.0 => {
-                        gaps.missing.push((Revision(end.0 + 1), Revision(first.0 - 1)));
-                    }
-                    _ => {}
-                }
-                reached = reached.max(Some(last));
-                has_earlier_range = true;
+            if next.lineage == previous.lineage {
+                gaps.missing.push((Revision(previous.last.0 + 1), Revision(next.first.0 - 1)));
+            } else {
+                gaps.restored.push(next.first);
             }
         }
-
         gaps.restored.dedup();
         gaps
     }
+}
+
+/// A range of revisions whose changes are all archived, in one timeline or in several.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Stretch {
+    /// A number that grows with each restore, rollback or reset of the cluster.
+    pub(crate) lineage: usize,
+    /// The timelines that have the changes. The last one has the last revision.
+    pub(crate) timelines: Vec<TimelineId>,
+    pub(crate) first: Revision,
+    pub(crate) last: Revision,
+    /// The time at which the range starts.
+    pub(crate) from: DateTime<Utc>,
+    /// The time of the last revision.
+    pub(crate) to: DateTime<Utc>,
+}
+
+impl Stretch {
+    pub(crate) fn contains(&self, change: ArchivedChange) -> bool {
+        (self.first..=self.last).contains(&change.revision)
+            && self.timelines.contains(&change.timeline)
+    }
+}
+
+/// Returns the ranges in which every change is archived, oldest first. A base snapshot contains the
+/// state at its revision, but not the change.
+pub(super) fn find_stretches(timelines: &[SurveyedTimeline]) -> Vec<Stretch> {
+    join_parts(timelines, |timeline, part| {
+        part.first.max(Revision(timeline.record.base.revision().0.saturating_add(1)))
+    })
+}
+
+/// Joins the parts of a lineage that overlap or are adjacent.
+fn join_parts(
+    timelines: &[SurveyedTimeline],
+    first_revision_of: fn(&SurveyedTimeline, &StreamPart) -> Revision,
+) -> Vec<Stretch> {
+    let mut stretches: Vec<Stretch> = Vec::new();
+    let lineages = timelines
+        .chunk_by(|previous, next| shares_revision_history(&previous.record, &next.record));
+    for (lineage, timelines) in lineages.enumerate() {
+        let mut parts = Vec::new();
+        for timeline in timelines {
+            for part in timeline.parts() {
+                parts.push((first_revision_of(timeline, &part), part));
+            }
+        }
+        parts.sort_by_key(|(first, part)| (*first, part.last, part.from));
+
+        for (first, StreamPart { timeline, last, from, to, .. }) in parts {
+            match stretches.last_mut() {
+                Some(open)
+                    if open.lineage == lineage && first.0 <= open.last.0.saturating_add(1) =>
+                {
+                    if last >= open.last {
+                        (open.last, open.to) = (last, to);
+                        open.timelines.push(timeline);
+                    } else {
+                        open.timelines.insert(0, timeline);
+                    }
+                }
+                _ => {
+                    let timelines = vec![timeline];
+                    stretches.push(Stretch { lineage, timelines, first, last, from, to });
+                }
+            }
+        }
+    }
+    stretches
 }

@@ -154,7 +154,7 @@ pub(crate) fn configured_target_age(settings: &Settings) -> TimeDelta {
 }
 
 /// Returns a notice if `newest` follows a break, or if its revision has decreased or stayed the
-/// same. `history` lists the earlier files, newest first.
+/// same. `earlier_files` lists the earlier files, newest first.
 fn stale_revision_notice(newest: &FileRevision, earlier_files: &[FileRevision]) -> Option<Notice> {
     let FileRevision { name, revision, .. } = newest;
     let unchanged = earlier_files.iter().take_while(|earlier| earlier.revision == *revision);

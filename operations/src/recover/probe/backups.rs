@@ -18,8 +18,8 @@ use futures_util::{StreamExt as _, stream};
 use super::search::member_search;
 use crate::Error;
 use crate::archive::{
-    Finder, LastChange, MassDeletion, PointName, Position, SearchScope, Seen, deletion_history,
-    forked_changes, last_mass_deletion, read_losses_before,
+    Finder, LastChange, MassDeletion, PointName, Position, SearchScope, Seen, forked_changes,
+    last_mass_deletion, read_losses_before,
 };
 use crate::list::timeline::{self, Backups};
 use crate::lookup::data_loss::{self, potential_data_loss};
@@ -633,20 +633,16 @@ impl AvailableBackups {
 
     /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
     async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
-        match deletion_history(finder, finder.now - MAX_MASS_DELETION_AGE).await {
-            Ok(history) => self.recent_mass_deletion = last_mass_deletion(&history),
+        match last_mass_deletion(finder, finder.now - MAX_MASS_DELETION_AGE).await {
+            Ok(Some(deletion)) => {
+                self.pinned_before_deletion = Some(deletion.before.to_string());
+                self.recent_mass_deletion = deletion.mass;
+            }
+            Ok(None) => {}
             // The note about the newest snapshot reports that there is no decryption key.
             Err(_) if finder.identities.is_empty() => {}
             Err(Error::NotCovered { .. }) => {}
             Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
-        }
-
-        if let Some(MassDeletion { before, at, .. }) = self.recent_mass_deletion {
-            let first = Revision(before.0.saturating_add(1));
-            self.pinned_before_deletion = match finder.pin_change(None, first, at).await {
-                Ok(Some(name)) => Some(name.with_revision(before).to_string()),
-                Ok(None) | Err(_) => None,
-            };
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Preflight rules for keys that already exist in the live cluster.
 
+use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::InclusionReason;
-use crate::undelete::candidate::UndeleteCandidate;
+use crate::undelete::candidate::{ObjectContent, UndeleteCandidate};
 use crate::undelete::keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
     is_created_with_namespace,
@@ -12,7 +13,28 @@ use crate::undelete::keys::{
 use crate::undelete::live::LiveObject;
 use crate::undelete::options::Options;
 
-const TERMINATING_MESSAGE: &str = "the live object is terminating; retry when it is gone";
+/// Returns `true` if the live object is terminating, and writing its earlier version cancels that.
+///
+/// The kubelet kills a terminating pod for good, and the controllers that empty a namespace or a
+/// CRD would go on to delete the restored objects.
+fn can_be_saved(name: &ObjectKey<'_>, backup: &ObjectContent, live: &ObjectContent) -> bool {
+    let is_pod = (name.group, name.resource) == (None, "pods");
+    live.has_deletion_begun()
+        && !backup.has_deletion_begun()
+        && live.has_same_uid(backup)
+        && !(is_pod || name.is_namespace() || name.is_definition())
+}
+
+/// Returns the advice for a terminating object that cannot be saved.
+fn terminating_message(key: &[u8]) -> &'static str {
+    let resource = ObjectKey::parse(key).map(|object| object.resource);
+    if matches!(resource, Some(PERSISTENT_VOLUME_CLAIMS | PERSISTENT_VOLUMES)) {
+        "the live object is terminating, after which Kubernetes may erase the disk; first set the \
+         volume's reclaim policy to Retain"
+    } else {
+        "the live object is terminating; retry when it is gone"
+    }
+}
 
 /// Returns the verdict for a candidate whose live object is kept, or `None` if the live object is
 /// to be replaced.
@@ -21,12 +43,17 @@ pub(super) fn verdict_if_live_object_kept(
     live: &LiveObject,
     options: Options,
 ) -> Option<(UndeleteVerdict, Option<Reason>)> {
+    if let Some((_, name)) = &candidate.parsed_key
+        && can_be_saved(name, &candidate.content, &live.content)
+    {
+        return None;
+    }
     let origin = candidate.object.inclusion_reason;
     if origin == InclusionReason::Dependency {
         return Some((UndeleteVerdict::Present, None));
     }
     if live.content.is_terminating() && !options.replace {
-        let reason = Reason::warning(ReasonCode::Terminating, TERMINATING_MESSAGE);
+        let reason = Reason::warning(ReasonCode::Terminating, terminating_message(candidate.key()));
         return Some((UndeleteVerdict::Blocked, Some(reason)));
     }
     if live.content.checksum == candidate.content.checksum {
@@ -62,8 +89,11 @@ pub(super) fn check_replacement_rules(
     findings: &mut RuleFindings,
 ) {
     let Some(live) = subject.replaced_object else { return };
-    if live.content.is_terminating() {
-        findings.block(ReasonCode::Terminating, TERMINATING_MESSAGE);
+    if can_be_saved(&subject.name, subject.content, &live.content) {
+        let text = "it is still terminating and can be saved: the write cancels its deletion";
+        findings.note(ReasonCode::Terminating, text);
+    } else if live.content.is_terminating() {
+        findings.block(ReasonCode::Terminating, terminating_message(subject.key));
     }
     if live.content.has_same_uid(subject.content) {
         return;

@@ -77,6 +77,7 @@ impl TestObject {
             value: value.into(),
             inclusion_reason: self.origin,
             had_lease: false,
+            cause: None,
         }
     }
 }
@@ -198,11 +199,21 @@ fn replacement_is_blocked_if_other_objects_rely_on_the_live_uid() {
         (web("old"), vec![web("new"), replica_set.clone()], blocked),
         (web("new").with("spec/x", 1), vec![web("new"), replica_set], "Replace"),
         (web("old"), vec![web("old")], "Present"),
-        (web("old"), vec![web("old").terminating()], "Blocked Terminating!"),
+        (web("old"), vec![web("old").terminating()], "Replace Terminating"),
+        (web("old"), vec![web("new").terminating()], "Blocked Terminating!"),
         (web("old"), vec![web("old").encrypted()], "Replace Unchecked!"),
     ];
     for (backup, cluster, expected) in cases {
         check(REPLACE, &[(backup, expected)], &cluster);
+    }
+
+    // Only the deletion of an object that nothing has dismantled yet can be canceled.
+    for (path, expected) in [
+        ("persistentvolumeclaims/shop/c", "Replace Terminating"),
+        ("pods/shop/p", "Blocked Terminating!"),
+        ("namespaces/shop", "Blocked Terminating!"),
+    ] {
+        check(NO_FLAGS, &[(object(path, "u"), expected)], &[object(path, "u").terminating()]);
     }
 
     let namespace = |uid| object("namespaces/shop", uid);

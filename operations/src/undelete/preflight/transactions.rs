@@ -1,24 +1,15 @@
 //! Groups the writes that must become visible together into transactions.
-//!
-//! Every other object is written in its own revision, because a watch that resumes at a revision
-//! can miss objects that share that revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::RuleFindings;
+use crate::undelete::batches::{MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS, operation_bytes};
 use crate::undelete::candidate::UndeleteCandidate;
 use crate::undelete::keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace,
 };
-
-/// etcd's default `--max-txn-ops`.
-const MAX_TXN_OPERATIONS: usize = 128;
-/// etcd's default `--max-request-bytes`.
-const MAX_REQUEST_BYTES: usize = 1536 << 10;
-/// An upper bound on the protobuf overhead of one comparison and one put.
-const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// A union-find structure with one set of candidates per transaction.
 pub(super) struct TransactionGroups {
@@ -87,8 +78,7 @@ impl TransactionGroups {
         for (candidate, transaction) in candidates.iter().zip(&self.parents) {
             let (count, bytes) = &mut totals[*transaction];
             *count += 1;
-            *bytes +=
-                2 * candidate.key().len() + candidate.object.value.len() + OPERATION_OVERHEAD_BYTES;
+            *bytes += operation_bytes(candidate.object);
         }
 
         let size_violation = |transaction: &usize| {

@@ -62,7 +62,8 @@ async fn count_segment_reads(world: &TestRepository) -> Vec<usize> {
     reads.push(take_segment_reads(world));
 
     let selector = Selector { keys: vec![b"k".to_vec()], prefix: true, ..Selector::default() };
-    let question = HistoryQuestion { selector, since: at_second(3000), to: None };
+    let question =
+        HistoryQuestion { selector, since: at_second(3000), to: None, hides_noise: false };
     let report = archive::key_history(&finder, question).await.unwrap();
     assert_eq!((report.changes.len(), report.since), (62, at_second(3000)));
     assert_eq!((report.missing, report.restored), (vec![], vec![]));

@@ -3,18 +3,17 @@
 use std::path::PathBuf;
 
 use chrono::DateTime;
-use etcdr_operations::archive::{Finder, MassDeletion, deletion_history, last_mass_deletion};
+use etcdr_operations::archive::{Finder, MassDeletion, last_mass_deletion};
 use etcdr_repository::{Identities, Location, Repository, StoreOptions};
 use etcdr_schemas::ClusterName;
-use etcdr_schemas::report::KeyHistoryReport;
 use etcdr_tests::backup::BackupFixture;
 use serde_json::json;
 
 use super::{start_archiving, wait_for_archive};
 
-/// Reads all deletions from the change archive.
+/// Reads the last mass deletion from the change archive.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
-fn read_deletions(backup: &BackupFixture) -> KeyHistoryReport {
+fn read_deletion(backup: &BackupFixture) -> MassDeletion {
     let identities = Identities::read(&[PathBuf::from(backup.path("keys/identity.txt"))]).unwrap();
     let location: Location = backup.repository.parse().unwrap();
     let cluster = ClusterName::default();
@@ -22,7 +21,7 @@ fn read_deletions(backup: &BackupFixture) -> KeyHistoryReport {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let repository = Repository::open(&location, &StoreOptions::default()).await.unwrap();
         let finder = Finder::new(&repository, &cluster, &identities, chrono::Utc::now());
-        deletion_history(&finder, DateTime::UNIX_EPOCH).await.unwrap()
+        last_mass_deletion(&finder, DateTime::UNIX_EPOCH).await.unwrap().unwrap().mass.unwrap()
     })
 }
 
@@ -50,10 +49,7 @@ fn suggested_undelete_uses_revision_before_namespace_deletion_timestamp() {
     }
     wait_for_archive(&cluster, &agents);
 
-    let history = read_deletions(&backup);
-    let deletion = last_mass_deletion(&history).unwrap();
-
-    assert!(history.changes.iter().all(|change| !change.key.contains("/events/")));
+    let deletion = read_deletion(&backup);
     assert_eq!(deletion.before.0, before);
     assert_eq!(deletion.keys, ["/registry/namespaces/shop", "/registry/secrets/shop/db"]);
     let hint = format!("get {} ", super::pinned_name(&backup, before));

@@ -1,0 +1,379 @@
+//! Visits the archived changes of selected keys in order, with a few segments in memory at a time.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_repository::OpenSegment;
+use etcdr_repository::lineages::ArchivedChange;
+use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey};
+use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
+use etcdr_schemas::escape::shortened;
+use etcdr_schemas::stream::TimelineId;
+use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use futures_util::{StreamExt as _, stream};
+use tokio::task::spawn_blocking;
+
+use super::finder::Finder;
+use super::gaps::{Gaps, Stretch, find_stretches};
+use super::survey::{SurveyedSegment, SurveyedTimeline, survey_since};
+use crate::Error;
+use crate::archive::graph::timelines::shares_revision_history;
+use crate::backup_cache::ChangeReceiveTimes;
+use crate::support::at_rest::EncryptionConfig;
+
+/// The number of segments that are read concurrently.
+const SEGMENT_READ_CONCURRENCY: usize = 8;
+
+/// The maximum number of corrupt segments that a scan lists.
+const MAX_REPORTED_CORRUPT_SEGMENTS: usize = 20;
+
+/// The age at which a `managedFields` entry belongs to an earlier write, if the scan has not seen
+/// the previous version.
+const MAX_MANAGED_FIELDS_ENTRY_AGE: TimeDelta = TimeDelta::seconds(30);
+
+/// A predicate for etcd keys.
+pub(crate) type KeyFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
+/// The changes that [`scan_changes`] visits.
+#[derive(Clone)]
+pub(crate) struct ChangeQuery {
+    pub(crate) selects: KeyFilter,
+    /// The start of the period. Changes that were received earlier are excluded.
+    pub(crate) since: DateTime<Utc>,
+    /// The end of the period, or `None` for no limit.
+    pub(crate) to: Option<DateTime<Utc>>,
+    /// Decrypts the values whose metadata is read.
+    pub(crate) encryption: EncryptionConfig,
+    /// Whether [`ScannedChange::value`] is filled.
+    pub(crate) loads_values: bool,
+}
+
+/// One archived write or deletion of a key.
+#[derive(Debug)]
+pub(crate) struct ScannedChange {
+    pub(crate) id: ArchivedChange,
+    /// The index of the change's stretch in [`ScannedPeriod::stretches`].
+    pub(crate) stretch: usize,
+    /// Whether the change was received late, so that its time is only an upper bound.
+    pub(crate) is_late: bool,
+    pub(crate) key: Vec<u8>,
+    pub(crate) is_deletion: bool,
+    /// The number of writes since the key was created, starting at 1.
+    pub(crate) version: i64,
+    /// The ID of the attached lease, or 0 if there is none.
+    pub(crate) lease: i64,
+    pub(crate) value_size: u64,
+    /// The stored value, if [`ChangeQuery::loads_values`] is set.
+    pub(crate) value: Vec<u8>,
+    /// The metadata of a written Kubernetes object. It is empty if the value is unreadable.
+    pub(crate) metadata: Option<Box<Metadata>>,
+    /// The field manager whose `managedFields` entry changed in this write.
+    pub(crate) writer: Option<String>,
+}
+
+/// The part of the archive that a scan has covered.
+#[derive(Debug, Default)]
+pub(crate) struct ScannedPeriod {
+    /// The start of the period, or of the archive if that is later.
+    pub(crate) since: DateTime<Utc>,
+    /// The time up to which changes are archived.
+    pub(crate) until: Option<DateTime<Utc>>,
+    /// The corrupt data that was skipped, one sentence each.
+    pub(crate) damaged: Vec<String>,
+    pub(crate) gaps: Gaps,
+    /// The uninterrupted ranges of the archive, oldest first. Those that began before the period
+    /// may lack their start.
+    pub(crate) stretches: Vec<Stretch>,
+    /// The etcd cluster of the newest timeline.
+    pub(crate) newest: Option<ClusterId>,
+}
+
+/// Calls `visit` for each selected change, oldest first.
+///
+/// # Errors
+/// Fails if the storage backend is unavailable or no decryption key matches a segment. Corrupt
+/// segments are listed in the result instead.
+pub(crate) async fn scan_changes(
+    finder: &Finder<'_>,
+    query: ChangeQuery,
+    mut visit: impl FnMut(ScannedChange),
+) -> Result<ScannedPeriod, Error> {
+    let Finder { repository, cluster, identities, .. } = *finder;
+    let query = Arc::new(query);
+    let timelines = survey_since(repository, cluster, query.since).await?;
+
+    let archive_start = timelines.iter().find_map(|timeline| Some(timeline.parts().first()?.from));
+    let newest_part = timelines.last().and_then(|last| last.parts().pop());
+    let mut period = ScannedPeriod {
+        since: archive_start.unwrap_or(query.since).max(query.since),
+        until: newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to)),
+        damaged: Vec::new(),
+        gaps: Gaps::in_changes_since(&timelines, query.since),
+        stretches: find_stretches(&timelines),
+        newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
+    };
+
+    let mut reads = stream::iter(query.select_segments(&timelines))
+        .map(|(surveyed, after)| {
+            let query = Arc::clone(&query);
+            let read = async move {
+                let (header, segment) =
+                    repository.open_segment(&surveyed.listed, identities).await?;
+                spawn_blocking(move || query.read_changes(header.timeline, &segment, after)).await?
+            };
+            async move { (surveyed, read.await) }
+        })
+        .buffered(SEGMENT_READ_CONCURRENCY);
+
+    let mut writers = WriterTracker::new(period.since);
+    let mut stretch = 0;
+    while let Some((segment, result)) = reads.next().await {
+        let changes = match result {
+            Err(error) if error.exit_code() == ExitCode::Damaged => {
+                period.add_damage(segment, &error);
+                writers =
+                    WriterTracker::new(segment.header.as_ref().map_or(period.since, |h| h.to));
+                continue;
+            }
+            result => result?,
+        };
+
+        for mut change in changes {
+            if let Some(index) = period.stretches.iter().position(|it| it.contains(change.id))
+                && index != stretch
+            {
+                stretch = index;
+                writers = WriterTracker::new(period.stretches[index].from.max(period.since));
+            }
+            change.stretch = stretch;
+            change.writer = writers.writer_of(&change);
+            visit(change);
+        }
+    }
+    Ok(period)
+}
+
+impl ScannedPeriod {
+    fn add_damage(&mut self, segment: &SurveyedSegment, error: &Error) {
+        let range = match &segment.header {
+            Ok(header) => format!(" from @r{} to @r{}", header.first, header.last),
+            Err(_) => String::new(),
+        };
+        self.damaged.push(format!("cannot read archived changes{range}: {error}"));
+        self.damaged.truncate(MAX_REPORTED_CORRUPT_SEGMENTS);
+    }
+}
+
+impl ChangeQuery {
+    fn overlaps_period(&self, from: DateTime<Utc>, to: DateTime<Utc>) -> bool {
+        to >= self.since && self.to.is_none_or(|end| from <= end)
+    }
+
+    /// Returns the segments that overlap the period, each with the revision up to which its changes
+    /// are already covered and must be skipped.
+    fn select_segments<'h>(
+        &self,
+        timelines: &'h [SurveyedTimeline],
+    ) -> Vec<(&'h SurveyedSegment, Revision)> {
+        let mut selected = Vec::new();
+        let mut previous = None;
+        for timeline in timelines {
+            // If segments or timelines overlap, the later one takes over where the earlier one
+            // ends.
+            let mut covered_until = timeline.record.base.revision();
+            if let Some((record, reached)) = previous
+                && shares_revision_history(record, &timeline.record)
+            {
+                covered_until = covered_until.max(reached);
+            }
+            for segment in &timeline.segments {
+                let Ok(header) = &segment.header else {
+                    // Read the segment anyway, so that its error appears in the report.
+                    selected.push((segment, covered_until));
+                    continue;
+                };
+                if header.last > covered_until && self.overlaps_period(header.from, header.to) {
+                    selected.push((segment, covered_until));
+                    covered_until = header.last;
+                }
+            }
+            previous = Some((&timeline.record, covered_until.min(timeline.agreed_until)));
+        }
+        selected
+    }
+
+    /// Returns the matching changes in a segment after revision `after`. Decompresses only the
+    /// record blocks that contain matching keys.
+    fn read_changes(
+        &self,
+        timeline: TimelineId,
+        segment: &OpenSegment,
+        after: Revision,
+    ) -> Result<Vec<ScannedChange>, Error> {
+        let mut block = Vec::new();
+        let mut times = ChangeReceiveTimes::default();
+        let mut matching_blocks = None;
+
+        // The key index and the receive times follow the record blocks.
+        let mut record_blocks = segment.blocks();
+        while let Some(number) = record_blocks.checked_sub(1) {
+            segment.unpack(number, &mut block)?;
+            if block.first() == Some(&b'R') {
+                break;
+            }
+            record_blocks = number;
+            matching_blocks = matching_blocks.or(blocks_with_keys(&block, &*self.selects)?);
+            times.append_block(&block)?;
+        }
+
+        let mut changes = Vec::new();
+        let mut visit_row = |row_key: RowKey, message: &[u8]| {
+            if let Some(row) = KeyValue::parse(message)
+                && row_key.main > after
+                && (self.selects)(row.key)
+            {
+                let received = times.change_at_revision(row_key.main);
+                let (at, is_late) = received.map(|it| (it.at, it.late)).unwrap_or_default();
+                if self.overlaps_period(at, at) {
+                    let id = ArchivedChange { timeline, revision: row_key.main, at };
+                    changes.push(ScannedChange { is_late, ..self.to_change(id, row_key, &row) });
+                }
+            }
+            Ok(())
+        };
+        for number in 0..record_blocks {
+            if matching_blocks.as_ref().is_none_or(|blocks| blocks.contains(&(number as u64))) {
+                segment.unpack(number, &mut block)?;
+                Decoder::for_single_block().block(&block, &mut visit_row)?;
+            }
+        }
+        Ok(changes)
+    }
+
+    fn to_change(&self, id: ArchivedChange, row_key: RowKey, row: &KeyValue<'_>) -> ScannedChange {
+        let mut metadata = None;
+        if !row_key.tombstone {
+            let parsed = self.encryption.metadata(row.key, row.value);
+            // Under a custom etcd prefix, only the value shows that it is an object.
+            if ObjectKey::parse(row.key).is_some() || !parsed.uid.is_empty() {
+                metadata = Some(Box::new(parsed));
+            }
+        }
+        ScannedChange {
+            id,
+            stretch: 0,
+            is_late: false,
+            key: row.key.to_vec(),
+            is_deletion: row_key.tombstone,
+            version: row.version,
+            lease: row.lease,
+            value_size: row.value.len() as u64,
+            value: if self.loads_values { row.value.to_vec() } else { Vec::new() },
+            metadata,
+            writer: None,
+        }
+    }
+}
+
+/// Names the writer of each change, by comparing its `managedFields` with the previous version's.
+struct WriterTracker {
+    /// The time since which every write has been seen.
+    since: DateTime<Utc>,
+    previous: HashMap<Vec<u8>, Vec<(String, DateTime<Utc>)>>,
+}
+
+impl WriterTracker {
+    fn new(since: DateTime<Utc>) -> Self {
+        Self { since, previous: HashMap::new() }
+    }
+
+    /// Returns the managers whose entries are the newest among those that `change` has set.
+    /// Times have a resolution of one second, so several may tie. They are then joined by ` or `.
+    fn writer_of(&mut self, change: &ScannedChange) -> Option<String> {
+        let previous = self.previous.remove(&change.key);
+        let metadata = change.metadata.as_ref()?;
+        let entries: Vec<_> = metadata.managers().map(|(name, at)| (name.to_owned(), at)).collect();
+
+        let mut changed = Vec::new();
+        for entry in &entries {
+            let is_recent = change.is_late || change.id.at - entry.1 < MAX_MANAGED_FIELDS_ENTRY_AGE;
+            let has_changed = match &previous {
+                Some(previous) => !previous.contains(entry),
+                // An undelete creates an object with its old entries.
+                None if change.version == 1 => is_recent,
+                None => is_recent && entry.1 >= self.since,
+            };
+            if has_changed {
+                changed.push(entry.clone());
+            }
+        }
+        self.previous.insert(change.key.clone(), entries);
+
+        // Kubernetes does not record who requested a deletion.
+        if metadata.is_being_deleted() {
+            return None;
+        }
+        let newest = changed.iter().map(|(_, at)| *at).max()?;
+        changed.retain(|(_, at)| *at == newest);
+        let mut names: Vec<_> = changed.into_iter().map(|(name, _)| name).collect();
+        names.dedup();
+        Some(shortened(&names.join(" or ")).into_owned())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Returns a write of an object with `metadata`, or a deletion if that is null.
+    pub(crate) fn change(revision: i64, millis: i64, key: &str, metadata: &Value) -> ScannedChange {
+        let value = json!({"metadata": metadata}).to_string();
+        ScannedChange {
+            id: ArchivedChange {
+                timeline: TimelineId { cluster_id: ClusterId(1), number: 0 },
+                revision: Revision(revision),
+                at: DateTime::from_timestamp_millis(millis).unwrap(),
+            },
+            stretch: 0,
+            is_late: false,
+            key: key.into(),
+            is_deletion: metadata.is_null(),
+            version: 2,
+            lease: 0,
+            value_size: 1,
+            value: Vec::new(),
+            metadata: (!metadata.is_null()).then(|| Box::new(Metadata::parse(value.as_bytes()))),
+            writer: None,
+        }
+    }
+
+    #[test]
+    fn a_writer_is_named_only_if_its_entry_changed() {
+        // The scan starts at second 100. Each write has its second, version, entries and writer.
+        type Write = (i64, i64, &'static [(&'static str, i64)], &'static str);
+        let cases: [&[Write]; 6] = [
+            &[(101, 1, &[("helm", 101)], "helm"), (111, 2, &[("helm", 101)], "")],
+            &[(101, 1, &[("helm", 101)], "helm"), (101, 2, &[("helm", 101), ("ed", 101)], "ed")],
+            &[(105, 7, &[("helm", 95)], ""), (106, 8, &[("helm", 106)], "helm")],
+            &[(105, 7, &[("a", 104), ("b", 104), ("c", 50)], "a or b")],
+            &[(200, 7, &[("helm", 101)], "")],
+            &[(200, 1, &[("helm", 101)], "")],
+        ];
+        let time = |second| DateTime::from_timestamp(second, 0).unwrap();
+        for writes in cases {
+            let mut tracker = WriterTracker::new(time(100));
+            for (second, version, entries, expected) in writes {
+                let entries =
+                    entries.iter().map(|(it, at)| json!({"manager": it, "time": time(*at)}));
+                let metadata = json!({"managedFields": entries.collect::<Vec<_>>()});
+                let write = change(1, second * 1000, "/registry/secrets/a/b", &metadata);
+                let writer = tracker.writer_of(&ScannedChange { version: *version, ..write });
+                assert_eq!(writer.unwrap_or_default(), *expected, "{writes:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Tests the detection of incidents in scripted changes.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::archive::reading::changes::ScannedChange;
+use crate::archive::reading::changes::tests::change;
+use crate::archive::reading::gaps::Stretch;
+
+/// Builds a history from steps such as `5.5 mark namespaces/shop` or `9 delete secrets/shop/s*12`:
+/// the second, the action and the key. `*12` stands for twelve keys, and a fourth word names an
+/// owner's key or a release. The step that starts with `>` is where the expected deletion begins,
+/// and the revision before it is returned.
+fn build_history(steps: &str, with_churn: bool) -> (RemovalHistory, Option<Revision>) {
+    let mut changes: Vec<ScannedChange> = Vec::new();
+    let mut expected = None;
+    for step in steps.split(';') {
+        let words: Vec<_> = step.trim().trim_start_matches('>').split(' ').collect();
+        let millis = (words[0].parse::<f64>().unwrap() * 1000.0).to_string().parse().unwrap();
+        if with_churn {
+            for kind in ["events/shop", "leases/kube-system", "masterleases", "pods/ci", "jobs/ci"]
+            {
+                push_changes(&mut changes, millis, &["delete", &format!("{kind}/churn*11")]);
+            }
+            let tokens = "secrets/kube-system/bootstrap-token-*11";
+            push_changes(&mut changes, millis, &["delete", tokens]);
+        }
+        if step.trim().starts_with('>') {
+            expected = Some(Revision(changes.len().try_into().unwrap()));
+        }
+        push_changes(&mut changes, millis, &words[1..]);
+    }
+
+    let ArchivedChange { timeline, revision: last, at: to } = changes.last().unwrap().id;
+    let (first, from) = (Revision(1), DateTime::UNIX_EPOCH);
+    let stretch = Stretch { lineage: 0, timelines: vec![timeline], first, last, from, to };
+    let mut tracker = RemovalTracker::default();
+    for change in changes {
+        tracker.add(change);
+    }
+    let period = ScannedPeriod { stretches: vec![stretch], ..ScannedPeriod::default() };
+    (RemovalHistory { period, removals: vec![tracker.finish()] }, expected)
+}
+
+fn push_changes(changes: &mut Vec<ScannedChange>, millis: i64, words: &[&str]) {
+    let keys = match words[1].split_once('*') {
+        Some((stem, count)) => {
+            (0..count.parse().unwrap()).map(|n: u32| format!("{stem}{n}")).collect()
+        }
+        None => vec![words[1].to_owned()],
+    };
+    for key in keys {
+        let metadata = match words[0] {
+            "delete" => Value::Null,
+            "encrypted" => json!({}),
+            "mark" => json!({"uid": key, "deletionTimestamp": "2026-01-01T00:00:00Z"}),
+            "own" => json!({"uid": key, "ownerReferences": [{"uid": words[2]}]}),
+            "install" => json!({"uid": key, "annotations": {
+                "meta.helm.sh/release-namespace": "a", "meta.helm.sh/release-name": words[2]}}),
+            "uninstalling" | "uninstalled" => {
+                json!({"uid": key, "labels": {"owner": "helm", "status": words[0]}})
+            }
+            _ => json!({"uid": key}),
+        };
+        let revision = i64::try_from(changes.len()).unwrap() + 1;
+        let mut change = change(revision, millis, &format!("/registry/{key}"), &metadata);
+        change.version = if words[0] == "create" { 1 } else { 2 };
+        change.lease = i64::from(words[0] == "lease");
+        changes.push(change);
+    }
+}
+
+fn last_of(history: &RemovalHistory, prefix: &str) -> Option<Deletion> {
+    let is_prefix = prefix.ends_with('/');
+    let keys = vec![format!("/registry{prefix}").into()];
+    history.last_deletion(&Selector { keys, prefix: is_prefix, ..Selector::default() }, 0)
+}
+
+/// The test cases: a name, the steps, the expected number of keys and the expected `undelete`
+/// arguments.
+const CASES: &[(&str, &str, usize, &str)] = &[
+    ("only churn", "0 delete pods/shop/p*50; 1 delete replicasets/shop/r*20", 0, ""),
+    ("nine objects", "0 delete secrets/shop/s*9", 0, ""),
+    ("ten objects", ">0 delete secrets/shop/s*10", 10, "-n shop"),
+    ("a few now and then", "0 delete secrets/a/s*6; 30 delete secrets/a/t*6", 0, ""),
+    ("a slow script", ">0 delete secrets/a/s*6; 4 delete configmaps/a/c*6", 12, "-n a"),
+    ("an empty namespace", ">0 mark namespaces/a; 5 delete namespaces/a", 1, "-n a"),
+    (
+        "a namespace with long pauses",
+        "0 update namespaces/a; >1 mark namespaces/a; 6 delete secrets/a/s*12; 7 mark namespaces/a;
+         200 delete configmaps/a/c*12; 400 delete namespaces/a",
+        25,
+        "-n a",
+    ),
+    ("a stuck namespace", ">0 mark namespaces/a; 5 delete secrets/a/s*2", 3, "-n a"),
+    (
+        "an encrypted namespace",
+        "0 create namespaces/a; >1 update namespaces/a; 6 delete secrets/a/s*12;
+         40 update namespaces/a; 40 delete namespaces/a",
+        13,
+        "-n a",
+    ),
+    (
+        "a namespace that was removed with etcdctl",
+        "0 update namespaces/a; >100 delete secrets/a/s*3; 100 delete namespaces/a",
+        4,
+        "-n a",
+    ),
+    (
+        "unrelated deletions around a namespace",
+        "0 delete secrets/a/old; 4.5 delete secrets/b/x; >5 mark namespaces/a;
+         10 delete secrets/a/s; 10 delete secrets/b/y; 20 delete namespaces/a;
+         21 delete secrets/b/z",
+        2,
+        "-n a",
+    ),
+    ("two namespaces in turn", "0 delete secrets/a/s*12; >3 delete secrets/b/s*11", 11, "-n b"),
+    (
+        "two namespace deletions that overlap",
+        "0 mark namespaces/a; >3 mark namespaces/b; 5 delete secrets/a/s*12;
+         8 delete secrets/b/s*2; 13 delete namespaces/b; 40 delete namespaces/a",
+        3,
+        "-n b",
+    ),
+    ("a small deletion later", ">0 delete secrets/a/s*12; 3 delete secrets/b/s", 12, "-n a"),
+    (
+        "two namespaces in one command",
+        ">0 mark namespaces/a; 0.25 mark namespaces/b; 5 delete secrets/a/s; 5 delete secrets/b/s;
+         9 delete namespaces/a; 9 delete namespaces/b",
+        4,
+        "/registry/namespaces/a /registry/namespaces/b /registry/secrets/a/ /registry/secrets/b/ \
+         --prefix",
+    ),
+    (
+        "one kind in all namespaces",
+        ">0 delete secrets/a/s*4; 0.5 delete secrets/b/s*4; 1.25 delete secrets/c/s*4",
+        12,
+        "/registry/secrets/a/ /registry/secrets/b/ /registry/secrets/c/ --prefix",
+    ),
+    (
+        "cluster-scoped objects",
+        ">0 delete clusterroles/r*20; 0 delete health",
+        21,
+        "/registry/clusterroles/ /registry/health --prefix",
+    ),
+    (
+        "finalizers",
+        ">0 mark example.com/widgets/a/w*10; 90 delete example.com/widgets/a/w*10",
+        10,
+        "-n a",
+    ),
+    (
+        "a definition",
+        ">0 mark apiextensions.k8s.io/customresourcedefinitions/mice.a.io;
+         3 delete a.io/mice/a/m*10; 30 delete a.io/mice/b/m*10;
+         31 delete apiextensions.k8s.io/customresourcedefinitions/mice.a.io",
+        21,
+        "/registry/a.io/mice/a/ /registry/a.io/mice/b/ \
+         /registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io --prefix",
+    ),
+    (
+        "volumes that follow their claims",
+        ">0 mark namespaces/a; 5 mark persistentvolumeclaims/a/c*12;
+         36 delete persistentvolumeclaims/a/c*12; 41 delete namespaces/a;
+         50 delete persistentvolumes/v*12",
+        13,
+        "-n a",
+    ),
+    (
+        "a namespace that is deleted twice",
+        "0 mark namespaces/a; 5 delete namespaces/a; 6 create namespaces/a; >8 mark namespaces/a;
+         13 delete secrets/a/s; 14 delete namespaces/a",
+        2,
+        "-n a",
+    ),
+    (
+        "objects of a namespace that was created again",
+        "0 mark namespaces/a; 5 delete namespaces/a; 6 create namespaces/a;
+         >9 delete secrets/a/s*10",
+        10,
+        "-n a",
+    ),
+];
+
+#[test]
+fn finds_revision_before_last_mass_deletion() {
+    for (name, steps, keys, arguments) in CASES {
+        for with_churn in [false, true] {
+            let (history, expected) = build_history(steps, with_churn);
+            let deletion = last_of(&history, "/").and_then(|deletion| deletion.mass);
+            assert_eq!(deletion.as_ref().map(|deletion| deletion.before), expected, "{name}");
+
+            if let Some(deletion) = &deletion {
+                assert_eq!(deletion.keys.len(), *keys, "{name}");
+                assert_eq!(deletion.undelete_arguments().join(" "), *arguments, "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_deletion_has_all_that_it_caused_and_no_routine_one_hides_it() {
+    let cases = [
+        ("0 delete secrets/a/x; >30 delete secrets/b/y*2; 40 delete pods/b/p", 2),
+        ("0 delete pods/a/p; >30 delete pods/a/q*3", 3),
+        ("0 lease locks/a/l; >30 delete secrets/a/x; 90 delete locks/a/l", 1),
+        ("0 own secrets/a/s u; >30 delete secrets/a/x; 90 delete secrets/a/s", 1),
+        (">30 delete secrets/a/x; 90 delete secrets/a/sh.helm.release.v1.r.v1", 1),
+        // An owner's dependents follow late, and in other namespaces.
+        (
+            "0 update a.io/mice/m; 0 own secrets/a/s a.io/mice/m; 0 own roles/b/r secrets/a/s;
+             >30 delete a.io/mice/m; 90 delete secrets/a/s; 200 delete roles/b/r",
+            3,
+        ),
+        (
+            "0 install clusterroles/c r; >30 uninstalling secrets/a/sh.helm.release.v1.r.v2;
+             60 delete configmaps/a/c; 90 delete clusterroles/c;
+             120 delete secrets/a/sh.helm.release.v1.r.v2;
+             120 delete secrets/a/sh.helm.release.v1.r.v1",
+            4,
+        ),
+        (
+            ">30 uninstalling secrets/a/sh.helm.release.v1.r.v2; 60 delete configmaps/a/c;
+             90 uninstalled secrets/a/sh.helm.release.v1.r.v2",
+            2,
+        ),
+        (
+            ">30 encrypted secrets/a/sh.helm.release.v1.r.v2; 60 delete configmaps/a/c;
+             90 delete secrets/a/sh.helm.release.v1.r.v2",
+            2,
+        ),
+        (">0 mark persistentvolumeclaims/a/c; 500 mark persistentvolumeclaims/a/c", 1),
+    ];
+    for (steps, keys) in cases {
+        let (history, expected) = build_history(steps, false);
+        let deletion = last_of(&history, "/").unwrap();
+        assert_eq!((deletion.before.revision(), deletion.keys), (expected, keys), "{steps}");
+    }
+}
+
+#[test]
+fn a_named_object_has_its_own_last_deletion() {
+    let cases = [
+        "0 create secrets/a/x",
+        "0 delete secrets/a/y; >1 delete secrets/a/x; 2 delete secrets/a/z",
+        ">0 mark secrets/a/x; 70 mark secrets/a/x; 71 delete secrets/a/x",
+        "0 mark secrets/a/x; 1 delete secrets/a/x; 2 create secrets/a/x; >3 delete secrets/a/x",
+        ">0 delete secrets/a/x; 1 create secrets/a/x",
+        ">0 mark namespaces/a; 1 delete secrets/a/y; 2 delete secrets/a/x; 3 delete namespaces/a",
+        ">0 delete secrets/a/x; 1 mark namespaces/a; 2 delete namespaces/a",
+        "0 mark secrets/a/x; 1 update secrets/a/x",
+    ];
+    for steps in cases {
+        let (history, expected) = build_history(steps, true);
+        let deletion = last_of(&history, "/secrets/a/x");
+        assert_eq!(deletion.and_then(|deletion| deletion.before.revision()), expected, "{steps}");
+    }
+}
+
+#[test]
+fn a_deletion_whose_start_was_dropped_starts_at_the_first_dropped_removal() {
+    let (mut history, expected) = build_history(">0 delete secrets/a/s*30", false);
+    let removals = &mut history.removals[0];
+    removals.dropped_since = removals.all.drain(..5).next().map(|removal| removal.start);
+    assert!(find_incidents(removals, &|_| true)[0].is_cut);
+    assert_eq!(last_of(&history, "/").unwrap().before.revision(), expected);
+}
+
+#[test]
+fn routine_resources_are_matched_with_their_group() {
+    assert!(is_routinely_deleted(b"/registry/services/endpoints/a/web"));
+    assert!(!is_routinely_deleted(b"/registry/example.com/jobs/a/x"));
+    assert!(!is_routinely_deleted(b"/registry/secrets/a/bootstrap-token-x"));
+}

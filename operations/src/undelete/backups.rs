@@ -1,0 +1,237 @@
+//! Reads the backups and the live cluster for the search for a deletion, each at most once.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcdr_node::Client;
+use etcdr_repository::{RecentSnapshots, SnapshotName, newest};
+use etcdr_restore_engine::kubernetes::Selector;
+use etcdr_schemas::lineage::{State, relate};
+use etcdr_schemas::stream::TimelineId;
+use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
+use tokio::task::spawn_blocking;
+
+use super::reads::get_each_key;
+use super::states::{KeyStates, read_facts, read_states};
+use crate::Error;
+use crate::archive::reading::incidents::removals::Removals;
+use crate::archive::{Finder, PointName, Position, SearchScope};
+use crate::lookup::key_reader::KeySource;
+use crate::support::at_rest::EncryptionConfig;
+use crate::support::skipped::SkippedData;
+
+/// The maximum number of recovery points that one search reads.
+pub(super) const MAX_POINTS_READ: usize = 100;
+
+/// A recovery point that a search can read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Point {
+    Archived(TimelineId, Revision),
+    Snapshot(SnapshotId),
+}
+
+impl Display for Point {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Archived(timeline, revision) => {
+                SnapshotName::in_timeline(*revision, *timeline).fmt(f)
+            }
+            Self::Snapshot(id) => id.fmt(f),
+        }
+    }
+}
+
+/// The sources of a search, and what it has read from them.
+pub(super) struct Backups<'a> {
+    pub(super) finder: &'a Finder<'a>,
+    /// The cluster to restore into. Only it shows a deletion that is not archived yet.
+    pub(super) target: Option<&'a Client>,
+    pub(super) encryption: &'a EncryptionConfig,
+    /// The selection, with the custom kinds that have been resolved so far.
+    pub(super) selector: Selector,
+    /// The snapshots, with the newest data first.
+    pub(super) snapshots: Vec<SnapshotId>,
+    newest_state: Option<State>,
+    /// The selected keys at each point that was read, or `None` if it is unusable.
+    states: HashMap<Point, Option<Arc<KeyStates>>>,
+    /// The unusable backups that would have been preferred.
+    pub(super) skipped: Vec<SkippedData>,
+}
+
+impl<'a> Backups<'a> {
+    pub(super) async fn list(
+        finder: &'a Finder<'a>,
+        target: Option<&'a Client>,
+        selector: &Selector,
+        encryption: &'a EncryptionConfig,
+    ) -> Result<Self, Error> {
+        let listing = finder.repository.list(finder.cluster).await?;
+        let mut recent =
+            RecentSnapshots::new(finder.repository, finder.cluster, &listing, finder.now);
+        recent.load_until_usable().await?;
+        let mut candidates = recent.candidates();
+        newest::sort(&mut candidates);
+
+        // The manifests order the snapshots that were read. The others keep their places.
+        let mut by_data = candidates.iter().map(|candidate| candidate.id);
+        let mut snapshots = recent.order().to_vec();
+        for id in &mut snapshots {
+            if candidates.iter().any(|candidate| candidate.id == *id) {
+                *id = by_data.next().unwrap_or(*id);
+            }
+        }
+
+        let newest_id = candidates.first().map(|candidate| candidate.id);
+        let newest = recent.manifests().find(|manifest| Some(manifest.id) == newest_id);
+        Ok(Self {
+            finder,
+            target,
+            encryption,
+            selector: selector.clone(),
+            snapshots,
+            newest_state: newest.map(State::from_manifest),
+            states: HashMap::new(),
+            skipped: Vec::new(),
+        })
+    }
+
+    /// Records the data that may be newer than the end of the archive, such as a spool.
+    pub(super) async fn check_end_of_archive(&mut self) -> Result<(), Error> {
+        let search = self.finder.find_in_scope(PointName::Now, SearchScope::Cluster(None)).await;
+        let (end, seen) = search.into_parts();
+        self.skipped.extend(seen.left_behind(end.iter().flatten().map(Position::from).next()));
+        if !matches!(end, Err(Error::NotCovered { .. })) {
+            self.skip_if_unusable(PointName::Now, end)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_reached_limit(&self) -> bool {
+        self.states.len() >= MAX_POINTS_READ
+    }
+
+    /// Returns the selected keys at `point`, or `None` if that is corrupt or cannot be rebuilt.
+    pub(super) async fn states_at(
+        &mut self,
+        point: Point,
+    ) -> Result<Option<Arc<KeyStates>>, Error> {
+        if let Some(states) = self.states.get(&point) {
+            return Ok(states.clone());
+        }
+
+        let (mut selector, encryption) = (self.selector.clone(), self.encryption.clone());
+        let read = async {
+            let source = self.open(point).await?;
+            spawn_blocking(move || {
+                let states = read_states(&source.open_mvcc_records()?, &mut selector, &encryption)?;
+                Ok((states, selector))
+            })
+            .await?
+        };
+        let result = read.await;
+        let Some((states, selector)) = self.skip_if_unusable(point, result)? else {
+            self.states.insert(point, None);
+            return Ok(None);
+        };
+
+        let states = Arc::new(states);
+        if selector == self.selector {
+            self.states.insert(point, Some(Arc::clone(&states)));
+        } else {
+            self.selector = selector;
+            self.states.clear();
+        }
+        Ok(Some(states))
+    }
+
+    /// Reads the last values of the removed keys that were not written in the scanned period.
+    pub(super) async fn complete_facts(&mut self, removals: &mut Removals) -> Result<(), Error> {
+        let unknown = removals.all.iter().filter(|removal| removal.facts.is_none());
+        let Some(first) = unknown.clone().next() else { return Ok(()) };
+        let point = Point::Archived(first.start.timeline, Revision(first.start.revision.0 - 1));
+        let keys: HashSet<_> = unknown.map(|removal| removal.key.clone()).collect();
+
+        let encryption = self.encryption.clone();
+        let read = async {
+            let source = self.open(point).await?;
+            spawn_blocking(move || read_facts(&source.open_mvcc_records()?, &keys, &encryption))
+                .await?
+        };
+        let mut facts = match read.await {
+            // Without the facts, more deletions count as deliberate, which only causes a question.
+            Err(error) if is_unusable(&error) => return Ok(()),
+            result => result?,
+        };
+        for removal in removals.all.iter_mut().filter(|removal| removal.facts.is_none()) {
+            removal.facts = facts.remove(&removal.key).map(Box::new);
+        }
+        Ok(())
+    }
+
+    /// Returns those of `keys` that the target lacks or is deleting. Without a target, the `newest`
+    /// backup stands for it.
+    pub(super) async fn missing_keys(
+        &self,
+        mut keys: HashSet<Vec<u8>>,
+        newest: Option<&KeyStates>,
+    ) -> Result<HashSet<Vec<u8>>, Error> {
+        let Some(client) = self.target else {
+            let state_of = |key: &Vec<u8>| newest?.get(key);
+            keys.retain(|key| state_of(key).is_none_or(|state| state.is_terminating));
+            return Ok(keys);
+        };
+
+        let requests: Vec<_> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
+        get_each_key(client, requests, |live| {
+            if !self.encryption.metadata(&live.key, &live.value).has_deletion_begun() {
+                keys.remove(&live.key[..]);
+            }
+        })
+        .await?;
+        Ok(keys)
+    }
+
+    /// Returns `true` if the newest snapshot does not continue the snapshot `id`.
+    pub(super) async fn precedes_break(&self, id: SnapshotId) -> Result<bool, Error> {
+        let Some(newest) = &self.newest_state else { return Ok(false) };
+        let manifest = self.finder.repository.manifest(self.finder.cluster, &id).await?.manifest;
+        Ok(relate(&State::from_manifest(&manifest), newest).is_break())
+    }
+
+    async fn open(&self, point: Point) -> Result<KeySource, Error> {
+        match point {
+            Point::Snapshot(id) => KeySource::snapshot(self.finder, &id).await,
+            Point::Archived(timeline, revision) => {
+                let found = self.finder.find_in_timeline(timeline, PointName::Revision(revision));
+                KeySource::point(self.finder, &found.await?).await
+            }
+        }
+    }
+
+    /// Records a backup that is corrupt or cannot be rebuilt, and returns `None` for it.
+    fn skip_if_unusable<T>(
+        &mut self,
+        name: impl Display,
+        result: Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        match result {
+            Err(error) if is_unusable(&error) => {
+                self.record(SkippedData::from_error(name, &error));
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    pub(super) fn record(&mut self, skipped: SkippedData) {
+        if self.skipped.iter().all(|other| other.entry.name != skipped.entry.name) {
+            self.skipped.push(skipped);
+        }
+    }
+}
+
+fn is_unusable(error: &Error) -> bool {
+    matches!(error, Error::NotCovered { .. }) || error.exit_code() == ExitCode::Damaged
+}

@@ -1,0 +1,277 @@
+//! Chooses the recovery points when the user specifies only the objects to restore.
+
+use etcdr_node::Client;
+use etcdr_restore_engine::kubernetes::Selector;
+use etcdr_schemas::{Notice, NoticeKind};
+
+use super::adjustments::Adjustments;
+use super::backups::{Backups, MAX_POINTS_READ};
+use super::loss::{Doubt, Findings, Loss, NameGroup, TIME_FORMAT};
+use super::search::{Archive, find_losses};
+use crate::Error;
+use crate::archive::Finder;
+use crate::archive::reading::incidents::RemovalHistory;
+use crate::support::at_rest::EncryptionConfig;
+use crate::support::skipped::SkippedData;
+
+/// The maximum number of deletions or skipped backups to list.
+const MAX_LISTED: usize = 10;
+
+/// A request to find the deletion of some objects.
+#[derive(Clone, Copy)]
+pub struct DeletionSearch<'a> {
+    /// The repository to search.
+    pub finder: &'a Finder<'a>,
+    /// The cluster to restore into. Only it shows a deletion that is not archived yet.
+    pub target: Option<&'a Client>,
+    /// The objects to restore.
+    pub selector: &'a Selector,
+    /// The API server's configuration for encryption at rest.
+    pub encryption: &'a EncryptionConfig,
+    /// Whether to ignore the change archive.
+    pub snapshot_only: bool,
+    /// The recovery point before the incident that the user has chosen.
+    pub incident: Option<&'a str>,
+}
+
+/// The result of a [`DeletionSearch`].
+#[derive(Debug, Clone, Default)]
+pub struct Choice {
+    /// The points to read. There are several only if named objects were lost across a gap, and
+    /// none if no backup has the objects.
+    pub points: Vec<ChosenPoint>,
+    /// The value of [`DeletionSearch::incident`] that repeats this choice, if there is one.
+    pub incident: Option<String>,
+    /// The reasons for the choice. A warning means that another backup may be the right one.
+    pub notices: Vec<Notice>,
+    /// The reason why the user must confirm the choice before anything is written.
+    pub doubt: Option<Doubt>,
+    /// The deletions to choose from, newest first, if the chosen one is doubtful or not alone.
+    pub candidates: Vec<Candidate>,
+}
+
+/// A recovery point that was chosen automatically.
+#[derive(Debug, Clone)]
+pub struct ChosenPoint {
+    /// The pinned name of the recovery point: `@rREVISION@TIMELINE` or a snapshot ID.
+    pub name: String,
+    /// The objects to read from it.
+    pub selector: Selector,
+    /// The differences between the point and the incident.
+    pub adjustments: Adjustments,
+}
+
+/// A deletion that the user can choose.
+#[derive(Debug, Clone)]
+pub struct Candidate {
+    /// The time of the deletion, and what it has left missing.
+    pub description: String,
+    /// The pinned name of the recovery point before it.
+    pub point: String,
+    /// Whether the point is a value for [`DeletionSearch::incident`].
+    pub is_incident: bool,
+}
+
+impl DeletionSearch<'_> {
+    /// Finds the deletion of the selected objects, and the recovery point before it.
+    ///
+    /// # Errors
+    /// Fails if the repository or the target cannot be read. Corrupt backups are skipped.
+    pub async fn choose(self) -> Result<Choice, Error> {
+        let Self { finder, target, selector, encryption, .. } = self;
+        let mut backups = Backups::list(finder, target, selector, encryption).await?;
+        if !self.snapshot_only {
+            backups.check_end_of_archive().await?;
+        }
+        let (all, history) = self.find_all(&mut backups).await?;
+
+        let is_pin = |loss: &Loss| Some(loss.point.as_str()) == self.incident;
+        let mut choice = Choice::default();
+        if self.incident.is_some() && !all.iter().filter_map(Findings::chosen).any(is_pin) {
+            return Ok(choice);
+        }
+
+        let parts = join_by_stretch(&all, &history);
+        for Part { losses, groups } in &parts {
+            let Some(first) = losses.first() else { continue };
+            let adjustments = match first.start {
+                Some(start) => Adjustments::read(&mut backups, &history, start, losses).await?,
+                None => Adjustments::default(),
+            };
+            let selector = if parts.len() == 1 { backups.selector.clone() } else { union(groups) };
+            choice.points.push(ChosenPoint { name: first.point.clone(), selector, adjustments });
+            choice.explain(&first.point, &reason_for(first, &history));
+        }
+        if let [Part { losses, .. }] = parts.as_slice() {
+            let wide =
+                all.iter().find(|findings| findings.group.is_wide).and_then(Findings::chosen);
+            choice.incident = wide.or(losses.first().copied()).map(|loss| loss.point.clone());
+        }
+        if parts.is_empty()
+            && let Some(name) = all.iter().find_map(|findings| findings.holder.clone())
+        {
+            choice.explain(
+                &name,
+                "the newest backup of these objects, because no deletion was found",
+            );
+            let (selector, adjustments) = (backups.selector.clone(), Adjustments::default());
+            choice.points.push(ChosenPoint { name, selector, adjustments });
+        }
+
+        for findings in &all {
+            choice.add_doubts(findings, &mut backups);
+        }
+        choice.add_skipped(&backups.skipped);
+        Ok(choice)
+    }
+
+    /// Searches for each group of names. Starts again if a backup resolves a custom kind.
+    async fn find_all(
+        self,
+        backups: &mut Backups<'_>,
+    ) -> Result<(Vec<Findings>, RemovalHistory), Error> {
+        loop {
+            let selector = backups.selector.clone();
+            let mut archive = Archive::default();
+            if !self.snapshot_only {
+                archive.widen(backups).await?;
+            }
+
+            let groups = NameGroup::split(&selector);
+            let mut all = Vec::new();
+            for group in &groups {
+                let pin = if group.is_wide || groups.len() == 1 { self.incident } else { None };
+                if backups.selector == selector {
+                    all.push(find_losses(backups, &mut archive, group, pin).await?);
+                }
+            }
+            if backups.selector == selector {
+                return Ok((all, archive.history));
+            }
+        }
+    }
+}
+
+impl Choice {
+    fn explain(&mut self, point: &str, reason: &str) {
+        self.notices.push(NoticeKind::UndeleteResolved.with(format!("using {point}, {reason}")));
+    }
+
+    fn warn(&mut self, text: String) {
+        self.notices.push(NoticeKind::UndeleteResolved.with(text).into_warning());
+    }
+
+    fn add_doubts(&mut self, findings: &Findings, backups: &mut Backups<'_>) {
+        if findings.is_cut {
+            self.warn(format!(
+                "the search ended at its limit of {MAX_POINTS_READ} backups or a million \
+                 deletions; to use older data, name a recovery point"
+            ));
+        }
+        let Some(chosen) = findings.chosen() else { return };
+
+        if backups.target.is_none()
+            && chosen.missing.is_empty()
+            && let Some(holder) = &findings.holder
+        {
+            let fix = format!("To restore those values, pass {holder} before the names.");
+            backups.record(SkippedData::unreadable(holder, "it has later values of them", fix));
+        }
+
+        let (doubt, rivals) = (findings.doubt(), findings.rivals());
+        if self.doubt.is_some() || doubt.is_none() && rivals.is_empty() {
+            return;
+        }
+        if doubt.is_none() && rivals.iter().any(|rival| rival.whole.is_some()) {
+            self.warn("an earlier deletion of the same extent has left objects missing".to_owned());
+        }
+        self.doubt = doubt;
+        self.candidates.clear();
+        for loss in [chosen].into_iter().chain(rivals) {
+            self.candidates.push(Candidate {
+                description: loss.describe(),
+                point: loss.point.clone(),
+                is_incident: loss.start.is_some() && !loss.is_cut,
+            });
+        }
+    }
+
+    /// Adds the unusable backups to the first notice, which then is a warning.
+    fn add_skipped(&mut self, skipped: &[SkippedData]) {
+        let Some(first) = self.notices.first_mut() else { return };
+        let mut text = first.text.clone();
+        for data in skipped.iter().take(MAX_LISTED) {
+            text = format!("{text}. {}", data.notice().text);
+        }
+        let is_warning = first.is_warning() || !skipped.iter().all(SkippedData::is_note);
+        *first = NoticeKind::UndeleteResolved.with(text);
+        if is_warning {
+            *first = first.clone().into_warning();
+        }
+    }
+}
+
+/// The groups whose objects come from one recovery point.
+struct Part<'f> {
+    /// The deletions, oldest first.
+    losses: Vec<&'f Loss>,
+    groups: Vec<&'f NameGroup>,
+}
+
+/// Joins the deletions that one stretch of the archive has observed, or that one point precedes.
+/// The groups without a deletion join the first part.
+fn join_by_stretch<'f>(all: &'f [Findings], history: &RemovalHistory) -> Vec<Part<'f>> {
+    let stretch_of = |loss: &Loss| {
+        let start = loss.start?;
+        history.period.stretches.iter().position(|stretch| stretch.contains(start))
+    };
+
+    let mut parts: Vec<Part<'f>> = Vec::new();
+    for findings in all {
+        let Some(loss) = findings.chosen() else { continue };
+        let fits = |other: &&Loss| match stretch_of(loss) {
+            Some(stretch) => stretch_of(other) == Some(stretch),
+            None => other.start.is_none() && other.point == loss.point,
+        };
+        match parts.iter_mut().find(|part| part.losses.iter().any(fits)) {
+            Some(part) => {
+                part.losses.push(loss);
+                part.losses.sort_by_key(|loss| loss.start.map(|start| start.revision));
+                part.groups.push(&findings.group);
+            }
+            None => parts.push(Part { losses: vec![loss], groups: vec![&findings.group] }),
+        }
+    }
+    if let Some(first) = parts.first_mut() {
+        let without_loss = all.iter().filter(|findings| findings.chosen().is_none());
+        first.groups.extend(without_loss.map(|findings| &findings.group));
+    }
+    parts
+}
+
+/// Returns the selector for all names of the groups, which come from one command line.
+fn union(groups: &[&NameGroup]) -> Selector {
+    let mut names = groups.iter().flat_map(|group| &group.names);
+    let mut selector = names.next().cloned().unwrap_or_default();
+    for name in names {
+        selector.keys.extend(name.keys.iter().cloned());
+        selector.objects.extend(name.objects.iter().cloned());
+    }
+    selector
+}
+
+fn reason_for(loss: &Loss, history: &RemovalHistory) -> String {
+    let period = &history.period;
+    let mut reason = match loss.start {
+        Some(_) if loss.is_cut => {
+            "an earlier point than the deletion, whose start is unknown".into()
+        }
+        Some(start) => format!("just before the deletion at {}", start.at.format(TIME_FORMAT)),
+        None if period.stretches.is_empty() => "the newest snapshot with missing objects".into(),
+        None => "the last backup of these objects, because their deletion is not archived".into(),
+    };
+    if let Some(until) = period.until {
+        reason = format!("{reason}; changes are archived up to {}", until.format(TIME_FORMAT));
+    }
+    reason
+}
