@@ -1,6 +1,6 @@
 //! Compares the objects and keys of two recovery points.
 //!
-//! [`compare`] finds the differences, for `etcdr diff` and for the preview of a restore. `etcdr diff`
+//! [`compare`] finds the differences, for `etcdr diff` and for the preview of a restore. `diff`
 //! then adds their writers from the change archive, and plans the commands that revert them.
 
 use std::collections::BTreeMap;
@@ -17,13 +17,14 @@ use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::lookup::key_reader::KeySource;
+use crate::support::at_rest::EncryptionConfig;
 
 mod content;
 mod fields;
-mod managed;
 mod revert;
 mod routine;
 mod rules;
+mod writers;
 
 use content::{Content, Digest};
 pub use revert::RevertGroup;
@@ -97,6 +98,23 @@ pub async fn compare(
         Ok(Differences { key_count, ..differences })
     })
     .await?
+}
+
+/// Returns the paths of the first fields in which two stored values differ, without the status and
+/// the API server's bookkeeping. Returns `None` unless both are readable objects.
+pub(crate) fn differing_paths(
+    encryption: &EncryptionConfig,
+    key: &[u8],
+    values: [&[u8]; 2],
+) -> Option<Vec<String>> {
+    let configs = std::slice::from_ref(encryption);
+    let mut contents = values.map(|value| Content::decode(configs, key, value));
+    if !matches!(contents, [Content::Object(_), Content::Object(_)]) {
+        return None;
+    }
+    contents.iter_mut().for_each(Content::remove_bookkeeping);
+    let (fields, _) = fields::compare(&contents, fields::Visibility::None);
+    Some(fields.into_iter().map(|field| field.path).collect())
 }
 
 fn is_restored(selection: &Selection, key: &[u8]) -> bool {

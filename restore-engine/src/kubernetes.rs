@@ -22,6 +22,7 @@ mod manifest;
 mod message;
 mod metadata;
 mod selector;
+mod served;
 mod value;
 
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};

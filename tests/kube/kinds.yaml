@@ -245,4 +245,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: mice.example.com, labels: {fixture: ""}}
 spec: {group: example.com, scope: Namespaced, names: {kind: Mouse, plural: mice},
-  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}},
+    subresources: {status: {}}, additionalPrinterColumns: [{name: A, type: string, jsonPath: .a}]}],
+  conversion: {strategy: Webhook, webhook: {conversionReviewVersions: [v1],
+    clientConfig: {service: {namespace: kinds, name: web}}}}}

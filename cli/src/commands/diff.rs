@@ -9,7 +9,7 @@ use etcdr_operations::lookup::key_reader::{self, find_saved_encryption_configs};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
-use etcdr_schemas::{ExitCode, NoticeKind, Subcommand};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand};
 
 use super::objects::{self, ObjectFlags};
 use crate::failure::Result;
@@ -99,14 +99,21 @@ impl Args {
         };
 
         let mut differences = self.compare(global, &from.value, &to.value, &mut rules).await?;
+        let mut notices = Vec::new();
         if differences.key_count == 0 && !flags.is_empty() {
             let text = format!("nothing at either point matches {}", rules.selector);
-            output::print_notice(&NoticeKind::DiffNoMatch.with(text));
+            notices.push(NoticeKind::DiffNoMatch.with(text));
         }
-        //WRITES
+        if let Err(error) = Box::pin(add_writes(&from.value, &to, &mut differences, &rules)).await {
+            let text = format!("cannot read the times and writers of the changes: {error}");
+            notices.push(NoticeKind::DiffWritersUnknown.with(text));
+        }
         if to_name != "now" && differences.has_revert() {
-            exclude_changed_again(&to, &mut differences, &rules).await;
+            notices.extend(exclude_changed_again(&to, &mut differences, &rules).await);
         }
+        output::print_notices(&notices, global.quiet);
+        let notices = [from.notices, to.notices, notices].concat();
+        let code = exit_code::of_resolution(&notices);
 
         let groups = differences.revert_groups();
         let report = DiffReport {
@@ -115,9 +122,10 @@ impl Args {
             revert_commands: groups.iter().map(|group| self.revert(&from.value, group)).collect(),
             from: from.value.label.clone(),
             to: to.value.label.clone(),
+            notices,
         };
         output::print(global.output, report, |report| render::report(report, context::now()))?;
-        Ok(exit_code::of_resolution(&[from.notices, to.notices].concat()))
+        Ok(code)
     }
 
     /// Tells whether the second argument is a recovery point or the first object.
@@ -196,12 +204,26 @@ impl Args {
     }
 }
 
-/// Takes the objects that have changed since `to` out of the revert, or notes that it cannot.
+/// Adds the times and writers of the changes, if both points are in the repository.
+async fn add_writes(
+    from: &Keys,
+    to: &ResolvedWithNotices<Keys>,
+    differences: &mut Differences,
+    rules: &DiffRules,
+) -> Result<()> {
+    let (Some(first), Some(last)) = (from.position, to.value.position) else { return Ok(()) };
+    let (repository, identities) =
+        (to.global.open_repository().await?, to.global.load_identities()?);
+    let finder = resolve::new_recovery_point_finder(&to.global, &repository, &identities);
+    Ok(differences.add_writes(&finder, [first, last], rules).await?)
+}
+
+/// Takes the objects that have changed since `to` out of the revert. Returns a note if it cannot.
 async fn exclude_changed_again(
     to: &ResolvedWithNotices<Keys>,
     differences: &mut Differences,
     rules: &DiffRules,
-) {
+) -> Option<Notice> {
     let cause = if to.value.position.is_none() {
         "the second point is a file".to_owned()
     } else {
@@ -213,10 +235,9 @@ async fn exclude_changed_again(
             }
             differences.exclude_changed_again(&newest.source, rules).await
         };
-        let Err(error) = Box::pin(exclude).await else { return };
-        error.to_string()
+        Box::pin(exclude).await.err()?.to_string()
     };
-    output::print_notice(&NoticeKind::DiffLaterChangesUnknown.with(format!(
+    Some(NoticeKind::DiffLaterChangesUnknown.with(format!(
         "cannot check for changes after the second point, which a revert would discard: {cause}"
-    )));
+    )))
 }

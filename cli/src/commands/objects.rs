@@ -49,6 +49,10 @@ pub(super) struct ObjectFlags {
     all_namespaces: bool,
 
     /// Match only objects with these labels, as in kubectl: app=web, tier!=db or 'env in (a,b)'
+    ///
+    /// Without a recovery point, `undelete` finds the deletion by the other arguments, and then
+    /// restores its objects that have the labels. `diff` and `stream history` also show the objects
+    /// whose labels they cannot decrypt.
     #[arg(long = "selector", short = 'l', value_name = "LABELS", conflicts_with = "prefix")]
     labels: Option<LabelSelector>,
 
@@ -303,4 +307,39 @@ pub(super) fn read_encryption_config(path: Option<&Path>) -> Result<EncryptionCo
         let what = format!("cannot read {}: {error}", path.display());
         CliError { code: ExitCode::Key, ..CliError::usage(what, next) }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_argument_is_a_source_or_an_object() {
+        let cases = [
+            ("latest cm/a", true),
+            ("now", true),
+            ("@02:40", true),
+            ("latest~x", true),
+            ("3fa9c1", true),
+            ("Cargo.toml", true),
+            ("missing.db", true),
+            ("./missing", true),
+            ("/missing/snapshot cm/a", true),
+            ("configmap/prices", false),
+            ("configmap/app.db", false),
+            ("crd", false),
+            ("deploy,svc", false),
+            ("widgets.example.com/a", false),
+            ("/registry/secrets/a/b /registry/secrets/a/c", false),
+            ("/", false),
+        ];
+        for (line, expected) in cases {
+            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(
+                is_backup_source_argument(&words[0], &words[1..], false),
+                expected,
+                "{line}"
+            );
+        }
+    }
 }

@@ -5,7 +5,7 @@ use etcdr_restore_engine::kubernetes::{KeyState, ObjectKey, is_internal};
 use serde_json::{Value, json};
 
 use super::content::Content;
-use super::managed::is_managed_by_kubernetes;
+use crate::support::managed::is_managed_by_kubernetes;
 
 /// Returns `true` if the key is routine whatever its value is.
 pub(super) fn is_routine_key(key: &[u8]) -> bool {

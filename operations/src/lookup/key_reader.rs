@@ -22,7 +22,7 @@ use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{Finder, FoundPoint};
+use crate::archive::{Finder, FoundPoint, HistoryQuestion, LabeledKeys};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::file_stamp::FileStamp;
 
@@ -30,8 +30,6 @@ mod saved_keys;
 
 pub use saved_keys::find_saved_encryption_configs;
 
-/// The maximum number of bytes of keys and values to hold in memory.
-pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes of keys and values to hold in memory for a report.
 const MAX_REPORT_BYTES: usize = 256 << 20;
 /// The maximum number of similar keys to suggest.
@@ -121,12 +119,19 @@ impl KeyMatches {
     pub fn retain_labeled(&mut self, encryption: &[EncryptionConfig]) -> usize {
         let Some(labels) = &self.selector.labels else { return 0 };
         let mut unreadable = 0;
-        self.keys.retain(|key, version| {
+        let dropped = self.keys.extract_if(.., |key, version| {
             let value = EncryptionConfig::open_with_any(encryption, key, &version.value);
             let is_selected = labels.matches_object(&value);
             unreadable += usize::from(is_selected.is_none() && !version.is_value_omitted);
-            is_selected == Some(true)
+            is_selected != Some(true)
         });
+        for (key, version) in dropped {
+            if ObjectKey::parse(&key)
+                .is_some_and(|name| name.is_namespace() || name.is_definition())
+            {
+                self.namespaces_and_crds.insert(key, Version { value: Vec::new(), ..version });
+            }
+        }
         unreadable
     }
 
@@ -207,6 +212,45 @@ pub async fn resolve_kinds(
         }
     }
     Ok(selector)
+}
+
+/// Reads the keys that may have the labels of a question from the last snapshot before its period,
+/// or else from the first one. Reads nothing if the question has no labels.
+///
+/// # Errors
+/// Fails if that snapshot cannot be read.
+pub async fn read_labeled_keys(
+    finder: &Finder<'_>,
+    question: &HistoryQuestion,
+) -> Result<LabeledKeys, Error> {
+    let selector = question.selector.clone();
+    let Some(labels) = selector.labels.clone() else { return Ok(LabeledKeys::default()) };
+    let ids = finder.repository.list(finder.cluster).await?.ids;
+    let before = ids.iter().filter(|id| id.time() <= question.since).max_by_key(|id| id.time());
+    let Some(id) = before.or(ids.iter().min_by_key(|id| id.time())) else {
+        return Ok(LabeledKeys::default());
+    };
+
+    let source = KeySource::snapshot(finder, id).await?;
+    let mut labeled = LabeledKeys { at: Some(id.time()), ..LabeledKeys::default() };
+    spawn_blocking(move || {
+        let choose = |at: RowKey, record: &KeyValue<'_>| {
+            if !selector.matches(record.key) {
+                return None;
+            }
+            let has_labels = !at.tombstone && labels.matches_object(record.value) != Some(false);
+            Some(((record.key.to_vec(), has_labels), record.key.len()))
+        };
+        source.open_mvcc_records()?.select(&choose, &mut |(key, has_labels)| {
+            if has_labels {
+                labeled.keys.insert(key);
+            } else {
+                labeled.keys.remove(&key);
+            }
+        })?;
+        Ok(labeled)
+    })
+    .await?
 }
 
 /// The options for a key search.

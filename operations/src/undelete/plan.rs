@@ -10,11 +10,14 @@ use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, UndeleteVerdict};
 
 use super::candidate::UndeleteCandidate;
+use super::caused::without_uncaused;
 use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
 use super::options::Options;
 use super::preflight::{self, CandidateDecision};
+use super::reads::get_each_key;
 use super::{Object, Objects, schedule};
+use crate::diff::differing_paths;
 use crate::support::at_rest::EncryptionConfig;
 
 /// A planned write of one object to the live cluster.
@@ -54,6 +57,8 @@ pub struct Plan {
     pub being_deleted: Vec<String>,
     /// The terminating namespaces and CRDs that objects would be written into.
     pub terminating: Vec<String>,
+    /// The live volumes whose disks Kubernetes erases once it has removed their claims.
+    pub(super) endangered_volumes: BTreeSet<String>,
 }
 
 impl Plan {
@@ -64,8 +69,9 @@ impl Plan {
         options: Options,
         encryption: &EncryptionConfig,
     ) -> Result<Self, Error> {
+        let wanted = without_uncaused(client, &objects.all, encryption).await?;
         let candidates: Vec<_> =
-            objects.all.iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
+            wanted.into_iter().map(|object| UndeleteCandidate::new(object, encryption)).collect();
         let live = LiveClusterState::read(client, &candidates, options, encryption).await?;
         let newest_revision = objects.identity.newest_revision;
         let decisions = preflight::decide_candidates(&candidates, &live, options, newest_revision);
@@ -87,6 +93,9 @@ impl Plan {
         let mut plan = Self::default();
         for (candidate, decision) in candidates.iter().zip(decisions) {
             let key = candidate.key();
+            if matches!(candidate.content.details(), Details::Claim { .. }) {
+                plan.endangered_volumes.extend(volume_erased_on_delete(candidate, live));
+            }
             if decision.is_unneeded_dependency {
                 continue;
             }
@@ -128,6 +137,25 @@ impl Plan {
         plan
     }
 
+    /// Adds the fields that each replacement changes to its verdict.
+    pub(super) async fn add_replaced_fields(
+        &mut self,
+        client: &Client,
+        encryption: &EncryptionConfig,
+    ) -> Result<(), Error> {
+        let replacements = self.lost.iter().filter(|write| write.replaces.is_some());
+        let writes: BTreeMap<_, _> = replacements.map(|write| (&write.object.key, write)).collect();
+        let keys: Vec<_> = writes.keys().map(|key| (*key).clone()).collect();
+        get_each_key(client, keys, |live| {
+            if let Some(write) = writes.get(&live.key) {
+                let values = [&*live.value, &*write.object.value];
+                self.verdicts[write.verdict_index].fields =
+                    differing_paths(encryption, &live.key, values);
+            }
+        })
+        .await
+    }
+
     /// Returns the keys of the terminating namespaces and CRDs that objects would be written into.
     fn terminating_namespaces_and_crds(&self, live: &LiveClusterState) -> Vec<String> {
         let containers =
@@ -136,6 +164,12 @@ impl Plan {
             live.objects.get(key).is_some_and(|object| object.content.is_terminating())
         });
         terminating.collect::<BTreeSet<_>>().iter().map(|key| key_text(key)).collect()
+    }
+
+    /// Estimates the bytes that the writes add to etcd's database, whose pages are partly empty.
+    pub(super) fn database_bytes(&self) -> u64 {
+        let sizes = self.lost.iter().map(|it| it.object.key.len() + it.object.value.len() + 64);
+        sizes.sum::<usize>() as u64 * 3 / 2
     }
 
     /// Describes the values that an API server with the `encryption` configuration could not read.
@@ -169,7 +203,7 @@ pub(super) fn object_verdict(
         }
         None => (PLAIN_KEYS.to_owned(), None, key_text(key)),
     };
-    ObjectVerdict { kind, namespace, name, verdict, reasons, result: None }
+    ObjectVerdict { kind, namespace, name, verdict, reasons, fields: None, result: None }
 }
 
 /// Returns the name of the volume whose disk Kubernetes would erase if the candidate were deleted.

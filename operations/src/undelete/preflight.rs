@@ -12,11 +12,12 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
+use super::InclusionReason;
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 use super::live::{LiveClusterState, LiveObject};
 use super::options::Options;
-use super::{InclusionReason, skip};
+use crate::support::managed;
 
 mod definitions;
 mod leases;
@@ -207,14 +208,14 @@ impl<'a> UndeletePreflight<'a> {
         let is_managed = match candidate.object.inclusion_reason {
             InclusionReason::SkippedAsManaged => true,
             InclusionReason::BulkSelection
-                if candidate.content.is_undecodable && skip::usually_has_controller(&name) =>
+                if candidate.content.is_undecodable && managed::usually_has_controller(&name) =>
             {
                 let text = "etcdr cannot decode it to check whether a controller recreates it; to \
                             restore it, specify it by name";
                 return Some(Reason::note(ReasonCode::Unchecked, text));
             }
             InclusionReason::BulkSelection => {
-                skip::is_managed_by_kubernetes(&name, || {
+                managed::is_managed_by_kubernetes(&name, || {
                     candidate.content.decoded_fields.as_deref().cloned()
                 }) || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
             }

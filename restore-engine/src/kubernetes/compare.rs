@@ -248,8 +248,8 @@ impl<R: ReadAt> Comparer<'_, R> {
     }
 }
 
-/// Visits a key if its values differ, and removes it from the tables. Returns `false` instead if one
-/// of the values is not loaded.
+/// Visits a key if its values differ, and removes it from the tables. Returns `false` instead if
+/// one of the values is not loaded.
 fn visit_if_loaded(
     hash: &KeyHash,
     before: &mut KeyTable,

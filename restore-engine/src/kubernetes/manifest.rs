@@ -4,6 +4,7 @@ use serde_json::{Map, Value as Json};
 
 use super::ObjectKey;
 use super::decode::{DecodedObject, UnknownFields, decode};
+use super::served::convert_to_served_version;
 
 /// The metadata fields that a manifest keeps. The API server assigns the others, and an owner
 /// reference would cause the object to be deleted if its owner no longer exists.
@@ -33,6 +34,7 @@ pub fn to_manifest(
     if object.is_unknown_kind || !has_type {
         return None;
     }
+    convert_to_served_version(&mut object.json);
     if kept == ManifestMetadata::All {
         return Some(object);
     }

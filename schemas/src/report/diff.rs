@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::Revision;
+use crate::{Notice, Revision};
 
 /// The report of `etcdr diff`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,6 +21,8 @@ pub struct DiffReport {
     /// The bash commands that preview the revert of the objects whose `revert` is `included`. With
     /// `--yes`, they write.
     pub revert_commands: Vec<String>,
+    /// The warnings and notes, each with a stable code.
+    pub notices: Vec<Notice>,
 }
 
 /// The numbers of objects that differ, but are not listed.

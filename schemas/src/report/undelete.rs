@@ -37,6 +37,17 @@ pub enum ClusterRelation {
     Unknown,
 }
 
+/// A deletion that `undelete` can undo.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct IncidentChoice {
+    /// The time of the deletion, and what it has left missing.
+    pub description: String,
+    /// The recovery point before the deletion.
+    pub from: String,
+    /// The command that undoes it.
+    pub command: String,
+}
+
 /// The decision about one object or key, and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObjectVerdict {
@@ -52,6 +63,10 @@ pub struct ObjectVerdict {
     /// The reasons for the decision, and its consequences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<Reason>,
+    /// In a preview: the paths of the first 100 fields that replacing the live object changes, as
+    /// in `etcdr diff`. Empty if only omitted fields differ, and absent if a value is not readable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fields: Option<Vec<String>>,
     /// The result of the write; absent if none was attempted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<WriteResult>,

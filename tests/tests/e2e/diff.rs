@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use crate::one_member_cluster;
 use crate::stream::{start_archiving, wait_for_archive};
 
+const DEFINITION_KEY: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
+
 /// Writes an object in the namespace `shop` as `manager`.
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 fn put_object(cluster: &Cluster, resource: &str, name: &str, manager: &str, mut object: Value) {
@@ -41,7 +43,8 @@ fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
         json!({"data": {"password": password}, "metadata": {"annotations": applied}})
     };
     let web = |replicas: u8, ready: u8| {
-        json!({"spec": {"replicas": replicas}, "status": ready, "metadata": {"labels": {"a": "b"}}})
+        let metadata = json!({"labels": {"a": "b"}});
+        json!({"spec": {"replicas": replicas}, "status": ready, "metadata": metadata})
     };
     cluster.put("/registry/namespaces/shop", "{}");
     put_object(&cluster, "deployments", "web", "helm", web(3, 3));
@@ -84,6 +87,11 @@ fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
     let labeled = backup.run_json(&["diff", &from, "-A", "-l", "a=b"]);
     assert_eq!(column(&labeled, "change"), json!({"web": "changed"}));
 
+    let preview = ["undelete", &from, "deploy/web", "secret/db", "-n", "shop", "--replace"];
+    assert_eq!(column(&backup.run_json(&preview), "fields")["web"], json!(["spec.replicas"]));
+    let text = backup.run(&preview).assert_ok().stdout_text();
+    assert!(text.contains("data.password") && !text.contains("hunter"), "{text}");
+
     revert(&backup, &report);
     wait_for_archive(&cluster, &agents);
     let left = backup.run_json(&["diff", &from]);
@@ -120,7 +128,7 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     let (cluster, agents) = start_archiving(&mut backup, |_| ());
     let names = json!({"plural": "mice", "kind": "Mouse", "shortNames": ["ms"]});
     let definition = json!({"spec": {"group": "a.io", "names": names}}).to_string();
-    cluster.put("/registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io", definition);
+    cluster.put(DEFINITION_KEY, definition);
     cluster.put("/registry/namespaces/shop", "{}");
     let labeled = |app: &str| json!({"metadata": {"labels": {"app": app}}});
     for resource in ["a.io/mice", "configmaps"] {
@@ -140,5 +148,14 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     assert_eq!(values(&["diff", &from, "ms", "web", "-n", "shop"], "objects", "key"), web[..1]);
     assert_eq!(values(&["diff", &from, "-A", "-l", "app=web"], "objects", "key"), web);
     assert_eq!(values(&["snapshot", "get", &from, "-A", "-l", "app=web"], "keys", "key"), web);
+    let history = values(&["stream", "history", "-A", "-l", "app=web"], "changes", "key");
+    let mut expected = [web, web].concat();
+    // An object without any metadata may be encrypted, so it is shown.
+    expected.splice(..0, [DEFINITION_KEY, "/registry/namespaces/shop"]);
+    assert_eq!(history, expected);
+
+    backup.run(&["undelete", "-A", "-l", "app=web", "--yes", "--watch=0s"]).assert_ok();
+    let live = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);
+    assert!(web.iter().all(|key| live.contains(key)) && !live.contains("/db"), "{live}");
     backup.run(&["diff", &from, "-l", "app in"]).assert_code(2);
 }

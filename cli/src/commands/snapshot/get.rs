@@ -59,12 +59,14 @@ pub(in crate::commands) struct Args {
 
     /// Print Kubernetes objects as YAML for kubectl diff and kubectl apply
     ///
-    /// This works for custom resources and every built-in kind, in the API version in which the
-    /// object is stored. The YAML omits all metadata except the name, namespace, labels and
-    /// annotations. If an object has fields of a newer Kubernetes, a warning names them by number,
-    /// and the exit code is 3. A value that is encrypted at rest needs its key from this host, from
-    /// the host files of a snapshot, or from `--encryption-config`. Without it, the command exits
-    /// with code 12.
+    /// This works for custom resources and every built-in kind. CRDs and APIServices are printed as
+    /// `v1`, and other objects in their stored API version. For a kind that has just become stable,
+    /// that is a beta version, so change `apiVersion` before you apply it. The YAML omits all
+    /// metadata except the name, namespace, labels and annotations.
+    ///
+    /// If an object has fields of a newer Kubernetes, a warning names them by number, and the exit
+    /// code is 3. A value that is encrypted at rest needs its key from this host, from the host
+    /// files of a snapshot, or from `--encryption-config`. Without it, the exit code is 12.
     #[arg(long)]
     decode: bool,
 

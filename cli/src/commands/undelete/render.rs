@@ -11,6 +11,7 @@ use etcdr_schemas::report::undelete::{
 
 use super::OTHER_CLUSTER_FLAG;
 use super::layout::Layout;
+use super::source::MAX_LISTED_INCIDENTS;
 
 /// The maximum total size of the undo commands to print. Longer ones appear only in the receipt.
 const MAX_PRINTED_UNDO_COMMAND_BYTES: usize = 1200;
@@ -25,6 +26,7 @@ pub(super) fn restore_report(report: &UndeleteReport, layout: Layout, is_remote:
     let mut lines = vec![format!("Source: {}", report.from)];
     lines.extend(report.target.iter().map(|target| layout.paragraph(&describe_target(target))));
     lines.extend(render_object_statuses(&report.objects, layout));
+    lines.extend(render_replaced_fields(&report.objects, layout));
     lines.extend(not_found_lines(report, layout));
 
     let undo_bytes: usize = report.undo_commands.iter().map(String::len).sum();
@@ -34,6 +36,14 @@ pub(super) fn restore_report(report: &UndeleteReport, layout: Layout, is_remote:
         lines.extend(render_commands("To undo:", &report.undo_commands));
     }
     lines.extend(report.undo_limits.iter().map(|limit| layout.paragraph(limit)));
+
+    if report.incidents.len() > 1 {
+        lines.push("Earlier deletions have left objects missing too:".to_owned());
+        for incident in report.incidents.iter().skip(1).take(MAX_LISTED_INCIDENTS) {
+            lines.push(layout.paragraph(&incident.description));
+            lines.push(format!("  {}", incident.command));
+        }
+    }
 
     let result = render_result(report, "restored");
     if is_remote {
@@ -155,6 +165,31 @@ fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<Stri
         let subjects = if is_summary { vec![format_object_count(names.len())] } else { names };
         layout.remark(label, &subjects, text)
     }));
+    lines
+}
+
+/// Renders the fields that each replacement changes, and counts those that change only a status.
+fn render_replaced_fields(objects: &[ObjectVerdict], layout: Layout) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut status_only = 0;
+    for object in objects {
+        match &object.fields {
+            None => {}
+            Some(paths) if paths.is_empty() => status_only += 1,
+            Some(paths) => {
+                let mut name = format!("{}/{}", shortened(&object.kind), shortened(&object.name));
+                if let Some(namespace) = &object.namespace {
+                    name += &format!(" -n {}", shortened(namespace));
+                }
+                let paths = abbreviate_names(paths.clone()).join(", ");
+                lines.push(layout.remark("differs", &[name], &paths));
+            }
+        }
+    }
+    if status_only > 0 {
+        let subject = [format_object_count(status_only)];
+        lines.push(layout.remark("differs", &subject, "only in status or bookkeeping"));
+    }
     lines
 }
 

@@ -135,7 +135,8 @@ fn check_report(report: &Value, from: &Record, to: &Record, now: &Record) {
             (None, _) => "created",
             (_, None) => "deleted",
             _ => {
-                let spec = json!({"path": "spec", "change": "changed", "before": before, "after": after});
+                let spec =
+                    json!({"path": "spec", "change": "changed", "before": before, "after": after});
                 assert_eq!(field("fields"), json!([spec]), "{name}: {report:#}");
                 "changed"
             }

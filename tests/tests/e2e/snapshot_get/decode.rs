@@ -37,5 +37,8 @@ fn decodable_objects_are_printed_as_yaml_and_others_point_to_open() {
 
     decode("route/a").assert_code(2).assert_stderr("etcdr open");
     decode("secret/a").assert_code(12).assert_stderr("--encryption-config");
-    assert_eq!(decode("cm,routes").assert_code(3).assert_stderr("routes/shop/a").stdout_text(), yaml);
+    assert_eq!(
+        decode("cm,routes").assert_code(3).assert_stderr("routes/shop/a").stdout_text(),
+        yaml
+    );
 }

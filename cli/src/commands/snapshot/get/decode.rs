@@ -41,7 +41,7 @@ pub(super) fn print_decoded_objects(
                 manifests.push(json);
                 if !unknown_fields.is_empty() {
                     warnings.push(NoticeKind::GetUnknownFields.with(format!(
-                        "the output lacks fields of {} that this version of etcdr does not know: {}",
+                        "the output lacks fields of {} that etcdr does not know: {}",
                         shortened(&key_text(key)),
                         unknown_fields.join(", ")
                     )));

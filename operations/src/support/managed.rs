@@ -1,5 +1,5 @@
-//! Identifies the objects that Kubernetes manages, which are skipped when a whole namespace or a
-//! broad prefix is restored.
+//! Identifies the objects that Kubernetes manages, which `undelete` skips and `diff` omits unless
+//! their kind is selected.
 
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts};
@@ -23,7 +23,7 @@ const ENDPOINT_SLICE_CONTROLLERS: [&str; 2] =
 
 /// Returns `true` if Kubernetes manages the object. Related objects are not considered. `decode` is
 /// called only if the key is not enough to decide.
-pub(super) fn is_managed_by_kubernetes(
+pub(crate) fn is_managed_by_kubernetes(
     name: &ObjectKey<'_>,
     decode: impl FnOnce() -> Option<ObjectFacts>,
 ) -> bool {
@@ -49,7 +49,7 @@ pub(super) fn is_managed_by_kubernetes(
 }
 
 /// Returns `true` if objects of this kind usually have a controller.
-pub(super) fn usually_has_controller(name: &ObjectKey<'_>) -> bool {
+pub(crate) fn usually_has_controller(name: &ObjectKey<'_>) -> bool {
     name.group.is_none()
         && (DERIVED_RESOURCES.contains(&name.resource) || name.resource == "endpoints")
 }

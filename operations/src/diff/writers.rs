@@ -1,0 +1,103 @@
+//! Adds the time and the writer of each difference from the change archive.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use chrono::TimeDelta;
+use etcdr_schemas::Revision;
+use etcdr_schemas::report::ObjectWrite;
+
+use super::content::{Content, Digest};
+use super::{DiffRules, Differences};
+use crate::Error;
+use crate::archive::{ChangeQuery, Finder, scan_changes};
+use crate::get::KeysPosition;
+
+/// The maximum number of listed writes of one object.
+const MAX_LISTED_WRITES: usize = 10;
+/// The margin around the times of the two points. A snapshot's time is only near that of its last
+/// change, so revisions decide which changes count.
+const TIME_MARGIN: TimeDelta = TimeDelta::minutes(2);
+
+/// The writes that have changed the compared content of one key.
+struct WriteLog {
+    digest: Digest,
+    writes: Vec<ObjectWrite>,
+}
+
+impl Differences {
+    /// Adds the writes between two points to the listed objects. Adds none unless every change
+    /// between the points is archived, because an edit in a gap would be attributed to the next
+    /// write.
+    ///
+    /// # Errors
+    /// Fails if the change archive cannot be read.
+    pub async fn add_writes(
+        &mut self,
+        finder: &Finder<'_>,
+        [from, to]: [KeysPosition; 2],
+        rules: &DiffRules,
+    ) -> Result<(), Error> {
+        if self.listed.is_empty() || from.revision >= to.revision {
+            return Ok(());
+        }
+
+        let keys: HashSet<_> = self.listed.keys().cloned().collect();
+        let query = ChangeQuery {
+            selects: Arc::new(move |key| keys.contains(key)),
+            since: from.at - TIME_MARGIN,
+            to: Some(to.at + TIME_MARGIN),
+            encryption: rules.encryption.first().cloned().unwrap_or_default(),
+            loads_values: true,
+        };
+
+        // A rollback repeats revisions, so each uninterrupted range has logs of its own.
+        let mut logs = HashMap::<(usize, Vec<u8>), WriteLog>::new();
+        let period = scan_changes(finder, query, |change| {
+            let revision = change.id.revision;
+            let Some(listed) = self.listed.get(&change.key) else { return };
+            if revision <= from.revision || revision > to.revision {
+                return;
+            }
+
+            let content = if change.is_deletion {
+                Content::Absent
+            } else {
+                Content::of_value(rules, &change.key, &change.value)
+            };
+            let (at, late) = (change.id.at, change.is_late);
+            let log = logs.entry((change.stretch, change.key));
+            log.or_insert(WriteLog { digest: listed.digests[0], writes: Vec::new() })
+                .add(content.digest(), ObjectWrite { revision, at, late, manager: change.writer });
+        })
+        .await?;
+
+        let first_change = Revision(from.revision.0.saturating_add(1));
+        for ((stretch, key), log) in logs {
+            let is_covered = period.stretches.get(stretch).is_some_and(|stretch| {
+                stretch.first <= first_change && to.revision <= stretch.last
+            });
+            if let Some(listed) = self.listed.get_mut(&key)
+                && is_covered
+                && period.damaged.is_empty()
+                && log.digest == listed.digests[1]
+            {
+                listed.difference.writes = log.writes;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl WriteLog {
+    fn add(&mut self, digest: Digest, write: ObjectWrite) {
+        if digest == self.digest {
+            return;
+        }
+        self.digest = digest;
+        if self.writes.len() == MAX_LISTED_WRITES {
+            self.writes.remove(0);
+        }
+        self.writes.push(write);
+    }
+}
