@@ -23,9 +23,9 @@ pub(crate) struct Global {
     ///
     /// Without this flag, a name such as `latest` selects the most recent match in all configured
     /// repositories. The commands that search all repositories are `restore`, `recover`, `verify`,
-    /// `drill`, `inspect`, `open` and `undelete`, as well as the `snapshot` subcommands `get`,
-    /// `export`, `show` and `status`. When a drill finishes, it stores its report in the repository
-    /// where it found the backup.
+    /// `drill`, `inspect`, `open`, `diff` and `undelete`, as well as the `snapshot` subcommands
+    /// `get`, `export`, `show` and `status`. When a drill finishes, it stores its report in the
+    /// repository where it found the backup.
     ///
     /// If you set `--repository` or `ETCDR_REPOSITORY`, only that repository is read. etcdr skips a
     /// secondary repository that does not respond within 4 seconds. If a backup in a replica is
@@ -128,9 +128,10 @@ pub(crate) struct Global {
     ///
     /// - `external.skipped`, which means that etcdr skipped an incomplete or unreadable file.
     ///
-    /// - Warnings about a suspect snapshot in `snapshot export`, `snapshot get` and `undelete`.
+    /// - Warnings about a suspect snapshot in `snapshot export`, `snapshot get`, `diff` and
+    ///   `undelete`.
     ///
-    /// - `cluster.started_empty` in those three commands, which means that the cluster was not
+    /// - `cluster.started_empty` in those four commands, which means that the cluster was not
     ///   restored from its predecessor.
     ///
     /// - Warnings about a rollback in those three commands, unless you request a point in time.
