@@ -80,7 +80,10 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 5] = [
     ),
     ("etcdr recover", "manifests leases clients_stopped discard_v2_keys seed_revision"),
     ("etcdr diff", "snapshot_only"),
-    ("etcdr undelete", "snapshot_only incident watch receipt recipient passphrase_file user"),
+    (
+        "etcdr undelete",
+        "snapshot_only labels incident watch receipt recipient passphrase_file user",
+    ),
 ];
 
 /// The global flags that `recover -h` shows, because a replacement machine has no configuration.
