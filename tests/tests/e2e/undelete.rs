@@ -1,7 +1,10 @@
 //! `etcdr undelete` restores deleted objects exactly, and changes nothing else. The tests with a
 //! real API server are in `tests/kube`.
 
+mod batches;
+mod incidents;
 mod other_cluster;
+mod random_incidents;
 mod recovery_point;
 mod safety;
 mod stale_state;
@@ -304,14 +307,12 @@ fn receipt_of_partial_undelete_lists_results_and_undo_commands() {
 
     let args =
         ["undelete", "latest", "/", "--prefix", "--yes", "--replace", "--allow-other-cluster"];
-    let revision = small.revision();
     let output = backup
         .run(&args)
         .assert_code(1)
         .assert_stderr(&wording_with("undelete.write-failed", &[&"/big"]))
         .assert_stderr(&wording_with("undelete.progress", &[&4, &5]));
     assert!(!output.stdout.contains(&0x1b), "{output:?}");
-    assert_eq!(small.revision(), revision + 4, "each key has a revision of its own");
 
     let file = output.stdout_text().split_whitespace().last().unwrap().to_owned();
     let receipt: Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();

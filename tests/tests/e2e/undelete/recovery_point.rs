@@ -13,11 +13,11 @@ const PRICES: &str = "configmaps/shop/prices";
 const NAMESPACE: &str = "namespaces/shop";
 
 /// Rewrites an object with a deletion timestamp, as Kubernetes does before it deletes the object.
-fn mark_for_deletion(cluster: &Cluster, path: &str) {
+pub(super) fn mark_for_deletion(cluster: &Cluster, path: &str) {
     put_object(cluster, path, json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}));
 }
 
-fn delete(cluster: &Cluster, path: &str) {
+pub(super) fn delete(cluster: &Cluster, path: &str) {
     cluster.ctl(&["del", &format!("/registry/{path}")]);
 }
 
@@ -72,7 +72,7 @@ fn undelete_selects_archived_revision_before_deletion_started() {
 
 /// Without a deletion timestamp, the deletion of a namespace seems to start at an earlier one.
 #[test]
-fn undelete_names_the_deleted_objects_that_its_recovery_point_lacks() {
+fn objects_that_are_created_during_an_incident_come_back_too() {
     const LATE: &str = "configmaps/shop/late";
     let mut backup = BackupFixture::new();
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
@@ -87,12 +87,9 @@ fn undelete_names_the_deleted_objects_that_its_recovery_point_lacks() {
     wait_for_archive(&cluster, &agents);
     agents[0].kill();
 
-    let undelete = |args: &[&str]| backup.run(&[&["undelete"], args, &APPLY_FLAGS].concat());
-    let key = format!("/registry/{LATE}");
-    undelete(&["-n", "shop"]).assert_code(0).assert_stderr(&key);
-    assert_eq!(get_value(&cluster, &key), "");
-    undelete(&[&key]).assert_code(0);
-    assert_ne!(get_value(&cluster, &key), "");
+    let report = backup.run_json(&["undelete", "-n", "shop", APPLY_FLAGS[0], APPLY_FLAGS[1]]);
+    assert_eq!(report["back"], 3, "{report}");
+    assert_ne!(get_value(&cluster, &format!("/registry/{LATE}")), "");
 }
 
 #[test]
@@ -142,17 +139,27 @@ fn deletion_that_is_not_archived_never_restores_outdated_values_silently() {
     let export = ["undelete", "cm/gone", "-n", "a", "--to", "-"];
     backup.run(&export).assert_code(3).assert_stderr(&end);
 
-    for (selection, path, code, value) in [
-        ("cm/gone -n a", "configmaps/a/gone", 0, "current"),
-        ("-n b", "configmaps/b/gone", 0, "current"),
-        // The object exists, so the user wants the one that it has replaced.
-        ("cm/live -n a --replace", "configmaps/a/live", 0, "obsolete"),
-        // No point has both the old object and the last value of the other.
-        ("secrets -n a", "secrets/a/old", 3, "obsolete"),
-    ] {
+    let undelete = |selection: &str| {
         let args = ["undelete"].into_iter().chain(selection.split(' ')).chain(APPLY_FLAGS);
-        let output = backup.run(&args.collect::<Vec<_>>()).assert_code(code);
-        assert!(code == 0 || output.stderr.contains(&end), "{output:?}");
+        backup.run(&args.collect::<Vec<_>>())
+    };
+    // Nothing shows how far the deletion of a wide selection went.
+    for selection in ["-n b", "secrets -n a"] {
+        let revision = cluster.revision();
+        undelete(selection).assert_code(21).assert_stderr(&format!("undelete {end} {selection}"));
+        assert_eq!(cluster.revision(), revision);
+    }
+
+    for (selection, path, value) in [
+        ("cm/gone -n a", "configmaps/a/gone", "current"),
+        (&format!("{end} -n b"), "configmaps/b/gone", "current"),
+        // The object exists, so the user wants the one that it has replaced.
+        ("cm/live -n a --replace", "configmaps/a/live", "obsolete"),
+        // No one point has both the old object and the last value of the other.
+        ("secret old updated -n a", "secrets/a/old", "obsolete"),
+    ] {
+        undelete(selection).assert_ok();
         assert!(get_value(&cluster, &format!("/registry/{path}")).contains(value), "{selection}");
     }
+    assert!(get_value(&cluster, "/registry/secrets/a/updated").contains("current"));
 }
