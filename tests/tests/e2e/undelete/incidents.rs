@@ -196,7 +196,7 @@ fn the_search_continues_across_a_gap_but_not_across_a_rollback_unasked() {
     let successor = Cluster::new(etcdr_tests::versions::newest(), 1, &backup.dir().join("next"));
     backup.use_cluster(&successor);
     put(&successor, "/successor", "1");
-    backup.run(&["snapshot", "save"]);
+    backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
     undelete(&backup, "/app/password --allow-other-cluster --snapshot-only").assert_code(21);
     assert_eq!(get_value(&successor, "/app/password"), "");
 }

@@ -149,7 +149,13 @@ fn check_seed(seed: u64) {
 #[test]
 #[ignore = "extended: agents that are restarted"]
 fn random_incidents_are_undone_with_their_last_values() {
-    for seed in 0..3 {
+    check_seed(0);
+}
+
+#[test]
+#[ignore = "long: more histories"]
+fn many_random_incidents_are_undone_with_their_last_values() {
+    for seed in 1..9 {
         check_seed(seed);
     }
 }

@@ -65,7 +65,9 @@ fn ownership_tree_needs_a_controller_manager_restart_since_its_deletion() {
     paths.into_iter().for_each(delete);
     check("another deletion after the restart", &[], true);
 
-    backup.run(&["undelete", "latest", "cm/app", "-n", "shop", "--yes", "--watch=0s"]).assert_ok();
+    // Only the named owner is forced, so its dependents stay blocked.
+    let forced = ["undelete", "latest", "cm/app", "-n", "shop", "--force", "-o", "json"];
+    assert_eq!(backup.run(&[&forced[..], &APPLY_FLAGS].concat()).assert_code(3).json()["back"], 1);
     check("an owner from an earlier undelete", &[], true);
     renew_leader_lease(&cluster, "cp2_c");
     check("a failover", &[], false);
