@@ -1,4 +1,7 @@
-//! Measures `undelete` for a namespace with 2,000 objects in a cluster with 100,000 objects.
+//! Measures `undelete` for a namespace with 2,000 objects in a cluster with 100,000 objects, and
+//! for 100,000 keys beside etcd's own batched puts.
+
+use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -11,6 +14,8 @@ use crate::{BenchRepository, Settings, start_etcd};
 
 const NAMESPACES: usize = 50;
 const OBJECTS_PER_NAMESPACE: usize = 2000;
+const PLAIN_KEYS: usize = 100_000;
+const PER_TRANSACTION: usize = 100;
 /// The key directories of the resource kinds, which the objects cycle through. Each Secret is owned
 /// by the preceding Deployment.
 const DIRECTORIES: [&str; 5] =
@@ -41,15 +46,34 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     }
 
     samples.print(database_bytes);
+
+    let started = Instant::now();
+    fill_plain_keys(&client).await?;
+    let put_seconds = started.elapsed().as_secs_f64();
+    measure(repo.etcdr(settings).args(["snapshot", "save", "--endpoints", &endpoint]))?;
+    let mut plain = Samples::new("etcdr undelete --prefix");
+    for _ in 0..settings.rounds {
+        let deleted = client.writer().delete_range("/app/", "/app0").await?;
+        ensure!(deleted == PLAIN_KEYS as u64, "{deleted} keys were restored");
+        let mut command = repo.etcdr(settings);
+        command.env("XDG_STATE_HOME", temp_dir.path());
+        command.args(["undelete", "/app/", "--prefix", "--yes", "--endpoints", &endpoint]);
+        plain.push(measure(&mut command)?);
+    }
+    plain.print(database_bytes);
+
     let results = [
+        ("100,000 keys, seconds", plain.median(), "<= 5"),
+        ("100,000 keys / batched puts", plain.median() / put_seconds, "<= 5"),
         ("undelete seconds", samples.median(), "<= 5"),
         ("undelete MiB", samples.peak_mib().unwrap_or(f64::NAN), "<= 128"),
     ];
-    Ok(json!({"samples": samples.to_json(), "goals": check_goals(&results)}))
+    Ok(
+        json!({"samples": samples.to_json(), "plain": plain.to_json(), "goals": check_goals(&results)}),
+    )
 }
 
 async fn fill_namespaces(client: &Client) -> anyhow::Result<()> {
-    const PER_TRANSACTION: usize = 100;
     let writer = client.writer();
     let names = (0..NAMESPACES).map(|number| format!("team-{number}"));
     let namespace = |name: String| {
@@ -61,6 +85,15 @@ async fn fill_namespaces(client: &Client) -> anyhow::Result<()> {
     let starts = (0..NAMESPACES * OBJECTS_PER_NAMESPACE).step_by(PER_TRANSACTION);
     let puts = starts
         .map(|start| writer.txn_put((start..start + PER_TRANSACTION).map(generate_object), 0));
+    stream::iter(puts).buffer_unordered(8).try_collect::<Vec<_>>().await?;
+    Ok(())
+}
+
+async fn fill_plain_keys(client: &Client) -> anyhow::Result<()> {
+    let writer = client.writer();
+    let pair = |number| (format!("/app/{number}").into(), vec![b'x'; 100].into());
+    let starts = (0..PLAIN_KEYS).step_by(PER_TRANSACTION);
+    let puts = starts.map(|start| writer.txn_put((start..start + PER_TRANSACTION).map(pair), 0));
     stream::iter(puts).buffer_unordered(8).try_collect::<Vec<_>>().await?;
     Ok(())
 }
