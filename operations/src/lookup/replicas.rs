@@ -76,7 +76,7 @@ pub async fn replicas_containing(
 
 /// The secondary repository with the newest data among all reachable repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewestCopy {
+pub(crate) struct NewestCopy {
     /// The name of the repository.
     pub repository: String,
     /// Whether the primary repository responded. If not, it may have newer data.

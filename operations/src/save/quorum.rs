@@ -4,7 +4,7 @@ use etcdr_schemas::Quorum;
 
 /// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadOutcome {
+pub(crate) enum ReadOutcome {
     /// The read succeeded.
     Answered,
     /// The read timed out, or etcd was unable to serve it.
@@ -15,7 +15,7 @@ pub enum ReadOutcome {
 
 /// A summary of the responses from a cluster's voting members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct VoterResponses {
+pub(crate) struct VoterResponses {
     /// The number of voting members, or 0 if the member list is unknown.
     pub voters: usize,
     /// The number of voting members that responded.

@@ -193,11 +193,17 @@ impl<'a> Backups<'a> {
         Ok(keys)
     }
 
-    /// Returns `true` if the newest snapshot does not continue the snapshot `id`.
+    /// Returns `true` if the newest snapshot does not continue the snapshot `id`, or may not.
     pub(super) async fn precedes_break(&self, id: SnapshotId) -> Result<bool, Error> {
         let Some(newest) = &self.newest_state else { return Ok(false) };
-        let manifest = self.finder.repository.manifest(self.finder.cluster, &id).await?.manifest;
-        Ok(relate(&State::from_manifest(&manifest), newest).is_break())
+        if self.snapshots.first() == Some(&id) {
+            return Ok(false);
+        }
+        match self.finder.repository.manifest(self.finder.cluster, &id).await.map_err(Error::from) {
+            Ok(loaded) => Ok(relate(&State::from_manifest(&loaded.manifest), newest).is_break()),
+            Err(error) if is_unusable(&error) => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     async fn open(&self, point: Point) -> Result<KeySource, Error> {

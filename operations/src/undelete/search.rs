@@ -154,6 +154,12 @@ impl Walk<'_, '_> {
                     let stretch = &period.stretches[index];
                     let since = archive.since.filter(|since| stretch.from <= *since);
                     is_across_break = stretch.lineage != newest_lineage;
+                    // The cluster may have been replaced by one that archives no changes.
+                    if let Some(own) =
+                        self.backups.snapshots.iter().find(|id| covers(stretch, **id))
+                    {
+                        is_across_break |= self.backups.precedes_break(*own).await?;
+                    }
                     let skipped = self.backups.skipped.len();
                     let removals = &mut removals[index];
                     if !self.visit_stretch(stretch, removals, since, is_across_break).await? {

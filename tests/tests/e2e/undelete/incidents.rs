@@ -197,7 +197,11 @@ fn the_search_continues_across_a_gap_but_not_across_a_rollback_unasked() {
     backup.use_cluster(&successor);
     put(&successor, "/successor", "1");
     backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
-    undelete(&backup, "/app/password --allow-other-cluster --snapshot-only").assert_code(21);
+    for flags in ["--allow-other-cluster", "--allow-other-cluster --snapshot-only"] {
+        undelete(&backup, &format!("/app/password {flags}"))
+            .assert_code(21)
+            .assert_stderr("replaced");
+    }
     assert_eq!(get_value(&successor, "/app/password"), "");
 }
 
