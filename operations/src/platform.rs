@@ -68,7 +68,7 @@ pub(crate) use systemd::units::missing_mount;
 
 /// The host files from a snapshot that apply to this host.
 #[derive(Debug, Clone)]
-pub(crate) struct SavedFiles {
+pub struct SavedFiles {
     /// The snapshot that the files were saved with.
     pub snapshot: SnapshotId,
     /// The kubeadm configuration from the saved static pod manifests, if this host saved them.

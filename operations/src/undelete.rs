@@ -42,7 +42,6 @@ mod restart;
 mod reversal;
 mod schedule;
 mod search;
-
 mod source;
 mod states;
 mod undo;
@@ -57,7 +56,6 @@ pub use plan::{PendingWrite, Plan};
 pub use receipt::{UndoTools, group_by_kind};
 pub use request::{Planned, Rejection, Request};
 pub use reversal::{Reversal, WrongCluster};
-
 pub use source::{ReadObjects, read_objects};
 pub use undo::{UndoOptions, undo};
 pub use write::Outcome;

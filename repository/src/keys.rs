@@ -16,7 +16,6 @@ use file_key::FileKeyRecorder;
 
 use crate::error::{Error, Result};
 use crate::files;
-use crate::image::age_file::AgeFileReader;
 
 mod file_key;
 mod ssh;
@@ -485,25 +484,6 @@ impl Identities {
         let mut identity = age::scrypt::Identity::new(passphrase.into());
         identity.set_max_work_factor(SCRYPT_WORK_FACTOR);
         Self(Arc::new(vec![Box::new(identity)]))
-    }
-
-    /// Returns a reader for the plaintext of an age file. `name` identifies the file in errors.
-    /// This call blocks.
-    ///
-    /// # Errors
-    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`] if no identity matches, and
-    /// [`Error::Damaged`] if the input is not an age file.
-    pub fn decrypt_file<R: io::BufRead>(
-        &self,
-        input: R,
-        name: &str,
-    ) -> Result<impl io::Read + use<R>> {
-        // age buffers a header of any length.
-        let file = AgeFileReader::open(input).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => Error::damaged(name, "not an age file"),
-            _ => Error::from_io(name, error),
-        })?;
-        self.decrypt(file, name, &[])
     }
 }
 

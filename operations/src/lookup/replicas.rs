@@ -78,9 +78,9 @@ pub async fn replicas_containing(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NewestCopy {
     /// The name of the repository.
-    pub repository: String,
+    pub(crate) repository: String,
     /// Whether the primary repository responded. If not, it may have newer data.
-    pub first_answers: bool,
+    pub(crate) first_answers: bool,
 }
 
 /// The snapshots of a cluster in one secondary repository.

@@ -106,7 +106,10 @@ impl ObservedTimelines {
                     tracing::debug!(%error, history = %timeline, "cannot compare the timeline");
                 }
                 Err(_) => {
-                    tracing::debug!(history = %timeline, "the comparison with the timeline timed out");
+                    tracing::debug!(
+                        history = %timeline,
+                        "the comparison with the timeline timed out"
+                    );
                 }
             }
         }

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::keys::MAX_RECIPIENTS;
+use crate::Error;
+use crate::keys::{Identities, MAX_RECIPIENTS};
 
 /// The maximum header size per recipient. An X25519 key needs 100 bytes, a 4096-bit RSA key 760,
 /// and a post-quantum key 1700.
@@ -72,6 +73,27 @@ impl<R: Read> AgeFileReader<PayloadReader<R>> {
         let bad_header = || io::Error::new(io::ErrorKind::InvalidData, AgeHeaderError);
         let payload = header.split_off(age_header_len(&header).ok_or_else(bad_header)?);
         Ok(Self::new(header.into(), BufReader::new(Cursor::new(payload).chain(file))))
+    }
+}
+
+impl Identities {
+    /// Returns a reader for the plaintext of an age file. `name` identifies the file in errors.
+    /// This call blocks.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoIdentity`] or [`Error::WrongIdentity`] if no identity matches, and
+    /// [`Error::Damaged`] if the input is not an age file.
+    pub fn decrypt_file<R: BufRead>(
+        &self,
+        input: R,
+        name: &str,
+    ) -> crate::Result<impl Read + use<R>> {
+        // age buffers a header of any length.
+        let file = AgeFileReader::open(input).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => Error::damaged(name, "not an age file"),
+            _ => Error::from_io(name, error),
+        })?;
+        self.decrypt(file, name, &[])
     }
 }
 

@@ -244,7 +244,8 @@ fn header_recipients(recipients: &Recipients) -> Vec<String> {
     if fits_in_header { texts.to_vec() } else { Vec::new() }
 }
 
-/// Builds the stored form of a segment, after recording the size and checksum of `body` in `header`.
+/// Builds the stored form of a segment, after recording the size and checksum of `body` in
+/// `header`.
 fn assemble_segment(
     header: &mut SegmentHeader,
     body: &[u8],

@@ -26,6 +26,10 @@ impl Layout {
         Self { width }
     }
 
+    pub(super) const fn is_wide(self) -> bool {
+        self.width == usize::MAX
+    }
+
     /// Wraps `text` with a hanging indent.
     pub(super) fn paragraph(self, text: &str) -> String {
         text_wrap::wrap_with_indent(text, Some(self.width), INDENT)

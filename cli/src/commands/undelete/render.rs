@@ -6,7 +6,7 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::message::quote;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{
-    ClusterRelation, ObjectVerdict, UndeleteTarget, UndeleteVerdict, WriteResult,
+    ClusterRelation, ObjectVerdict, ReasonCode, UndeleteTarget, UndeleteVerdict, WriteResult,
 };
 
 use super::OTHER_CLUSTER_FLAG;
@@ -147,6 +147,11 @@ fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<Stri
             let scope = if namespace.is_empty() { "" } else { " -n " };
             let full_name = format!("{kind}/{name}{scope}{namespace}");
             reasons.entry((rank, label, &reason.text)).or_default().push(full_name);
+        }
+        // The `Result:` line and the reasons count the objects that Kubernetes manages.
+        let is_managed = object.reasons.iter().any(|it| it.code == ReasonCode::ControllerManaged);
+        if object.verdict == UndeleteVerdict::Skipped && is_managed && !layout.is_wide() {
+            continue;
         }
         let group = (object.verdict, status_label(object), namespace, kind);
         groups.entry(group).or_default().push(name.into_owned());

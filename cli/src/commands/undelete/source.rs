@@ -80,9 +80,7 @@ impl ObjectsToRestore {
 pub(super) const fn describe_doubt(doubt: Doubt) -> &'static str {
     match doubt {
         Doubt::SeveralIncidents => "several deletions have left these objects missing",
-        Doubt::Unobserved => {
-            "the change archive lacks the deletion, so the objects may have changed since the backup"
-        }
+        Doubt::Unobserved => "the change archive lacks the deletion, so the backup may be outdated",
         Doubt::AcrossBreak => "the cluster was restored or replaced after the objects' last backup",
         Doubt::Limit => "the search ended at a limit before it found the start of the deletion",
     }

@@ -95,7 +95,7 @@ pub(super) fn replace_outranked(
     Ok(leading)
 }
 
-/// Returns the intact segment that takes precedence over `header` at `revision`, if `listed` has one.
+/// Returns the intact segment in `listed` that takes precedence over `header` at `revision`.
 fn find_outranking(
     cache: &ClusterBackupCache,
     listed: &[ListedSegment],

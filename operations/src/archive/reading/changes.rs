@@ -29,8 +29,8 @@ const SEGMENT_READ_CONCURRENCY: usize = 8;
 /// The maximum number of corrupt segments that a scan lists.
 const MAX_REPORTED_CORRUPT_SEGMENTS: usize = 20;
 
-/// The age at which a `managedFields` entry belongs to an earlier write, if the scan has not seen
-/// the previous version.
+/// The age at which a `managedFields` entry belongs to an earlier write. An undelete writes an
+/// object with its old entries.
 const MAX_MANAGED_FIELDS_ENTRY_AGE: TimeDelta = TimeDelta::seconds(30);
 
 /// A predicate for etcd keys.
@@ -301,11 +301,9 @@ impl WriterTracker {
             let is_recent = change.is_late || change.id.at - entry.1 < MAX_MANAGED_FIELDS_ENTRY_AGE;
             let has_changed = match &previous {
                 Some(previous) => !previous.contains(entry),
-                // An undelete creates an object with its old entries.
-                None if change.version == 1 => is_recent,
-                None => is_recent && entry.1 >= self.since,
+                None => change.version == 1 || entry.1 >= self.since,
             };
-            if has_changed {
+            if has_changed && is_recent {
                 changed.push(entry.clone());
             }
         }

@@ -45,8 +45,8 @@ pub async fn upload_spool(
             }));
             notices.extend(spool.last_conflict.map(|(_, first)| {
                 NoticeKind::SpoolIncomplete.with(format!(
-                    "the spooled changes from revision {first} differ from timeline {timeline}, and \
-                     were stored as a fork. `etcdr recover` prints its name"
+                    "the spooled changes from revision {first} differ from timeline {timeline}, \
+                     and were stored as a fork. `etcdr recover` prints its name"
                 ))
             }));
         }

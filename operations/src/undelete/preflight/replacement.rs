@@ -66,6 +66,8 @@ pub(super) fn verdict_if_live_object_kept(
             ReasonCode::Recreated,
             "the namespace was recreated with a different UID; the live namespace is kept",
         )
+    } else if candidate.object.cause.is_some() {
+        (ReasonCode::Differs, "the live object differs; to overwrite it, select it with --replace")
     } else if options.replace {
         return None;
     } else if is_recreated && !live.content.uid().is_empty() {

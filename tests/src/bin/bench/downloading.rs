@@ -79,6 +79,7 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
     let mut now = Restores::new(RESTORE_NOW);
     let mut baseline =
         Restores { samples: Samples::new("now, baseline"), ..Restores::new(RESTORE_NOW) };
+    let mut diff = Samples::new("diff latest now -A");
     let target = dir.join("restored");
     for _ in 0..settings.rounds {
         if has_peer {
@@ -92,11 +93,16 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
 
         latest.run(repo.etcdr(settings), &bucket, &target)?;
         now.run(repo.etcdr(settings), &bucket, &target)?;
+        let mut command = repo.etcdr(settings);
+        command.envs(bucket.env()).env("ETCDR_REPOSITORY", memory_bucket::URL);
+        command.env("XDG_STATE_HOME", dir.join("state"));
+        diff.push(measure(command.args(["diff", "latest", "now", "-A", "--warnings-ok"]))?);
         if let Some(binary) = &settings.baseline {
             baseline.run(repo.command(binary), &bucket, &target)?;
         }
     }
 
+    diff.print(size);
     let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(i64::MAX)];
     Ok(report(size, stored_bytes, [&rclone, &etcdutl, &baseline.samples], [&latest, &now]))
 }

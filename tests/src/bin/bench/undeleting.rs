@@ -68,9 +68,8 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
         ("undelete seconds", samples.median(), "<= 5"),
         ("undelete MiB", samples.peak_mib().unwrap_or(f64::NAN), "<= 128"),
     ];
-    Ok(
-        json!({"samples": samples.to_json(), "plain": plain.to_json(), "goals": check_goals(&results)}),
-    )
+    let goals = check_goals(&results);
+    Ok(json!({"samples": samples.to_json(), "plain": plain.to_json(), "goals": goals}))
 }
 
 async fn fill_namespaces(client: &Client) -> anyhow::Result<()> {

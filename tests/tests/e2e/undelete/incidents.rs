@@ -97,6 +97,11 @@ fn a_selected_object_brings_what_its_deletion_caused_and_nothing_else() {
     undelete(&backup, &format!("{snapshot} namespace/a")).assert_ok();
     assert!(exists(&cluster, "secrets/a/s"));
 
+    // Only a selected object is overwritten.
+    put_object(&cluster, "secrets/a/s", json!({"data": "new"}));
+    undelete(&backup, &format!("{snapshot} namespace/a --replace")).assert_code(3);
+    assert!(get_value(&cluster, "/registry/secrets/a/s").contains("new"));
+
     // The namespace `b` was never deleted, so it has caused nothing.
     undelete(&backup, &format!("{snapshot} namespace/b --replace")).assert_code(3);
     // Only a snapshot has the short name.

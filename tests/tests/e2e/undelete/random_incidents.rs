@@ -1,4 +1,4 @@
-//! Random incidents, routine deletions, gaps and compactions, checked against the test's own record.
+//! Random incidents, routine deletions, gaps and compactions, checked against the test's record.
 
 use std::collections::BTreeMap;
 

@@ -249,7 +249,7 @@ fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
     if object.is_namespace() { Some(object.name) } else { object.namespace }
 }
 
-/// Returns the release, as `NAMESPACE/NAME`, if the object is Helm's record of one of its revisions.
+/// Returns the release, as `NAMESPACE/NAME`, if the object is Helm's record of a revision.
 pub(crate) fn recorded_release(object: &ObjectKey<'_>) -> Option<String> {
     if object.group.is_some() || !matches!(object.resource, "secrets" | "configmaps") {
         return None;
