@@ -145,8 +145,8 @@ impl Differences {
             (None, None) => return,
         };
         let states = [&before, &after];
-        let mut contents = states.map(|state| Content::of_state(rules, state.as_ref()));
-        if contents[0] == contents[1] || !contents.iter().any(|side| side.has_labels(rules)) {
+        let mut contents = states.map(|state| rules.content_of_state(state.as_ref()));
+        if contents[0] == contents[1] || !contents.iter().any(|side| rules.selects_labels(side)) {
             return;
         }
         self.all_kinds.add(key, change);

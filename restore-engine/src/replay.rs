@@ -139,9 +139,9 @@ pub struct ReplayOutput<W> {
     pub guessed_ttls: Vec<GuessedTtl>,
 }
 
-/// Writes the database as of `replay_target` to `out`, by adding the records and leases of
-/// `source` to `base`. Scattered records are sorted in the scratch directory of `base`. Without one,
-/// `base` is read again for each 16 MiB of them.
+/// Writes the database as of `replay_target` to `out`, by adding the records and leases of `source`
+/// to `base`. Scattered records are sorted in the scratch directory of `base`. Without one, `base`
+/// is read again for each 16 MiB of them.
 ///
 /// # Errors
 /// Fails if `base` is corrupt, if the records of `source` do not continue from `base` up to the

@@ -2,10 +2,9 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use etcdr_restore_engine::kubernetes::{KeyState, ObjectKey, UnknownFields, decode};
+use etcdr_restore_engine::kubernetes::{ObjectKey, UnknownFields, decode};
 use serde_json::Value;
 
-use super::DiffRules;
 use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
 
 /// The metadata that the API server updates with other changes.
@@ -33,23 +32,6 @@ pub(super) enum Content {
 }
 
 impl Content {
-    pub(super) fn of_state(rules: &DiffRules, state: Option<&KeyState>) -> Self {
-        match state {
-            None => Self::Absent,
-            Some(state) if !rules.needs_value(&state.key) => Self::Checksum(state.checksum),
-            Some(state) => Self::decode(&rules.encryption, &state.key, &state.value),
-        }
-    }
-
-    /// Returns the same content as [`Self::of_state`], for a value that is at hand.
-    pub(super) fn of_value(rules: &DiffRules, key: &[u8], value: &[u8]) -> Self {
-        if rules.needs_value(key) {
-            Self::decode(&rules.encryption, key, value)
-        } else {
-            Self::Checksum(crc32c::crc32c(value))
-        }
-    }
-
     pub(super) fn decode(encryption: &[EncryptionConfig], key: &[u8], value: &[u8]) -> Self {
         let plaintext = EncryptionConfig::open_with_any(encryption, key, value);
         if plaintext.starts_with(ENCRYPTED_PREFIX) {
@@ -69,18 +51,6 @@ impl Content {
         match self {
             Self::Object(object) => object["kind"] == "Secret",
             _ => false,
-        }
-    }
-
-    /// Returns `true` if the content exists, and may have the labels that `rules` selects.
-    pub(super) fn has_labels(&self, rules: &DiffRules) -> bool {
-        match (self, &rules.selector.labels) {
-            (Self::Absent, _) => false,
-            (Self::Object(object), Some(selector)) => {
-                let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
-                selector.matches(labels.filter_map(|(key, value)| Some((&**key, value.as_str()?))))
-            }
-            _ => true,
         }
     }
 

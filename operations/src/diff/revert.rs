@@ -138,11 +138,8 @@ fn read_digests(
 ) -> Result<HashMap<Vec<u8>, Digest>, EngineError> {
     let choose = |at: RowKey, record: &KeyValue<'_>| {
         let key = keys.get(record.key)?;
-        let content = if at.tombstone {
-            Content::Absent
-        } else {
-            Content::of_value(rules, key, record.value)
-        };
+        let content =
+            if at.tombstone { Content::Absent } else { rules.content_of_value(key, record.value) };
         Some(((key, content.digest()), 0))
     };
 

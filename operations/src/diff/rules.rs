@@ -1,6 +1,6 @@
 //! Decides which keys a comparison reads, which it omits, and which values it may show.
 
-use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
+use etcdr_restore_engine::kubernetes::{KeyState, ObjectKey, Selector};
 
 use super::content::Content;
 use super::fields::Visibility;
@@ -50,6 +50,36 @@ impl DiffRules {
             return self.selector.names_individually(key);
         }
         self.selector.labels.is_some() || !(routine::is_routine_key(key) && self.omits_routine(key))
+    }
+
+    /// Returns what is compared of a key's version.
+    pub(super) fn content_of_state(&self, state: Option<&KeyState>) -> Content {
+        match state {
+            None => Content::Absent,
+            Some(state) if !self.needs_value(&state.key) => Content::Checksum(state.checksum),
+            Some(state) => Content::decode(&self.encryption, &state.key, &state.value),
+        }
+    }
+
+    /// Returns the same content as [`Self::content_of_state`], for a value that is at hand.
+    pub(super) fn content_of_value(&self, key: &[u8], value: &[u8]) -> Content {
+        if self.needs_value(key) {
+            Content::decode(&self.encryption, key, value)
+        } else {
+            Content::Checksum(crc32c::crc32c(value))
+        }
+    }
+
+    /// Returns `true` if the content exists, and may have the selected labels.
+    pub(super) fn selects_labels(&self, content: &Content) -> bool {
+        match (content, &self.selector.labels) {
+            (Content::Absent, _) => false,
+            (Content::Object(object), Some(selector)) => {
+                let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
+                selector.matches(labels.filter_map(|(key, value)| Some((&**key, value.as_str()?))))
+            }
+            _ => true,
+        }
     }
 
     /// Returns the values of a changed key that may be shown.

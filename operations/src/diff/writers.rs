@@ -63,7 +63,7 @@ impl Differences {
             let content = if change.is_deletion {
                 Content::Absent
             } else {
-                Content::of_value(rules, &change.key, &change.value)
+                rules.content_of_value(&change.key, &change.value)
             };
             let (at, late) = (change.id.at, change.is_late);
             let log = logs.entry((change.stretch, change.key));

@@ -74,15 +74,6 @@ pub async fn replicas_containing(
     responses.filter(|(_, ids)| !ids.is_empty()).collect()
 }
 
-/// The secondary repository with the newest data among all reachable repositories.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NewestCopy {
-    /// The name of the repository.
-    pub(crate) repository: String,
-    /// Whether the primary repository responded. If not, it may have newer data.
-    pub(crate) first_answers: bool,
-}
-
 /// The snapshots of a cluster in one secondary repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecondarySnapshots {
