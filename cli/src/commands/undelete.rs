@@ -427,8 +427,8 @@ fn undelete_rejected_error(
                 let names: Vec<_> = volumes.iter().map(|volume| quote(volume)).collect();
                 let patch = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
                 next = format!(
-                    "Its volumes would be erased. First keep them:\n  {kubectl} patch pv {} -p \
-                     '{patch}'\nThen try again when `kubectl get` no longer shows the object.",
+                    "Its volumes would be erased. First keep them with `{kubectl} patch pv {} -p \
+                     '{patch}'`. Then try again when `kubectl get` no longer shows the object.",
                     names.join(" ")
                 );
             }

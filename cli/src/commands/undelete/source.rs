@@ -63,10 +63,10 @@ impl ObjectsToRestore {
     /// Refuses to go on with a choice that needs confirmation.
     pub(super) fn require_certain_choice(&self) -> Result<(), CliError> {
         let Some(doubt) = self.doubt else { return Ok(()) };
-        let mut next = message!["Run the command of the deletion that you mean."];
+        let mut next = message!["Choose the deletion."];
         for (candidate, command) in self.candidates.iter().take(MAX_LISTED_INCIDENTS) {
-            let description = format!("\n{}\n  ", candidate.description);
-            next = message![next, description, command.clone().into_command()];
+            let description = format!(" To undo that of {}, run ", candidate.description);
+            next = message![next, description, command.clone().into_command(), "."];
         }
         Err(CliError {
             what: format!("cannot choose a recovery point: {}", describe_doubt(doubt)),
