@@ -3,10 +3,11 @@
 //! [`compare`] finds the differences, for `etcdr diff` and for the preview of a restore. `diff`
 //! then adds their writers from the change archive, and plans the commands that revert them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
+use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::kubernetes::{
-    self, ComparedState, Encoding, KeyState, ObjectKey, PLAIN_KEYS, encoding,
+    self, ComparedState, KeptVersion, KeyFilter, KeyState, ObjectKey, PLAIN_KEYS, VisitDifference,
 };
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::escape::{key_text, shortened};
@@ -24,11 +25,13 @@ mod fields;
 mod revert;
 mod routine;
 mod rules;
+mod summary;
 mod writers;
 
 use content::{Content, Digest};
 pub use revert::RevertGroup;
 pub use rules::{Detail, DiffRules};
+use summary::{Summarizer, Summary};
 
 /// The maximum number of listed objects in a diff, and in a preview.
 const MAX_LISTED_OBJECTS: usize = 10_000;
@@ -37,14 +40,14 @@ const MAX_PREVIEWED_OBJECTS: usize = 1_000;
 const MAX_LISTED_BYTES: usize = 8 << 20;
 /// The maximum number of pairs of kind and namespace. Objects in further pairs count as plain keys.
 const MAX_KIND_GROUPS: usize = 30_000;
-/// The maximum number of encryption keys for which a value is kept.
-const MAX_UNDECRYPTED_SAMPLES: usize = 16;
 
 /// The result of [`compare`].
 #[derive(Default)]
 pub struct Differences {
     listed: BTreeMap<Vec<u8>, ListedObject>,
     listed_bytes: usize,
+    /// The first key for which the list has no room.
+    first_unlisted: Option<Vec<u8>>,
     /// The differences that are not listed.
     pub omitted: OmittedDifferences,
     /// The counts of all differences, as the effect of going back to the first point.
@@ -53,8 +56,8 @@ pub struct Differences {
     pub shown_kinds: KindCounts,
     /// The number of selected keys that exist at one of the points.
     pub key_count: u64,
-    /// One value for each encryption key that is missing, by provider and key name.
-    undecrypted: BTreeMap<String, KeyState>,
+    /// One value for each encryption key that is missing.
+    undecrypted: Vec<KeyState>,
 }
 
 struct ListedObject {
@@ -62,6 +65,8 @@ struct ListedObject {
     /// The digests of the compared content before and after.
     digests: [Digest; 2],
     memory_bytes: usize,
+    /// Whether its fields are still to be compared, because its values were not kept.
+    lacks_fields: bool,
 }
 
 /// Counts of differences by namespace and kind.
@@ -82,20 +87,38 @@ pub async fn compare(
     let (before, after) = (before.clone(), after.clone());
     let (rules, restored) = (rules.clone(), restored.clone());
     spawn_blocking(move || {
-        let before = ComparedState {
-            open: &|| before.open_mvcc_records(),
-            includes: &|key| rules.selector.matches(key) && is_restored(&restored, key),
-        };
-        let after = ComparedState {
-            open: &|| after.open_mvcc_records(),
-            includes: &|key| rules.selector.matches(key),
+        let summarizer = Summarizer::new(&rules);
+        let visit_keys = |includes: &KeyFilter<'_>, visit: &mut VisitDifference<'_, Summary>| {
+            let before = ComparedState {
+                open: &|| before.open_mvcc_records(),
+                includes: &|key| includes(key) && is_restored(&restored, key),
+            };
+            let after = ComparedState { open: &|| after.open_mvcc_records(), includes };
+            let summarize = |state: &KeyState| summarizer.summarize(state);
+            kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &summarize, visit)
         };
 
         let mut differences = Differences::default();
-        let mut visit = |old, new| differences.add(&rules, old, new);
-        let key_count =
-            kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &mut visit)?;
-        Ok(Differences { key_count, ..differences })
+        let key_count = visit_keys(&|key| rules.selector.matches(key), &mut |old, new| {
+            differences.add(&summarizer, old, new);
+        })?;
+
+        // Each round has the values of the first of these keys, and usually of all.
+        let mut keys = differences.keys_without_fields();
+        while !keys.is_empty() {
+            visit_keys(&|key| keys.contains(key), &mut |old, new| {
+                if let (Some(KeptVersion::Whole(old)), Some(KeptVersion::Whole(new))) = (old, new) {
+                    differences.add_fields(&rules, [&old, &new]);
+                }
+            })?;
+            let remaining = differences.keys_without_fields();
+            if remaining == keys {
+                // A source has changed since its first scan.
+                return Err(EngineError::Damaged { findings: Vec::new() }.into());
+            }
+            keys = remaining;
+        }
+        Ok(Differences { key_count, undecrypted: summarizer.into_undecrypted(), ..differences })
     })
     .await?
 }
@@ -132,92 +155,104 @@ impl Differences {
 
     /// Returns a value for each encryption key that the rules lack.
     #[must_use]
-    pub fn undecrypted_values(&self) -> Vec<KeyState> {
-        self.undecrypted.values().cloned().collect()
+    pub fn undecrypted_values(&self) -> &[KeyState] {
+        &self.undecrypted
     }
 
-    /// Counts or lists a key whose stored values differ.
-    fn add(&mut self, rules: &DiffRules, before: Option<KeyState>, after: Option<KeyState>) {
+    /// Counts or lists a key whose stored values may differ.
+    fn add(
+        &mut self,
+        summarizer: &Summarizer<'_>,
+        before: Option<KeptVersion<Summary>>,
+        after: Option<KeptVersion<Summary>>,
+    ) {
+        let rules = summarizer.rules;
+        let (before, old_state) = summarizer.split(before);
+        let (after, new_state) = summarizer.split(after);
         let (key, change) = match (&before, &after) {
-            (Some(state), Some(_)) => (&state.key, ChangeKind::Changed),
-            (Some(state), None) => (&state.key, ChangeKind::Deleted),
-            (None, Some(state)) => (&state.key, ChangeKind::Created),
+            (Some(old), Some(new)) if old.whole_digest == new.whole_digest => return,
+            (Some(old), Some(_)) => (&old.key, ChangeKind::Changed),
+            (Some(old), None) => (&old.key, ChangeKind::Deleted),
+            (None, Some(new)) => (&new.key, ChangeKind::Created),
             (None, None) => return,
         };
-        let states = [&before, &after];
-        let mut contents = states.map(|state| rules.content_of_state(state.as_ref()));
-        if contents[0] == contents[1] || !contents.iter().any(|side| rules.selects_labels(side)) {
+        let sides = || before.iter().chain(&after);
+        if !sides().any(|side| side.is_selected) {
             return;
         }
         self.all_kinds.add(key, change);
 
-        let mut is_routine = true;
-        for (state, content) in states.into_iter().zip(&contents) {
-            let Some(state) = state else { continue };
-            is_routine &= routine::is_routine(state, content);
-        }
+        let is_routine = sides().all(|side| side.is_routine);
         if is_routine && rules.omits_routine(key) {
             self.omitted.routine += 1;
             return;
         }
 
-        let digests = contents.each_ref().map(Content::digest);
+        let digests = [&before, &after]
+            .map(|side| side.as_ref().map_or_else(|| Content::Absent.digest(), |it| it.digest));
         let is_status_only = digests[0] == digests[1];
         if is_status_only && !rules.all_kinds {
             self.omitted.status_only += 1;
             return;
         }
         self.shown_kinds.add(key, change);
+        if self.first_unlisted.as_ref().is_some_and(|first| key > first) {
+            self.omitted.over_limit += 1;
+            return;
+        }
 
         let mut difference = new_difference(key, change);
         if is_routine || is_status_only {
             difference.revert = RevertState::Routine;
         }
-        for (state, content) in states.into_iter().zip(&mut contents) {
-            if let (Some(state), Content::Encrypted(_)) = (state, &content) {
-                difference.encrypted = true;
-                self.keep_undecrypted(state);
-            }
-            if !rules.all_kinds {
-                content.remove_bookkeeping();
-            }
+        difference.encrypted = sides().any(|side| side.is_encrypted);
+        let lacks_fields = change == ChangeKind::Changed && rules.detail == Detail::Fields;
+        self.list(
+            key,
+            ListedObject { difference, digests, memory_bytes: 0, lacks_fields },
+            rules.detail,
+        );
+        if let (Some(old), Some(new), true) = (&old_state, &new_state, lacks_fields) {
+            self.add_fields(rules, [old, new]);
         }
-        if let (Some(before), Some(after), Detail::Fields) = (&before, &after, rules.detail) {
-            let visibility = rules.visibility(key, [&before.value, &after.value], &contents);
-            (difference.fields, difference.more_fields) = fields::compare(&contents, visibility);
+    }
+
+    /// Compares the fields of an object, if it is listed.
+    fn add_fields(&mut self, rules: &DiffRules, states: [&KeyState; 2]) {
+        let key = &states[0].key;
+        let Some(mut listed) = self.listed.remove(key) else { return };
+        self.listed_bytes -= listed.memory_bytes;
+
+        let mut contents = states.map(|state| rules.content_of_state(state));
+        if !rules.all_kinds {
+            contents.iter_mut().for_each(Content::remove_bookkeeping);
         }
-        self.list(key, difference, digests, rules.detail);
+        let visibility = rules.visibility(key, states.map(|state| &*state.value), &contents);
+        (listed.difference.fields, listed.difference.more_fields) =
+            fields::compare(&contents, visibility);
+        self.list(key, ListedObject { lacks_fields: false, ..listed }, rules.detail);
+    }
+
+    fn keys_without_fields(&self) -> HashSet<Vec<u8>> {
+        self.listed.iter().filter(|(_, it)| it.lacks_fields).map(|(key, _)| key.clone()).collect()
     }
 
     /// Lists an object. If the list is full, the objects with the last keys are dropped.
-    fn list(
-        &mut self,
-        key: &[u8],
-        difference: ObjectDifference,
-        digests: [Digest; 2],
-        detail: Detail,
-    ) {
-        let memory_bytes = serde_json::to_vec(&difference).map_or(0, |json| json.len());
-        self.listed_bytes += memory_bytes;
-        self.listed.insert(key.to_vec(), ListedObject { difference, digests, memory_bytes });
+    fn list(&mut self, key: &[u8], mut listed: ListedObject, detail: Detail) {
+        listed.memory_bytes = serde_json::to_vec(&listed.difference).map_or(0, |json| json.len());
+        self.listed_bytes += listed.memory_bytes;
+        self.listed.insert(key.to_vec(), listed);
 
         let max_objects = match detail {
             Detail::Names => MAX_PREVIEWED_OBJECTS,
             Detail::Fields => MAX_LISTED_OBJECTS,
         };
         while (self.listed.len() > max_objects || self.listed_bytes > MAX_LISTED_BYTES)
-            && let Some((_, dropped)) = self.listed.pop_last()
+            && let Some((key, dropped)) = self.listed.pop_last()
         {
             self.listed_bytes -= dropped.memory_bytes;
             self.omitted.over_limit += 1;
-        }
-    }
-
-    fn keep_undecrypted(&mut self, state: &KeyState) {
-        if let Encoding::Encrypted { provider, key } = encoding(&state.value)
-            && self.undecrypted.len() < MAX_UNDECRYPTED_SAMPLES
-        {
-            self.undecrypted.entry(format!("{provider}:{key}")).or_insert_with(|| state.clone());
+            self.first_unlisted = Some(key);
         }
     }
 }

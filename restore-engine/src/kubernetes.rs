@@ -26,7 +26,10 @@ mod served;
 mod value;
 
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
-pub use compare::{ComparedState, KeyFilter, KeyState, PLAIN_KEYS, VisitDifference, compare};
+pub use compare::{
+    ComparedState, KeptVersion, KeyFilter, KeyState, PLAIN_KEYS, Summarize, VisitDifference,
+    compare,
+};
 pub use decode::{DecodedObject, UnknownFields, decode};
 pub use key_rules::{PREFIXES, is_internal};
 pub(crate) use key_rules::{

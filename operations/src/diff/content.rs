@@ -13,7 +13,7 @@ const BOOKKEEPING_METADATA: [&str; 3] = ["managedFields", "resourceVersion", "ge
 const BOOKKEEPING_ANNOTATIONS: [&str; 2] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
 
-/// A hash of a [`Content`] without its status and bookkeeping.
+/// A hash of a [`Content`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
@@ -54,11 +54,15 @@ impl Content {
         }
     }
 
-    pub(super) fn digest(&self) -> Digest {
-        let mut content = self.clone();
-        content.remove_bookkeeping();
+    /// Returns the digest without the status and the bookkeeping.
+    pub(super) fn digest(mut self) -> Digest {
+        self.remove_bookkeeping();
+        self.whole_digest()
+    }
+
+    pub(super) fn whole_digest(&self) -> Digest {
         let mut hasher = DefaultHasher::new();
-        content.hash(&mut hasher);
+        self.hash(&mut hasher);
         Digest(hasher.finish())
     }
 

@@ -53,11 +53,11 @@ impl DiffRules {
     }
 
     /// Returns what is compared of a key's version.
-    pub(super) fn content_of_state(&self, state: Option<&KeyState>) -> Content {
-        match state {
-            None => Content::Absent,
-            Some(state) if !self.needs_value(&state.key) => Content::Checksum(state.checksum),
-            Some(state) => Content::decode(&self.encryption, &state.key, &state.value),
+    pub(super) fn content_of_state(&self, state: &KeyState) -> Content {
+        if self.needs_value(&state.key) {
+            Content::decode(&self.encryption, &state.key, &state.value)
+        } else {
+            Content::Checksum(state.checksum)
         }
     }
 
@@ -70,10 +70,9 @@ impl DiffRules {
         }
     }
 
-    /// Returns `true` if the content exists, and may have the selected labels.
+    /// Returns `true` if the content may have the selected labels.
     pub(super) fn selects_labels(&self, content: &Content) -> bool {
         match (content, &self.selector.labels) {
-            (Content::Absent, _) => false,
             (Content::Object(object), Some(selector)) => {
                 let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
                 selector.matches(labels.filter_map(|(key, value)| Some((&**key, value.as_str()?))))

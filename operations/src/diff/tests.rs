@@ -26,9 +26,9 @@ fn add(differences: &mut Differences, rules: &DiffRules, key: &str, values: [&[u
             revision: Revision(2),
             has_lease: false,
         };
-        if value == b"null" { None } else { Some(state) }
+        if value == b"null" { None } else { Some(KeptVersion::Whole(state)) }
     });
-    differences.add(rules, before, after);
+    differences.add(&Summarizer::new(rules), before, after);
 }
 
 /// Describes the difference of one key in a line. A value of `null` is a missing key.

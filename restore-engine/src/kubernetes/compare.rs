@@ -1,15 +1,12 @@
 //! Finds the keys that differ between two states of a cluster, with their values in both.
 //!
-//! One scan of each state fills a table of checksums. These scans also keep the values that
-//! probably differ, so most comparisons need no further scan. The other values are read in batches.
-//! When a table is full, half of its keys are deferred to another pass, so more keys cost time but
-//! not memory.
+//! One scan of each state fills a table of checksums. These scans also keep the versions that
+//! probably differ, so most comparisons need no further scan. The other versions are read in
+//! batches. When a table is full, half of its keys are deferred to another pass, so more keys cost
+//! time but not memory.
 
-use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_schemas::{ReadAt, Revision};
 
@@ -17,13 +14,16 @@ use crate::format::mvcc::{KeyValue, RowKey};
 use crate::scan::Rows;
 use crate::{Error, Result};
 
+mod versions;
+
+use versions::{Fingerprint, KeyHash, VersionStore, hash_key};
+pub use versions::{KeptVersion, KeyState, Summarize};
+
 /// The kind that is reported for keys that are not Kubernetes objects.
 pub const PLAIN_KEYS: &str = "keys";
 
-/// These limits bound each of the two tables to 17 MiB, and the values of each state to 24 MiB.
-const LIMITS: Limits = Limits { keys: 900_000, value_bytes: 24 << 20 };
-/// The estimated memory of a [`KeyState`] and its entry in a map, without the key and the value.
-const KEY_STATE_BYTES: usize = 192;
+/// These limits bound the table of each state to 17 MiB, and its versions to 24 MiB.
+const LIMITS: Limits = Limits { keys: 900_000, value_bytes: 8 << 20, summary_bytes: 16 << 20 };
 
 /// A predicate on etcd keys.
 pub type KeyFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
@@ -37,38 +37,27 @@ pub struct ComparedState<'a, R> {
     pub includes: &'a KeyFilter<'a>,
 }
 
-/// The version of a key in one state.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyState {
-    /// The etcd key.
-    pub key: Vec<u8>,
-    /// The value, or an empty vector if it was not requested.
-    pub value: Vec<u8>,
-    /// The CRC-32C of the value, even if that was not requested.
-    pub checksum: u32,
-    /// The revision that wrote the value.
-    pub revision: Revision,
-    /// Whether the key has a lease.
-    pub has_lease: bool,
-}
-
 /// A callback that receives a key before and after. At least one of the two exists.
-pub type VisitDifference<'a> = dyn FnMut(Option<KeyState>, Option<KeyState>) + 'a;
+pub type VisitDifference<'a, S> = dyn FnMut(Option<KeptVersion<S>>, Option<KeptVersion<S>>) + 'a;
 
 /// Visits each key whose value differs between two states, in no particular order. Values for which
 /// `needs_value` returns `false` are compared only by their checksums.
+///
+/// If the values do not fit in memory, those of the last keys are replaced with their summaries.
+/// A summarized key is also visited if it was only rewritten. The first key keeps its values.
 ///
 /// Returns the number of keys that exist in at least one state.
 ///
 /// # Errors
 /// Fails if either database is corrupt or cannot be read.
-pub fn compare<R: ReadAt>(
+pub fn compare<R: ReadAt, S: Send>(
     before: &ComparedState<'_, R>,
     after: &ComparedState<'_, R>,
     needs_value: &KeyFilter<'_>,
-    visit: &mut VisitDifference<'_>,
+    summarize: &Summarize<'_, S>,
+    visit: &mut VisitDifference<'_, S>,
 ) -> Result<u64> {
-    Comparer { before, after, needs_value, limits: LIMITS }.run(visit)
+    Comparer { before, after, needs_value, summarize, limits: LIMITS }.run(visit)
 }
 
 #[derive(Clone, Copy)]
@@ -77,39 +66,28 @@ struct Limits {
     keys: usize,
     /// The maximum memory for the values of one state.
     value_bytes: usize,
-}
-
-/// The hash of a key. It is stored as bytes to avoid alignment padding.
-type KeyHash = [u8; 8];
-
-/// A summary of one version of a key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Fingerprint {
-    checksum: u32,
-    /// The low bits of the revision. With them, a rewritten value is compared byte by byte even if
-    /// its checksum is the same.
-    revision: u16,
-    /// The memory of the [`KeyState`], in units of 256 bytes.
-    size: u16,
+    /// The maximum memory for the summaries of one state.
+    summary_bytes: usize,
 }
 
 /// The keys of one state whose hashes are in a range.
-struct KeyTable {
+struct KeyTable<S> {
     hashes: RangeInclusive<u64>,
     fingerprints: HashMap<KeyHash, Fingerprint>,
-    /// The versions that have been read with their values.
-    loaded: HashMap<KeyHash, KeyState>,
+    /// The versions that have been read.
+    loaded: HashMap<KeyHash, KeptVersion<S>>,
 }
 
-struct Comparer<'a, R> {
+struct Comparer<'a, R, S> {
     before: &'a ComparedState<'a, R>,
     after: &'a ComparedState<'a, R>,
     needs_value: &'a KeyFilter<'a>,
+    summarize: &'a Summarize<'a, S>,
     limits: Limits,
 }
 
-impl<R: ReadAt> Comparer<'_, R> {
-    fn run(&self, visit: &mut VisitDifference<'_>) -> Result<u64> {
+impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
+    fn run(&self, visit: &mut VisitDifference<'_, S>) -> Result<u64> {
         let last_before = (self.before.open)()?.last_revision()?;
         let mut key_count = 0;
         let mut next_hash = Some(0);
@@ -117,8 +95,10 @@ impl<R: ReadAt> Comparer<'_, R> {
             let is_recent = |_, _, revision| revision > last_before;
             let mut after = self.scan(self.after, first_hash..=u64::MAX, &is_recent)?;
 
-            let is_replaced = |hash, fingerprint, _| match after.fingerprints.get(&hash) {
-                Some(later) => *later != fingerprint && after.loaded.contains_key(&hash),
+            let KeyTable { fingerprints, loaded, .. } = &after;
+            let rewritten: HashSet<_> = loaded.keys().copied().collect();
+            let is_replaced = |hash, fingerprint, _| match fingerprints.get(&hash) {
+                Some(later) => *later != fingerprint && rewritten.contains(&hash),
                 None => true,
             };
             let before = self.scan(self.before, after.hashes.clone(), &is_replaced)?;
@@ -130,54 +110,55 @@ impl<R: ReadAt> Comparer<'_, R> {
         Ok(key_count)
     }
 
-    /// Fills the table of a state. Keeps the values that `may_differ` selects, while there is room.
+    /// Fills the table of a state. Keeps the versions that `may_differ` selects, while there is room.
     fn scan(
         &self,
         state: &ComparedState<'_, R>,
         hashes: RangeInclusive<u64>,
         may_differ: &(dyn Fn(KeyHash, Fingerprint, Revision) -> bool + Sync),
-    ) -> Result<KeyTable> {
+    ) -> Result<KeyTable<S>> {
         let (includes, needs_value) = (state.includes, self.needs_value);
-        let room = AtomicUsize::new(self.limits.value_bytes);
+        let store =
+            VersionStore::new(self.summarize, self.limits.value_bytes, self.limits.summary_bytes);
         let choose = |at: RowKey, record: &KeyValue<'_>| {
             let hash = hash_key(record.key);
             if !hashes.contains(&u64::from_le_bytes(hash)) || !includes(record.key) {
                 return None;
             }
             if at.tombstone {
-                return Some(((hash, None, None), 0));
+                store.remove(record.key, at.main);
+                return Some(((hash, None), 0));
             }
 
-            let fingerprint = Fingerprint::new(at, record, needs_value);
-            let reserve = |room: usize| room.checked_sub(fingerprint.memory_bytes());
-            let mut loaded = None;
-            if may_differ(hash, fingerprint, at.main)
-                && room.fetch_update(Relaxed, Relaxed, reserve).is_ok()
-            {
-                loaded = Some(Box::new(KeyState::new(at, record, needs_value)));
+            let fingerprint = Fingerprint::new(at, record);
+            if may_differ(hash, fingerprint, at.main) {
+                store.add(fingerprint, KeyState::new(at, record, needs_value));
             }
-            // `room` already bounds the values, so the scan need not count them.
-            Some(((hash, Some(fingerprint), loaded), 0))
+            Some(((hash, Some(fingerprint)), 0))
         };
 
         let (fingerprints, loaded) = Default::default();
         let mut table = KeyTable { hashes: hashes.clone(), fingerprints, loaded };
-        let unread = (state.open)()?.select(&choose, &mut |(hash, fingerprint, loaded)| {
-            room.fetch_add(table.put(hash, fingerprint, loaded), Relaxed);
+        let unread = (state.open)()?.select(&choose, &mut |(hash, fingerprint)| {
+            table.put(hash, fingerprint);
             while table.fingerprints.len() > self.limits.keys {
                 let (first, last) = table.hashes.clone().into_inner();
                 table.narrow(first..=first.midpoint(last));
             }
         })?;
-        if unread.is_empty() { Ok(table) } else { Err(Error::Damaged { findings: Vec::new() }) }
+        if !unread.is_empty() {
+            return Err(Error::Damaged { findings: Vec::new() });
+        }
+        table.loaded = store.into_versions(&table.fingerprints);
+        Ok(table)
     }
 
     /// Visits the keys that differ between two tables, and returns the number of all their keys.
     fn visit_differences(
         &self,
-        mut before: KeyTable,
-        mut after: KeyTable,
-        visit: &mut VisitDifference<'_>,
+        mut before: KeyTable<S>,
+        mut after: KeyTable<S>,
+        visit: &mut VisitDifference<'_, S>,
     ) -> Result<u64> {
         let mut key_count = after.fingerprints.len() as u64;
         let mut candidates = Vec::new();
@@ -195,103 +176,84 @@ impl<R: ReadAt> Comparer<'_, R> {
 
         candidates.retain(|hash| !visit_if_loaded(hash, &mut before, &mut after, visit));
         while !candidates.is_empty() {
-            // Only a value that must wait for the other one stays in memory.
             let mut batch = Vec::new();
             let mut batch_bytes = 0;
-            while batch_bytes < self.limits.value_bytes
+            while batch_bytes < self.limits.summary_bytes
                 && let Some(hash) = candidates.pop()
             {
-                if after.missing_bytes(&hash) > 0 {
-                    batch_bytes += before.missing_bytes(&hash);
-                }
+                batch_bytes += before.missing_bytes(&hash).max(after.missing_bytes(&hash));
                 batch.push(hash);
             }
 
-            self.load(self.before, before.missing(&batch), &mut |hash, version| {
-                before.insert_missing(hash, version);
-                visit_if_loaded(&hash, &mut before, &mut after, visit);
-            })?;
-            self.load(self.after, after.missing(&batch), &mut |hash, version| {
-                after.insert_missing(hash, version);
-                visit_if_loaded(&hash, &mut before, &mut after, visit);
-            })?;
-            if !before.missing(&batch).is_empty() || !after.missing(&batch).is_empty() {
-                // A source has changed since its first scan.
-                return Err(Error::Damaged { findings: Vec::new() });
+            self.load(self.before, &mut before, &batch)?;
+            self.load(self.after, &mut after, &batch)?;
+            for hash in &batch {
+                if !visit_if_loaded(hash, &mut before, &mut after, visit) {
+                    // A source has changed since its first scan.
+                    return Err(Error::Damaged { findings: Vec::new() });
+                }
             }
         }
         Ok(key_count)
     }
 
-    /// Reads the versions that have the `wanted` fingerprints.
+    /// Reads the versions of the keys in `batch` that `table` has not loaded.
     fn load(
         &self,
         state: &ComparedState<'_, R>,
-        wanted: HashMap<KeyHash, Fingerprint>,
-        take: &mut dyn FnMut(KeyHash, KeyState),
+        table: &mut KeyTable<S>,
+        batch: &[KeyHash],
     ) -> Result<()> {
+        let wanted = table.missing(batch);
         if wanted.is_empty() {
             return Ok(());
         }
 
         let needs_value = self.needs_value;
+        let store = VersionStore::new(self.summarize, self.limits.value_bytes, usize::MAX);
         let choose = |at: RowKey, record: &KeyValue<'_>| {
-            let hash = hash_key(record.key);
-            let fingerprint = *wanted.get(&hash)?;
-            if at.tombstone || fingerprint != Fingerprint::new(at, record, needs_value) {
-                return None;
+            let fingerprint = *wanted.get(&hash_key(record.key))?;
+            if !at.tombstone && fingerprint == Fingerprint::new(at, record) {
+                store.add(fingerprint, KeyState::new(at, record, needs_value));
             }
-            Some(((hash, KeyState::new(at, record, needs_value)), fingerprint.memory_bytes()))
+            None
         };
-        (state.open)()?.select(&choose, &mut |(hash, version)| take(hash, version))?;
+        (state.open)()?.select(&choose, &mut |()| {})?;
+        table.loaded.extend(store.into_versions(&wanted));
         Ok(())
     }
 }
 
-/// Visits a key if its values differ, and removes it from the tables. Returns `false` instead if
-/// one of the values is not loaded.
-fn visit_if_loaded(
+/// Visits a key unless its values are known to be equal. Returns `false` instead if one of its
+/// versions is not loaded.
+fn visit_if_loaded<S>(
     hash: &KeyHash,
-    before: &mut KeyTable,
-    after: &mut KeyTable,
-    visit: &mut VisitDifference<'_>,
+    before: &mut KeyTable<S>,
+    after: &mut KeyTable<S>,
+    visit: &mut VisitDifference<'_, S>,
 ) -> bool {
     if before.missing_bytes(hash) + after.missing_bytes(hash) > 0 {
         return false;
     }
 
-    let (old, new) = (before.loaded.remove(hash), after.loaded.remove(hash));
-    before.fingerprints.remove(hash);
-    after.fingerprints.remove(hash);
-    match (old, new) {
-        (Some(old), Some(new)) if (old.checksum, &old.value) == (new.checksum, &new.value) => {}
-        (None, None) => {}
+    match (before.loaded.remove(hash), after.loaded.remove(hash)) {
+        (Some(KeptVersion::Whole(old)), Some(KeptVersion::Whole(new)))
+            if (old.checksum, &old.value) == (new.checksum, &new.value) => {}
         (old, new) => visit(old, new),
     }
     true
 }
 
-impl KeyTable {
-    /// Replaces the version of a key, and returns the number of bytes that this releases.
-    fn put(
-        &mut self,
-        hash: KeyHash,
-        fingerprint: Option<Fingerprint>,
-        loaded: Option<Box<KeyState>>,
-    ) -> usize {
+impl<S> KeyTable<S> {
+    /// Replaces the version of a key, or removes the key.
+    fn put(&mut self, hash: KeyHash, fingerprint: Option<Fingerprint>) {
         if !self.hashes.contains(&u64::from_le_bytes(hash)) {
-            return 0;
+            return;
         }
-
-        let previous = match fingerprint {
+        match fingerprint {
             Some(fingerprint) => self.fingerprints.insert(hash, fingerprint),
             None => self.fingerprints.remove(&hash),
         };
-        let unloaded = match loaded {
-            Some(version) => self.loaded.insert(hash, *version),
-            None => self.loaded.remove(&hash),
-        };
-        previous.zip(unloaded).map_or(0, |(previous, _)| previous.memory_bytes())
     }
 
     /// Drops the keys outside `hashes`.
@@ -313,56 +275,13 @@ impl KeyTable {
         missing.filter_map(|hash| Some((*hash, *self.fingerprints.get(hash)?))).collect()
     }
 
-    fn insert_missing(&mut self, hash: KeyHash, version: KeyState) {
-        if self.missing_bytes(&hash) > 0 {
-            self.loaded.insert(hash, version);
-        }
-    }
-
-    /// Returns the memory that loading a key takes, or 0 if the key is absent or loaded.
+    /// Returns the memory that the summary of a key takes, or 0 if the key is absent or loaded.
     fn missing_bytes(&self, hash: &KeyHash) -> usize {
         match self.fingerprints.get(hash) {
-            Some(fingerprint) if !self.loaded.contains_key(hash) => fingerprint.memory_bytes(),
+            Some(fingerprint) if !self.loaded.contains_key(hash) => fingerprint.summary_bytes(),
             _ => 0,
         }
     }
-}
-
-impl Fingerprint {
-    const SIZE_UNIT: usize = 256;
-
-    fn new(at: RowKey, record: &KeyValue<'_>, needs_value: &KeyFilter<'_>) -> Self {
-        let value_bytes = if needs_value(record.key) { record.value.len() } else { 0 };
-        let bytes = KEY_STATE_BYTES + record.key.len() + value_bytes;
-        let [first, second, ..] = at.main.0.to_le_bytes();
-        Self {
-            checksum: crc32c::crc32c(record.value),
-            revision: u16::from_le_bytes([first, second]),
-            size: u16::try_from(bytes.div_ceil(Self::SIZE_UNIT)).unwrap_or(u16::MAX),
-        }
-    }
-
-    fn memory_bytes(self) -> usize {
-        usize::from(self.size) * Self::SIZE_UNIT
-    }
-}
-
-impl KeyState {
-    fn new(at: RowKey, record: &KeyValue<'_>, needs_value: &KeyFilter<'_>) -> Self {
-        Self {
-            key: record.key.to_vec(),
-            value: if needs_value(record.key) { record.value.to_vec() } else { Vec::new() },
-            checksum: crc32c::crc32c(record.value),
-            revision: at.main,
-            has_lease: record.lease != 0,
-        }
-    }
-}
-
-fn hash_key(key: &[u8]) -> KeyHash {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(key);
-    hasher.finish().to_le_bytes()
 }
 
 #[cfg(test)]
@@ -420,15 +339,28 @@ mod tests {
             before: &ComparedState { open: &|| open(before), includes },
             after: &ComparedState { open: &|| open(after), includes },
             needs_value: &|_| true,
+            summarize: &KeyState::clone,
             limits,
         };
         let mut found = Differences::new();
-        let mut visit = |old: Option<KeyState>, new: Option<KeyState>| {
+        let mut summarized = Vec::new();
+        let mut visit = |old: Option<KeptVersion<KeyState>>, new| {
+            let [old, new] = [old, new].map(|version| match version? {
+                KeptVersion::Whole(state) => Some(state),
+                KeptVersion::Summary(state) => {
+                    summarized.push(state.key.clone());
+                    Some(state)
+                }
+            });
             let key = old.as_ref().or(new.as_ref()).unwrap().key.clone();
-            let values = (old.map(|old| old.value), new.map(|new| new.value));
-            assert_eq!(found.insert(key, values), None);
+            let (old, new) = (old.map(|old| old.value), new.map(|new| new.value));
+            assert!(old != new || summarized.contains(&key));
+            if old != new {
+                assert_eq!(found.insert(key, (old, new)), None);
+            }
         };
         comparer.run(&mut visit).unwrap();
+        assert!(!summarized.contains(&vec![b'?', 0]), "the first key keeps its values");
         (found, opened.get())
     }
 
@@ -458,17 +390,23 @@ mod tests {
             after in writes(),
             keys in 1..10usize,
             value_bytes in 1..2000usize,
+            summary_bytes in 1..2000usize,
         ) {
-            let (found, _) = differences(&before, &after, Limits { keys, value_bytes });
+            let (found, _) = differences(&before, &after, Limits { keys, value_bytes, summary_bytes });
             prop_assert_eq!(found, expected_differences(&before, &after));
         }
 
         #[test]
-        fn later_state_takes_one_scan_of_each(before in writes(), later in writes()) {
+        fn later_state_takes_one_scan_of_each(
+            before in writes(),
+            later in writes(),
+            value_bytes in 1..2000usize,
+        ) {
             let after = [&*before, &later].concat();
             // The first state is also opened for its revision.
             let expected = (expected_differences(&before, &after), 3);
-            prop_assert_eq!(differences(&before, &after, LIMITS), expected);
+            let limits = Limits { value_bytes, ..LIMITS };
+            prop_assert_eq!(differences(&before, &after, limits), expected);
         }
     }
 
@@ -483,6 +421,7 @@ mod tests {
                     before: &ComparedState { open, includes: &|_| is_included },
                     after: &ComparedState { open, includes: &|_| true },
                     needs_value: &|_| false,
+                    summarize: &|_| (),
                     limits: Limits { keys, ..LIMITS },
                 };
                 let mut created = 0;

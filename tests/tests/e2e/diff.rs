@@ -123,6 +123,30 @@ fn snapshot_files_are_compared_and_plain_keys_are_reverted() {
 }
 
 #[test]
+#[ignore = "extended: slow"]
+fn objects_whose_values_do_not_fit_in_memory_have_their_fields_too() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    let filler = "x".repeat(1 << 20);
+    for (round, file) in ["old.db", "new.db"].into_iter().enumerate() {
+        for number in 0..21 {
+            // Of each three, one is edited, one gets a new status, and one is only rewritten.
+            let [spec, status] = [0, 1].map(|kind| if number % 3 == kind { round } else { 0 });
+            let object = json!({"spec": spec, "status": status, "data": filler});
+            cluster.put(&format!("/registry/a.io/mice/shop/m{number:02}"), object.to_string());
+        }
+        backup.run(&["snapshot", "save", file]).assert_ok();
+    }
+
+    for [from, to] in [["old.db", "new.db"], ["new.db", "old.db"]] {
+        let report = backup.run_json(&["diff", from, to]);
+        let objects = report["objects"].as_array().unwrap();
+        assert_eq!((objects.len(), &report["omitted"]["status_only"]), (7, &json!(7)));
+        assert!(objects.iter().all(|object| object["fields"][0]["path"] == "spec"), "{report}");
+    }
+}
+
+#[test]
 fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     let mut backup = BackupFixture::new();
     let (cluster, agents) = start_archiving(&mut backup, |_| ());

@@ -1,0 +1,80 @@
+//! Reduces a version of a key to what decides whether its difference is listed or counted.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use etcdr_restore_engine::kubernetes::{Encoding, KeptVersion, KeyState, encoding};
+
+use super::content::{Content, Digest};
+use super::routine;
+use super::rules::DiffRules;
+
+/// The maximum number of encryption keys for which a value is kept.
+const MAX_UNDECRYPTED_SAMPLES: usize = 16;
+
+/// A version of a key without its value.
+pub(super) struct Summary {
+    pub(super) key: Vec<u8>,
+    /// The digest of the whole content.
+    pub(super) whole_digest: Digest,
+    /// The digest without the status and the bookkeeping.
+    pub(super) digest: Digest,
+    pub(super) is_routine: bool,
+    /// Whether it may have the selected labels.
+    pub(super) is_selected: bool,
+    /// Whether it cannot be decrypted.
+    pub(super) is_encrypted: bool,
+}
+
+/// Summarizes versions, and keeps one value for each encryption key that the rules lack.
+pub(super) struct Summarizer<'a> {
+    pub(super) rules: &'a DiffRules,
+    /// The values, by provider and key name.
+    undecrypted: Mutex<BTreeMap<String, KeyState>>,
+}
+
+impl<'a> Summarizer<'a> {
+    pub(super) const fn new(rules: &'a DiffRules) -> Self {
+        Self { rules, undecrypted: Mutex::new(BTreeMap::new()) }
+    }
+
+    pub(super) fn summarize(&self, state: &KeyState) -> Summary {
+        let content = self.rules.content_of_state(state);
+        let summary = Summary {
+            key: state.key.clone(),
+            whole_digest: content.whole_digest(),
+            is_routine: routine::is_routine(state, &content),
+            is_selected: self.rules.selects_labels(&content),
+            is_encrypted: matches!(content, Content::Encrypted(_)),
+            digest: content.digest(),
+        };
+
+        if summary.is_encrypted
+            && !(summary.is_routine && self.rules.omits_routine(&state.key))
+            && let Encoding::Encrypted { provider, key } = encoding(&state.value)
+        {
+            let mut samples = self.undecrypted.lock().unwrap_or_else(PoisonError::into_inner);
+            if samples.len() < MAX_UNDECRYPTED_SAMPLES {
+                samples.entry(format!("{provider}:{key}")).or_insert_with(|| state.clone());
+            }
+        }
+        summary
+    }
+
+    /// Returns the summary of a version, and the version itself if it has its value.
+    pub(super) fn split(
+        &self,
+        version: Option<KeptVersion<Summary>>,
+    ) -> (Option<Summary>, Option<KeyState>) {
+        match version {
+            Some(KeptVersion::Whole(state)) => (Some(self.summarize(&state)), Some(state)),
+            Some(KeptVersion::Summary(summary)) => (Some(summary), None),
+            None => (None, None),
+        }
+    }
+
+    pub(super) fn into_undecrypted(self) -> Vec<KeyState> {
+        let samples = self.undecrypted.into_inner().unwrap_or_else(PoisonError::into_inner);
+        samples.into_values().collect()
+    }
+}
