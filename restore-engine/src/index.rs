@@ -7,18 +7,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcdr_schemas::Revision;
+use etcdr_schemas::{ReadAt, Revision};
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::format::bolt::meta;
 use crate::format::mvcc::{RowKey, key_of};
-use crate::kubernetes::Selector;
+use crate::kubernetes::{PREFIXES, Selector};
+use crate::scan::Rows;
 use crate::stream::leaves::KeyBucketLeafScanner;
 
 /// The maximum number of keys to look up. With more keys, a full scan is just as fast.
 const MAX_LOOKUP_KEYS: usize = 16;
 /// The maximum number of candidate records per key. The newest records are kept.
 const MAX_CANDIDATES_PER_KEY: usize = 8;
+/// The maximum size of a record that is looked up.
+const MAX_RECORD_BYTES: usize = 16 << 20;
+
+/// The result of an [`IndexSearch`].
+#[derive(Debug)]
+pub struct NewestRecords {
+    /// The newest record of each key, which may be a deletion, with its `KeyValue` message.
+    pub records: BTreeMap<Vec<u8>, (RowKey, Vec<u8>)>,
+    /// Whether the database has no other selected key.
+    pub is_exhaustive: bool,
+}
 
 /// Builds the entries of a key index from the pages of a snapshot file.
 #[derive(Debug, Default)]
@@ -74,6 +86,8 @@ pub struct IndexSearch<'a> {
     hashed_key_names: Vec<([u8; 3], &'a [u8])>,
     /// The main revision of the previous entry. Each entry stores only the difference.
     previous_revision: i64,
+    /// Whether any entry has a prefix of Kubernetes.
+    has_objects: bool,
     /// The newest records that may belong to each selected key.
     pub candidates: BTreeMap<Vec<u8>, BTreeSet<RowKey>>,
 }
@@ -91,6 +105,7 @@ impl<'a> IndexSearch<'a> {
             selector,
             hashed_key_names: names,
             previous_revision: 0,
+            has_objects: false,
             candidates: BTreeMap::new(),
         }
     }
@@ -109,6 +124,8 @@ impl<'a> IndexSearch<'a> {
             entries = rest;
             self.previous_revision =
                 self.previous_revision.wrapping_add(revision_delta.cast_signed());
+            self.has_objects =
+                self.has_objects || PREFIXES.iter().any(|it| prefix.starts_with(it.as_bytes()));
 
             let matching_keys = self
                 .hashed_key_names
@@ -133,6 +150,35 @@ impl<'a> IndexSearch<'a> {
             }
         }
         Some(())
+    }
+
+    /// Returns the newest candidate of each key that is a record of `rows`.
+    ///
+    /// Returns `None` if a record is unreadable or very large, or if only a candidate that was
+    /// dropped could be the newest.
+    #[must_use]
+    pub fn confirm<R: ReadAt>(self, rows: &Rows<R>) -> Option<NewestRecords> {
+        let mut records = BTreeMap::new();
+        for (key, candidates) in self.candidates {
+            let mut newest = None;
+            for at in candidates.iter().rev() {
+                // The entry may come from a free page, or belong to another key with the same hash.
+                if let Some(message) = rows.message(*at).ok()?
+                    && key_of(&message)? == key
+                {
+                    newest = Some((*at, message));
+                    break;
+                }
+            }
+            match newest {
+                Some((_, message)) if message.len() > MAX_RECORD_BYTES => return None,
+                Some(newest) => drop(records.insert(key, newest)),
+                None if candidates.len() == MAX_CANDIDATES_PER_KEY => return None,
+                None => {}
+            }
+        }
+        let has_all_names = !self.has_objects || self.selector.names_every_object();
+        Some(NewestRecords { records, is_exhaustive: has_all_names && !self.selector.prefix })
     }
 }
 

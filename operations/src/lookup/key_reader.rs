@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::SealedImage;
-use etcdr_restore_engine::index::IndexSearch;
+use etcdr_restore_engine::index::{IndexSearch, NewestRecords};
 use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey, TakeRow};
@@ -177,11 +177,7 @@ pub(crate) async fn read_with_progress(
         };
         let rows = source.open_mvcc_records()?.with_progress(progress);
 
-        let image = source.snapshot_data.filter(|_| source.archived_changes.is_none());
-        let search_index = |image: SealedImage| {
-            image.without_prefetch(|| search.search_index(&image, &rows, &selector))
-        };
-        match image.and_then(search_index) {
+        match search.search_index(&source, &rows, &selector) {
             Some(matches) => Ok(matches),
             None => search.run(&rows, selector),
         }
@@ -291,40 +287,27 @@ impl KeySearch<'_> {
         Ok(matches)
     }
 
-    /// Looks up individually named keys through the snapshot's index, reading only the pages that
-    /// lead to them.
+    /// Looks up individually named keys through the snapshot's index.
     ///
     /// Returns `None` if a key is not found for any reason. The caller then falls back to a full
     /// scan, which reports the cause.
     fn search_index(
         &self,
-        image: &SealedImage,
+        source: &KeySource,
         rows: &Rows<DatabaseReader>,
         selector: &Selector,
     ) -> Option<KeyMatches> {
         let is_object = selector.is_single() && !selector.needs_definitions();
-        if selector.prefix || selector.keys.is_empty() && !is_object {
+        if selector.keys.is_empty() && !is_object {
             return None;
         }
 
-        let mut search = IndexSearch::new(selector);
-        image.read_index(&mut |entries| search.push(entries))?;
         let mut matches = KeyMatches { selector: selector.clone(), ..KeyMatches::default() };
-        for (key, mut candidates) in search.candidates {
-            let version = loop {
-                let record_key = candidates.pop_last()?;
-                // The entry may come from a free page, or belong to another key with the same hash.
-                let Some(message) = rows.message(record_key).ok()? else { continue };
-                let record = KeyValue::parse(&message)?;
-                if record.key == key {
-                    break self.to_version(selector, true, record_key, &record)?;
-                }
-            };
-            if version.memory_size(&key) > self.max_buffered_bytes / 16 {
-                return None;
-            }
-            if !version.at.tombstone {
-                matches.keys.insert(key, version);
+        for (key, (at, message)) in source.search_index(rows, selector)?.records {
+            if !at.tombstone {
+                matches
+                    .keys
+                    .insert(key, self.to_version(selector, true, at, &KeyValue::parse(&message)?)?);
             }
         }
         (matches.prefer_literal_keys() || is_object && !matches.keys.is_empty()).then_some(matches)
@@ -525,6 +508,24 @@ impl KeySource {
         });
         let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
         Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &point.base).await? })
+    }
+
+    /// Looks up named keys in the key index of a stored snapshot, reading only the pages that lead
+    /// to them. Returns `None` if that is not possible. This function blocks.
+    pub(crate) fn search_index(
+        &self,
+        rows: &Rows<DatabaseReader>,
+        selector: &Selector,
+    ) -> Option<NewestRecords> {
+        if selector.prefix || selector.names().next().is_none() || self.archived_changes.is_some() {
+            return None;
+        }
+        let image = self.snapshot_data.as_ref()?;
+        image.without_prefetch(|| {
+            let mut search = IndexSearch::new(selector);
+            image.read_index(&mut |entries| search.push(entries))?;
+            search.confirm(rows)
+        })
     }
 
     /// Opens the MVCC records for scanning. This function blocks.

@@ -81,11 +81,11 @@ impl Adjustments {
         // The revision before which each rewritten key has its last value.
         let mut limits: HashMap<Vec<u8>, Revision> = HashMap::new();
         for (key, last) in &adjustments.members {
-            if last.written >= Some(start.revision) && last.before > start.revision {
-                limits.insert(key.clone(), last.before);
+            if last.written >= Some(start.revision) && last.request.revision > start.revision {
+                limits.insert(key.clone(), last.request.revision);
                 for container in namespace_and_crd_keys(key) {
                     let own = adjustments.members.get(&container[..]).unwrap_or(last);
-                    limits.entry(container.to_vec()).or_insert(own.before);
+                    limits.entry(container.to_vec()).or_insert(own.request.revision);
                 }
             }
         }
@@ -128,6 +128,7 @@ impl Adjustments {
         }
         // Only the recovery point shows the owners of an object that was not written lately.
         let cause = object.cause.as_ref().and_then(|cause| self.members.get(&cause.key[..]));
-        !(other.may_be_dependent && cause.is_some_and(|cause| cause.before <= other.start))
+        !(other.may_be_dependent
+            && cause.is_some_and(|cause| cause.request.revision <= other.start))
     }
 }

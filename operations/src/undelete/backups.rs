@@ -125,7 +125,7 @@ impl<'a> Backups<'a> {
         let read = async {
             let source = self.open(point).await?;
             spawn_blocking(move || {
-                let states = read_states(&source.open_mvcc_records()?, &mut selector, &encryption)?;
+                let states = read_states(&source, &mut selector, &encryption)?;
                 Ok((states, selector))
             })
             .await?
@@ -153,11 +153,13 @@ impl<'a> Backups<'a> {
         let point = Point::Archived(first.start.timeline, Revision(first.start.revision.0 - 1));
         let keys: HashSet<_> = unknown.map(|removal| removal.key.clone()).collect();
 
-        let encryption = self.encryption.clone();
+        let (labels, encryption) = (self.selector.labels.clone(), self.encryption.clone());
         let read = async {
             let source = self.open(point).await?;
-            spawn_blocking(move || read_facts(&source.open_mvcc_records()?, &keys, &encryption))
-                .await?
+            spawn_blocking(move || {
+                read_facts(&source.open_mvcc_records()?, &keys, labels.as_ref(), &encryption)
+            })
+            .await?
         };
         let mut facts = match read.await {
             // Without the facts, more deletions count as deliberate, which only causes a question.

@@ -2,6 +2,7 @@
 //! namespace, the objects of a CRD or a Helm release, and an owner's dependents.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::Bytes;
 use etcdr_node::Client;
@@ -14,6 +15,7 @@ use super::Object;
 use super::keys::namespace_and_crd_keys;
 use super::reads::get_each_key;
 use crate::Error;
+use crate::archive::reading::incidents::causes::{Parent, parents_of, roles_of};
 use crate::archive::reading::incidents::removals::{
     KeyFacts, is_routinely_deleted, recorded_release,
 };
@@ -28,24 +30,16 @@ pub(super) struct Cause {
     pub(super) revision: Revision,
 }
 
-/// Something that objects belong to.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Parent {
-    /// An owner, by its UID.
-    Owner(String),
-    /// A Helm release, as `NAMESPACE/NAME`.
-    Release(String),
-    /// A namespace or a CRD, by its key.
-    Container(Bytes),
-}
+/// The hash of a namespace, a CRD, an owner or a release. A large cluster has a million of them.
+type ParentId = u64;
 
 /// An object at the recovery point.
 struct Node {
     at: RowKey,
     is_amid_deletion: bool,
-    parents: Vec<Parent>,
+    parents: Box<[ParentId]>,
     /// What the object is to others.
-    roles: Vec<Parent>,
+    roles: Box<[ParentId]>,
 }
 
 /// Returns the records of the objects that the deletion of the `selected` ones would cause, each
@@ -57,35 +51,33 @@ pub(super) fn find_caused(
     all_kinds: bool,
     encryption: &EncryptionConfig,
 ) -> Result<BTreeMap<RowKey, Cause>, Error> {
+    let hasher = RandomState::new();
+    let ids = |parents: Vec<Parent>| parents.iter().map(|it| hasher.hash_one(it)).collect();
     let choose = |at: RowKey, row: &KeyValue<'_>| {
         let object = ObjectKey::parse(row.key)?;
         let is_derived = !all_kinds && is_routinely_deleted(row.key);
-        let containers = namespace_and_crd_keys(row.key);
-        if is_derived && !containers.iter().any(|key| selected.contains_key(key)) {
+        if is_derived
+            && !namespace_and_crd_keys(row.key).iter().any(|key| selected.contains_key(key))
+        {
             return None;
         }
 
         let mut node = None;
         if !at.tombstone {
             let metadata = encryption.metadata(row.key, row.value);
-            let KeyFacts { uid, owners, release, .. } = KeyFacts::new(&metadata, 0);
-            let mut parents: Vec<_> = containers.into_iter().map(Parent::Container).collect();
-            let mut roles = vec![Parent::Owner(uid)];
-            if !is_derived {
-                parents.extend(owners.into_iter().map(Parent::Owner));
-                parents.extend(release.map(Parent::Release));
+            let mut facts = KeyFacts::new(&metadata, 0, None);
+            if is_derived {
+                (facts.owners, facts.release) = (Vec::new(), None);
             }
-            if object.is_namespace() || object.is_definition() {
-                roles.push(Parent::Container(Bytes::copy_from_slice(row.key)));
-            }
-            if let Some(release) = recorded_release(&object).map(Parent::Release) {
-                parents.push(release.clone());
-                // Helm deletes the records of superseded revisions all the time.
-                if metadata.labels().get("status").is_some_and(|status| status != "superseded") {
-                    roles.push(release);
-                }
-            }
-            node = Some(Node { at, is_amid_deletion: metadata.is_amid_deletion(), parents, roles });
+            // Helm deletes the records of superseded revisions all the time.
+            let is_current = metadata.labels().get("status").is_some_and(|it| it != "superseded");
+            let release = recorded_release(&object).filter(|_| is_current);
+            node = Some(Node {
+                at,
+                is_amid_deletion: metadata.is_amid_deletion(),
+                parents: ids(parents_of(&object, Some(&facts))),
+                roles: ids(roles_of(&object, Some(&facts), release)),
+            });
         }
         Some(((Bytes::copy_from_slice(row.key), node), row.key.len()))
     };
@@ -97,7 +89,7 @@ pub(super) fn find_caused(
         None => drop(nodes.remove(&key)),
     })?;
 
-    let mut children: HashMap<&Parent, Vec<&Node>> = HashMap::new();
+    let mut children: HashMap<&ParentId, Vec<&Node>> = HashMap::new();
     for (key, node) in &nodes {
         if !selected.contains_key(key) {
             for parent in &node.parents {

@@ -193,6 +193,16 @@ impl Choice {
                 point: loss.point.clone(),
                 is_incident: loss.start.is_some() && !loss.is_cut,
             });
+            if loss.may_be_several {
+                for ending in loss.endings() {
+                    let description = ending.describe();
+                    self.candidates.push(Candidate {
+                        description,
+                        point: ending.point,
+                        is_incident: false,
+                    });
+                }
+            }
         }
     }
 

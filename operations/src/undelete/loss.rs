@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedChange;
-use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
+use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectName, Selector};
 use etcdr_schemas::Revision;
 use etcdr_schemas::plural::counted;
 
 use super::keys::describe_key;
-use crate::archive::reading::incidents::grouping::{Incident, Member, find_incidents};
+use crate::archive::reading::incidents::grouping::{
+    Incident, Member, find_incidents, may_be_several_commands,
+};
 use crate::archive::reading::incidents::point_before;
 use crate::archive::reading::incidents::removals::{Removals, is_routinely_deleted};
 use crate::archive::spans_all_kinds;
@@ -21,6 +23,8 @@ use crate::archive::spans_all_kinds;
 pub(super) const AMBIGUITY_PERIOD: TimeDelta = TimeDelta::days(1);
 /// The time that must have been searched before a deletion, to know that it did not begin earlier.
 const START_MARGIN: TimeDelta = TimeDelta::minutes(1);
+/// The maximum number of earlier snapshots, or of later requests, to offer in place of a deletion.
+const MAX_ALTERNATIVES: usize = 3;
 pub(super) const TIME_FORMAT: &str = "%Y-%m-%d %H:%M:%S UTC";
 
 /// The requested names that share one deletion: a single object, or all wider selections.
@@ -64,6 +68,16 @@ impl NameGroup {
         self.is_wide && self.names.iter().any(spans_all_kinds) && is_routinely_deleted(key)
     }
 
+    /// Returns `true` if `key` is the namespace to which every name is limited.
+    pub(super) fn lies_within(&self, key: &[u8]) -> bool {
+        let Some(object) = ObjectKey::parse(key).filter(ObjectKey::is_namespace) else {
+            return false;
+        };
+        self.names
+            .iter()
+            .all(|it| !it.all_namespaces && it.namespace.as_deref() == Some(object.name))
+    }
+
     /// Returns `true` if the user has named each of the `keys`. A word such as `config` may be a
     /// kind or a key.
     fn has_named(&self, keys: &[Vec<u8>]) -> bool {
@@ -94,6 +108,8 @@ pub(super) struct Loss {
     pub(super) is_routine: bool,
     /// Whether `point` is only known to precede the deletion.
     pub(super) is_cut: bool,
+    /// Whether it was archived late, so that it may consist of unrelated commands.
+    pub(super) may_be_several: bool,
     /// Whether the cluster has been restored, rolled back or reset since.
     pub(super) is_across_break: bool,
 }
@@ -101,8 +117,8 @@ pub(super) struct Loss {
 /// The place of a deleted key's last value in the archive.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LastValue {
-    /// The revision of the request that deleted the key.
-    pub(super) before: Revision,
+    /// The request that deleted the key.
+    pub(super) request: ArchivedChange,
     /// The key's last write, if it lies within the searched period.
     pub(super) written: Option<Revision>,
 }
@@ -113,7 +129,9 @@ impl Loss {
         let mut losses = Vec::new();
         for incident in find_incidents(removals, &|key| group.matches(key)).iter().rev() {
             if group.is_wide {
-                losses.push(Self::of_incident(group, incident, incident.start, &incident.members));
+                let loss = Self::of_incident(group, incident, incident.start, &incident.members);
+                let may_be_several = may_be_several_commands(&incident.members, removals);
+                losses.push(Self { may_be_several, ..loss });
                 continue;
             }
             // Each deletion of a named object stands alone.
@@ -125,7 +143,8 @@ impl Loss {
                             && member.removal.start.revision >= own.removal.start.revision
                     });
                     let loss = Self::of_incident(group, incident, own.request(), &members);
-                    losses.push(Self { is_routine: false, is_cut: false, ..loss });
+                    let may_be_several = may_be_several_commands(&members, removals);
+                    losses.push(Self { is_routine: false, is_cut: false, may_be_several, ..loss });
                 }
             }
         }
@@ -156,17 +175,44 @@ impl Loss {
             if loss.members.contains_key(&removal.key) {
                 continue;
             }
-            let last = LastValue { before: member.request().revision, written: removal.written };
+            let last = LastValue { request: member.request(), written: removal.written };
             loss.members.insert(removal.key.clone(), last);
             loss.until = loss.until.max(removal.last.at);
 
-            let has_lease = removal.facts.as_ref().is_some_and(|facts| facts.has_lease);
-            let is_skipped = group.ignores(&removal.key) || has_lease && !loss.is_routine;
+            let is_skipped = group.ignores(&removal.key)
+                || removal
+                    .facts
+                    .as_ref()
+                    .is_some_and(|facts| facts.lacks_labels || facts.has_lease && !loss.is_routine);
             if group.matches(&removal.key) && (!group.is_wide || !is_skipped) {
                 loss.keys.push(removal.key.clone());
             }
         }
         loss
+    }
+
+    /// Returns the deletion as it would be if it had begun with one of its last requests.
+    pub(super) fn endings(&self) -> Vec<Self> {
+        let mut requests = Vec::new();
+        for key in &self.missing {
+            requests.extend(self.members.get(key).map(|last| (last.request, key)));
+        }
+        requests.sort_by_key(|(request, _)| request.revision);
+
+        let mut endings = Vec::new();
+        for index in (1..requests.len()).rev() {
+            let (request, _) = requests[index];
+            if request != requests[index - 1].0 && endings.len() < MAX_ALTERNATIVES {
+                endings.push(Self {
+                    point: point_before(request).to_string(),
+                    start: Some(request),
+                    from: request.at,
+                    missing: requests[index..].iter().map(|(_, key)| (*key).clone()).collect(),
+                    ..Self::default()
+                });
+            }
+        }
+        endings
     }
 
     /// Describes the deletion in one line.
@@ -188,6 +234,8 @@ impl Loss {
 pub enum Doubt {
     /// Another deletion in the day before has also left selected objects missing.
     SeveralIncidents,
+    /// The deletions were archived late, so their times do not show which belong together.
+    LateChanges,
     /// There is a change archive, but it lacks the deletion.
     Unobserved,
     /// The recovery point precedes a restore, rollback or reset of the cluster.
@@ -209,6 +257,8 @@ pub(super) struct Findings {
     pub(super) holder: Option<String>,
     /// Whether a limit ended the search.
     pub(super) is_cut: bool,
+    /// Whether a snapshot before the deletions has no further missing keys.
+    pub(super) has_quiet_snapshot: bool,
 }
 
 impl Findings {
@@ -239,7 +289,12 @@ impl Findings {
     pub(super) fn is_complete(&self, reached: DateTime<Utc>) -> bool {
         let Some(primary) = self.primary() else { return false };
         if primary.start.is_none() {
-            return true;
+            // Without an archive, only the snapshot before shows whether one was taken in the
+            // middle of a deletion.
+            return self.has_archive
+                || self.stands_alone(primary)
+                || self.has_quiet_snapshot
+                || self.rivals().len() >= MAX_ALTERNATIVES;
         }
         let margin = if self.stands_alone(primary) { START_MARGIN } else { AMBIGUITY_PERIOD };
         reached + margin <= primary.from
@@ -273,9 +328,11 @@ impl Findings {
             Some(Doubt::AcrossBreak)
         } else if chosen.is_cut || self.is_cut {
             Some(Doubt::Limit)
-        } else if self.stands_alone(chosen) || !self.has_archive {
+        } else if chosen.may_be_several {
+            Some(Doubt::LateChanges)
+        } else if self.stands_alone(chosen) {
             None
-        } else if chosen.start.is_none() {
+        } else if chosen.start.is_none() && self.has_archive {
             Some(Doubt::Unobserved)
         } else if self.rivals().is_empty() {
             None

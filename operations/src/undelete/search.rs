@@ -73,6 +73,7 @@ pub(super) async fn find_losses(
             losses: Vec::new(),
             holder: None,
             is_cut: false,
+            has_quiet_snapshot: false,
         };
         let reached = backups.finder.now;
         let mut walk = Walk { backups, findings, reached, newest: None, claimed: HashSet::new() };
@@ -203,10 +204,14 @@ impl Walk<'_, '_> {
     }
 
     async fn visit_snapshot(&mut self, id: SnapshotId, is_across_break: bool) -> Result<(), Error> {
+        let skipped = self.backups.skipped.len();
+        let mut is_quiet = self.findings.primary().is_some();
         if let Some(mut loss) = self.find_unobserved(Point::Snapshot(id), id.time()).await? {
             loss.is_across_break = is_across_break || self.backups.precedes_break(id).await?;
+            is_quiet &= !self.findings.qualifies(&loss);
             self.add(loss);
         }
+        self.findings.has_quiet_snapshot |= is_quiet && self.backups.skipped.len() == skipped;
         self.reached = self.reached.min(id.time());
         Ok(())
     }
@@ -237,7 +242,7 @@ impl Walk<'_, '_> {
         }
 
         if let Some(last) = losses.first()
-            && !self.findings.stands_alone(last)
+            && (!self.findings.stands_alone(last) || self.backups.selector.labels.is_some())
         {
             self.backups.complete_facts(removals).await?;
             losses = Loss::observed(&group, removals);
@@ -296,11 +301,14 @@ impl Walk<'_, '_> {
 
         missing.sort_unstable();
         let is_short_lived = |key| states.get::<Vec<u8>>(key).is_some_and(|it| it.is_short_lived);
+        // With an archive, a deletion that it lacks is doubtful in any case.
+        let whole = |key: &&Vec<u8>| !self.findings.has_archive && group.lies_within(key);
         Ok(Some(Loss {
             point: point.to_string(),
             from: at,
             until: self.reached,
             is_routine: missing.iter().all(is_short_lived),
+            whole: missing.iter().find(whole).cloned(),
             keys: missing.clone(),
             missing,
             ..Loss::default()

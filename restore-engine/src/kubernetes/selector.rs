@@ -259,6 +259,13 @@ impl Selector {
         self.keys.iter().map(Vec::as_slice).chain(objects.map(str::as_bytes))
     }
 
+    /// Returns `true` if the kind and the name of each selected object are known.
+    #[must_use]
+    pub fn names_every_object(&self) -> bool {
+        let is_named = |object: &ObjectName| object.kind.is_some() && object.name.is_some();
+        !self.is_whole_namespace() && !self.is_every_object() && self.objects.iter().all(is_named)
+    }
+
     fn has_separate_names(&self) -> bool {
         self.objects.iter().any(|object| object.has_separate_name)
     }

@@ -174,4 +174,19 @@ fn get_uses_index_to_read_one_key_of_large_snapshot() {
             .assert_stderr(wording("get.nearest"));
     }
     backup.run(&["verify", &fragmented, "--level", "semantic"]).assert_ok();
+
+    // `undelete` downloads only the snapshot that has the key, and not the two later ones.
+    for key in ["/noise/0", "/registry/secrets/bank/db"] {
+        cluster.ctl(&["del", key]);
+    }
+    for _ in 0..2 {
+        cluster.put("/counter", "1");
+        backup.save();
+    }
+    for selection in [&["/noise/0"][..], &["secret", "db", "-n", "bank"]] {
+        let bytes_before = proxy.bytes_transferred();
+        let preview = backup.run(&[&["undelete", "-o", "json"], selection].concat()).json();
+        let bytes = proxy.bytes_transferred() - bytes_before;
+        assert!(preview["from"] == *defragmented && bytes < 110 << 20, "{bytes}: {preview}");
+    }
 }

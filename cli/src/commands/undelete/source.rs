@@ -80,6 +80,7 @@ impl ObjectsToRestore {
 pub(super) const fn describe_doubt(doubt: Doubt) -> &'static str {
     match doubt {
         Doubt::SeveralIncidents => "several deletions have left these objects missing",
+        Doubt::LateChanges => "these deletions were archived late, so they may be unrelated",
         Doubt::Unobserved => "the change archive lacks the deletion, so the backup may be outdated",
         Doubt::AcrossBreak => "the cluster was restored or replaced after the objects' last backup",
         Doubt::Limit => "the search ended at a limit before it found the start of the deletion",

@@ -21,7 +21,7 @@ use super::key_history::{HistoryQuestion, is_noise};
 use crate::Error;
 use crate::support::at_rest::EncryptionConfig;
 
-mod causes;
+pub(crate) mod causes;
 pub(crate) mod grouping;
 pub(crate) mod removals;
 mod scope;
@@ -93,6 +93,8 @@ pub(crate) async fn read_removals(
     encryption: &EncryptionConfig,
 ) -> Result<RemovalHistory, Error> {
     let HistoryQuestion { selector, since, to, hides_noise } = question;
+    let labels = selector.labels.clone();
+    let new_tracker = || RemovalTracker::new(labels.clone());
     let has_objects = may_select_objects(&selector);
     let selects = move |key: &[u8]| {
         let may_be_cause =
@@ -110,12 +112,12 @@ pub(crate) async fn read_removals(
     let mut trackers: Vec<RemovalTracker> = Vec::new();
     let period = scan_changes(finder, query, |change| {
         if trackers.len() <= change.stretch {
-            trackers.resize_with(change.stretch + 1, RemovalTracker::default);
+            trackers.resize_with(change.stretch + 1, new_tracker);
         }
         trackers[change.stretch].add(change);
     })
     .await?;
-    trackers.resize_with(period.stretches.len(), RemovalTracker::default);
+    trackers.resize_with(period.stretches.len(), new_tracker);
     Ok(RemovalHistory {
         period,
         removals: trackers.into_iter().map(RemovalTracker::finish).collect(),

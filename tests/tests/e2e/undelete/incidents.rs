@@ -62,6 +62,87 @@ fn a_later_deletion_does_not_hide_a_deleted_namespace() {
 }
 
 #[test]
+fn deletions_that_were_archived_late_are_not_undone_together_unasked() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    let paths = ["secrets/a/leaked", "secrets/a/db", "secrets/b/s", "namespaces/b"];
+    for path in paths.iter().chain(&["namespaces/a"]) {
+        put_object(&cluster, path, json!({}));
+    }
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+    mark_for_deletion(&cluster, "namespaces/b");
+    for path in paths {
+        delete(&cluster, path);
+    }
+    agents[0].start(&backup);
+    wait_for_archive(&cluster, &agents);
+
+    let revision = cluster.revision();
+    undelete(&backup, "-n a").assert_code(21).assert_stderr("archived late");
+    assert_eq!(cluster.revision(), revision);
+    let preview = backup.run(&["undelete", "-n", "a", "-o", "json"]).assert_code(3).json();
+    run_listed(&backup, &preview["incidents"][1]["command"]).assert_ok();
+    // One request needs no times.
+    undelete(&backup, "-n b").assert_ok();
+    assert_eq!(paths.map(|path| exists(&cluster, path)), [false, true, true, true]);
+}
+
+#[test]
+fn a_snapshot_from_the_middle_of_a_deletion_is_not_used_unasked() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    let paths = ["secrets/a/1", "secrets/a/2", "secrets/a/3"];
+    let others = ["secrets/b/old", "secrets/b/s", "namespaces/b"];
+    for path in paths.iter().chain(&others).chain(&["namespaces/a"]) {
+        put_object(&cluster, path, json!({}));
+    }
+    let mut ids = Vec::new();
+    for (path, other) in paths.iter().zip(others) {
+        ids.insert(0, backup.save());
+        delete(&cluster, path);
+        delete(&cluster, other);
+    }
+
+    let revision = cluster.revision();
+    for selection in ["-n a", "secrets -n a", "-A", "/registry/secrets/a/ --prefix"] {
+        undelete(&backup, selection).assert_code(21).assert_stderr(&ids[2]);
+    }
+    assert_eq!(cluster.revision(), revision);
+    let preview = backup.run(&["undelete", "-n", "a", "-o", "json"]).assert_code(3).json();
+    run_listed(&backup, &preview["incidents"][2]["command"]).assert_ok();
+    assert_eq!(paths.map(|path| exists(&cluster, path)), [true; 3]);
+
+    // The deletion of a namespace begins after the last snapshot in which it is intact.
+    undelete(&backup, "-n b").assert_ok();
+    assert_eq!(others.map(|path| exists(&cluster, path)), [false, false, true]);
+}
+
+#[test]
+fn labels_choose_the_deletion() {
+    for has_archive in [true, false] {
+        let mut backup = BackupFixture::new();
+        let (cluster, agents) = start_archiving(&mut backup, |_| ());
+        for app in ["web", "db"] {
+            put_object(&cluster, &format!("namespaces/{app}"), json!({}));
+            let object = json!({"metadata": {"labels": {"app": app}}});
+            put_object(&cluster, &format!("secrets/{app}/s"), object);
+        }
+        backup.save();
+        delete(&cluster, "secrets/web/s");
+        backup.save();
+        mark_for_deletion(&cluster, "namespaces/db");
+        delete(&cluster, "secrets/db/s");
+        delete(&cluster, "namespaces/db");
+        wait_for_archive(&cluster, &agents);
+
+        let flags = if has_archive { "" } else { " --snapshot-only" };
+        undelete(&backup, &format!("-A -l app=web{flags}")).assert_ok();
+        assert!(exists(&cluster, "secrets/web/s") && !exists(&cluster, "secrets/db/s"));
+    }
+}
+
+#[test]
 fn a_selected_object_brings_what_its_deletion_caused_and_nothing_else() {
     const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
     let mut backup = BackupFixture::new();

@@ -3,15 +3,16 @@
 use std::collections::HashMap;
 
 use chrono::TimeDelta;
+use etcdr_restore_engine::kubernetes::ObjectKey;
 
-use super::removals::{Removal, recorded_release};
+use super::removals::{KeyFacts, Removal, recorded_release};
 
 /// The longest time that the garbage collector or Helm takes to reach a dependent.
 const MAX_DEPENDENT_DELAY: TimeDelta = TimeDelta::hours(1);
 
 /// Something that objects belong to.
 #[derive(PartialEq, Eq, Hash)]
-enum Parent {
+pub(crate) enum Parent {
     Namespace(String),
     /// A CRD, by its full resource name.
     Definition(String),
@@ -28,8 +29,13 @@ pub(super) fn find_causes(removals: &[Removal]) -> Vec<Option<usize>> {
     let mut deleted: HashMap<Parent, usize> = HashMap::new();
     let mut causes = Vec::with_capacity(removals.len());
     for (index, removal) in removals.iter().enumerate() {
+        let Some(object) = removal.object() else {
+            causes.push(None);
+            continue;
+        };
+        let facts = removal.facts.as_deref();
         let mut cause = None;
-        for parent in parents_of(removal) {
+        for parent in parents_of(&object, facts) {
             if let Some(earlier) = deleted.get(&parent)
                 && could_cause(&parent, &removals[*earlier], removal)
             {
@@ -38,21 +44,22 @@ pub(super) fn find_causes(removals: &[Removal]) -> Vec<Option<usize>> {
             }
         }
         causes.push(cause);
-        deleted.extend(roles_of(removal).into_iter().map(|parent| (parent, index)));
+        for role in roles_of(&object, facts, removal.uninstalled_release()) {
+            deleted.insert(role, index);
+        }
     }
     causes
 }
 
-/// Returns what a removed object belonged to.
-fn parents_of(removal: &Removal) -> Vec<Parent> {
+/// Returns what an object belongs to. Without its `facts`, it may belong to any release.
+pub(crate) fn parents_of(object: &ObjectKey<'_>, facts: Option<&KeyFacts>) -> Vec<Parent> {
     let mut parents = Vec::new();
-    let Some(object) = removal.object() else { return parents };
     parents.extend(object.namespace.map(|name| Parent::Namespace(name.to_owned())));
     if object.group.is_some() {
         parents.push(Parent::Definition(object.full_resource()));
     }
-    parents.extend(recorded_release(&object).map(Parent::Release));
-    match &removal.facts {
+    parents.extend(recorded_release(object).map(Parent::Release));
+    match facts {
         Some(facts) => {
             parents.extend(facts.owners.iter().cloned().map(Parent::Owner));
             parents.extend(facts.release.clone().map(Parent::Release));
@@ -62,21 +69,24 @@ fn parents_of(removal: &Removal) -> Vec<Parent> {
     parents
 }
 
-/// Returns what a removed object was to others.
-fn roles_of(removal: &Removal) -> Vec<Parent> {
+/// Returns what an object is to others. `release` is the Helm release that ends with it.
+pub(crate) fn roles_of(
+    object: &ObjectKey<'_>,
+    facts: Option<&KeyFacts>,
+    release: Option<String>,
+) -> Vec<Parent> {
     let mut roles = Vec::new();
-    let Some(object) = removal.object() else { return roles };
     if object.is_namespace() {
         roles.push(Parent::Namespace(object.name.to_owned()));
     }
     if object.is_definition() {
         roles.push(Parent::Definition(object.name.to_owned()));
     }
-    if let Some(release) = removal.uninstalled_release() {
+    if let Some(release) = release {
         roles.push(Parent::Release(release));
         roles.extend(object.namespace.map(|name| Parent::ReleaseIn(name.to_owned())));
     }
-    if let Some(facts) = &removal.facts {
+    if let Some(facts) = facts {
         roles.push(Parent::Owner(facts.uid.clone()));
     }
     roles

@@ -4,6 +4,9 @@
 //! 2. Requests in one namespace belong together if each starts within a few seconds of the previous
 //!    one.
 //! 3. Groups that overlap or immediately follow each other are one command across namespaces.
+//!
+//! Changes that an agent receives late all have about the same time, so rules 2 and 3 join them
+//! whatever the pauses were. [`may_be_several_commands`] recognizes that.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -159,6 +162,16 @@ pub(crate) fn find_incidents<'r>(
         }
     }
     incidents
+}
+
+/// Returns `true` if the members were joined across a pause of unknown length: that after a request
+/// which was received late.
+pub(crate) fn may_be_several_commands(members: &[Member<'_>], removals: &Removals) -> bool {
+    let last_request = members.iter().map(|member| member.root.start.revision).max();
+    members.iter().any(|Member { root, .. }| {
+        let is_followed = root.is_start_inferred || Some(root.start.revision) < last_request;
+        is_followed && removals.late.contains(&root.start.revision)
+    })
 }
 
 /// Applies rules 1 and 2 to the removals, each of which comes with the index of its root in `all`.

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use chrono::TimeDelta;
 use etcdr_repository::lineages::ArchivedChange;
-use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey};
+use etcdr_restore_engine::kubernetes::{LabelSelector, Metadata, ObjectKey};
 use etcdr_schemas::Revision;
 
 use crate::archive::reading::changes::ScannedChange;
@@ -47,6 +47,8 @@ pub(crate) struct Removal {
     pub(crate) key: Vec<u8>,
     /// The update that marked the object for deletion, or else the removal itself.
     pub(crate) start: ArchivedChange,
+    /// Whether only its time suggests that `start` belongs to this deletion.
+    pub(crate) is_start_inferred: bool,
     /// The removal, or the last update of an object that is still terminating.
     pub(crate) last: ArchivedChange,
     pub(crate) is_finished: bool,
@@ -68,15 +70,19 @@ pub(crate) struct KeyFacts {
     /// The Helm release that installed the object, as `NAMESPACE/NAME`.
     pub(crate) release: Option<String>,
     pub(crate) has_lease: bool,
+    /// Whether the object is known not to have the selected labels.
+    pub(crate) lacks_labels: bool,
 }
 
 impl KeyFacts {
-    pub(crate) fn new(metadata: &Metadata, lease: i64) -> Self {
+    pub(crate) fn new(metadata: &Metadata, lease: i64, selected: Option<&LabelSelector>) -> Self {
+        let labels = metadata.labels().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         Self {
             uid: metadata.uid.clone(),
             owners: metadata.owners().map(str::to_owned).collect(),
             release: metadata.helm_release(),
             has_lease: lease != 0,
+            lacks_labels: is_readable(metadata) && selected.is_some_and(|it| !it.matches(labels)),
         }
     }
 
@@ -122,6 +128,8 @@ pub(crate) struct Removals {
     pub(crate) all: Vec<Removal>,
     /// The keys that were written after their last removal, or have none.
     pub(crate) rewritten: HashSet<Vec<u8>>,
+    /// The revisions that were received late, so that their times are only upper bounds.
+    pub(crate) late: HashSet<Revision>,
     /// The start of the first removal, if the oldest ones were dropped to limit memory.
     pub(crate) dropped_since: Option<ArchivedChange>,
 }
@@ -141,6 +149,7 @@ struct LiveKey {
 /// Collects the removals from the changes of one stretch.
 #[derive(Default)]
 pub(crate) struct RemovalTracker {
+    labels: Option<LabelSelector>,
     live: HashMap<Vec<u8>, LiveKey>,
     /// For each namespace, the first and last change of its current run of closely spaced changes.
     bursts: HashMap<String, (ArchivedChange, ArchivedChange)>,
@@ -148,7 +157,14 @@ pub(crate) struct RemovalTracker {
 }
 
 impl RemovalTracker {
+    pub(crate) fn new(labels: Option<LabelSelector>) -> Self {
+        Self { labels, ..Self::default() }
+    }
+
     pub(crate) fn add(&mut self, change: ScannedChange) {
+        if change.is_late {
+            self.removals.late.insert(change.id.revision);
+        }
         let inferred_start = self.infer_namespace_deletion_start(&change);
         if !change.is_deletion {
             self.add_write(change);
@@ -167,8 +183,18 @@ impl RemovalTracker {
 
         let (key, last) = (change.key, change.id);
         let start = start.unwrap_or(last);
+        let is_start_inferred = start != marks.map_or(last, |(first, _)| first);
         let all = &mut self.removals.all;
-        all.push(Removal { key, start, last, is_finished: true, facts, written, created });
+        all.push(Removal {
+            key,
+            start,
+            is_start_inferred,
+            last,
+            is_finished: true,
+            facts,
+            written,
+            created,
+        });
         if all.len() > MAX_REMOVALS {
             let dropped = all.drain(..MAX_REMOVALS / 10).map(|removal| removal.start);
             let starts = dropped.chain(self.removals.dropped_since);
@@ -179,7 +205,7 @@ impl RemovalTracker {
     fn add_write(&mut self, change: ScannedChange) {
         let metadata = change.metadata.unwrap_or_default();
         let live = self.live.entry(change.key).or_default();
-        live.facts = Some(Box::new(KeyFacts::new(&metadata, change.lease)));
+        live.facts = Some(Box::new(KeyFacts::new(&metadata, change.lease, self.labels.as_ref())));
         if metadata.has_deletion_begun() {
             live.marks.get_or_insert((change.id, change.id)).1 = change.id;
             live.unreadable_update = None;
@@ -191,7 +217,7 @@ impl RemovalTracker {
         live.unreadable_update = None;
         if change.version == 1 {
             live.created = live.written;
-        } else if metadata.uid.is_empty() && metadata.labels().is_empty() {
+        } else if !is_readable(&metadata) {
             live.unreadable_update = Some(change.id);
         }
     }
@@ -225,12 +251,12 @@ impl RemovalTracker {
         let mut removals = self.removals;
         for (key, LiveKey { facts, written, created, marks, .. }) in self.live {
             if let Some((start, last)) = marks {
-                let is_finished = false;
                 removals.all.push(Removal {
                     key,
                     start,
+                    is_start_inferred: false,
                     last,
-                    is_finished,
+                    is_finished: false,
                     facts,
                     written,
                     created,
@@ -243,6 +269,10 @@ impl RemovalTracker {
         removals.all.sort_by_cached_key(|it| (it.start.revision, !it.is_container()));
         removals
     }
+}
+
+fn is_readable(metadata: &Metadata) -> bool {
+    !metadata.uid.is_empty() || !metadata.labels().is_empty()
 }
 
 fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {

@@ -9,7 +9,8 @@ use crate::archive::reading::gaps::Stretch;
 
 /// Builds a history from steps such as `5.5 mark namespaces/shop` or `9 delete secrets/shop/s*12`:
 /// the second, the action and the key. `*12` stands for twelve keys, and a fourth word names an
-/// owner's key or a release. The step that starts with `>` is where the expected deletion begins,
+/// owner's key or a release. An action that ends in `?` was received late.
+/// The step that starts with `>` is where the expected deletion begins,
 /// and the revision before it is returned.
 fn build_history(steps: &str, with_churn: bool) -> (RemovalHistory, Option<Revision>) {
     let mut changes: Vec<ScannedChange> = Vec::new();
@@ -43,6 +44,8 @@ fn build_history(steps: &str, with_churn: bool) -> (RemovalHistory, Option<Revis
 }
 
 fn push_changes(changes: &mut Vec<ScannedChange>, millis: i64, words: &[&str]) {
+    let is_late = words[0].ends_with('?');
+    let words = [&[words[0].trim_end_matches('?')], &words[1..]].concat();
     let keys = match words[1].split_once('*') {
         Some((stem, count)) => {
             (0..count.parse().unwrap()).map(|n: u32| format!("{stem}{n}")).collect()
@@ -66,6 +69,7 @@ fn push_changes(changes: &mut Vec<ScannedChange>, millis: i64, words: &[&str]) {
         let mut change = change(revision, millis, &format!("/registry/{key}"), &metadata);
         change.version = if words[0] == "create" { 1 } else { 2 };
         change.lease = i64::from(words[0] == "lease");
+        change.is_late = is_late;
         changes.push(change);
     }
 }
@@ -235,6 +239,34 @@ fn a_deletion_has_all_that_it_caused_and_no_routine_one_hides_it() {
         let (history, expected) = build_history(steps, false);
         let deletion = last_of(&history, "/").unwrap();
         assert_eq!((deletion.before.revision(), deletion.keys), (expected, keys), "{steps}");
+    }
+}
+
+#[test]
+fn only_a_pause_after_a_late_request_is_unknown() {
+    let cases = [
+        ("0 delete secrets/a/x; 0 delete secrets/a/y", false),
+        ("0 delete? secrets/a/x", false),
+        ("0 delete secrets/a/x; 5 delete? secrets/a/y", false),
+        ("0 mark? namespaces/a; 0 delete? secrets/a/s*12; 0 delete? namespaces/a", false),
+        ("0 own? secrets/a/s secrets/a/o; 0 mark? secrets/a/o; 0 delete? secrets/a/s", false),
+        ("0 delete? secrets/a/x; 0 delete? secrets/a/y", true),
+        ("0 delete? secrets/a/x; 0 delete? secrets/b/y", true),
+        ("0 delete? secrets/a/x; 5 delete secrets/a/y", true),
+        ("0 mark? namespaces/a; 0 mark? namespaces/b", true),
+        // Without a readable mark, only the times link a namespace to its contents.
+        ("0 delete? secrets/a/x; 0 delete? namespaces/a", true),
+    ];
+    for (steps, expected) in cases {
+        let (history, _) = build_history(steps, false);
+        let removals = &history.removals[0];
+        let incidents = find_incidents(removals, &|_| true);
+        let [incident] = incidents.as_slice() else { panic!("{steps}") };
+        assert_eq!(
+            grouping::may_be_several_commands(&incident.members, removals),
+            expected,
+            "{steps}"
+        );
     }
 }
 
