@@ -41,8 +41,8 @@ for line in open(page):
             found.append("\n")
     elif inside and wanted:
         found.append(line)
-    elif not inside and line.startswith("## "):
-        wanted = line[3:].strip() in headings
+    elif not inside and line.startswith(("## ", "### ")):
+        wanted = line.lstrip("#").strip() in headings
 sys.exit(f"{page} has no block below {headings}") if not found else print("".join(found))
 END
 }

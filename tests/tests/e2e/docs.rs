@@ -18,25 +18,32 @@ pub(crate) fn shell_blocks(document: &str, headings: &[&str]) -> String {
     code_blocks(document, "sh", headings)
 }
 
-/// Concatenates the code blocks in language `wanted` that are under one of `headings`, or all of
-/// them if `headings` is empty.
+/// Concatenates the code blocks in language `wanted` that are in one of the sections or subsections
+/// with `headings`, or all of them if `headings` is empty.
 fn code_blocks(document: &str, wanted: &str, headings: &[&str]) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
     let text = std::fs::read_to_string(path).unwrap();
     for heading in headings {
-        assert!(text.contains(&format!("\n## {heading}\n")), "{document} lacks {heading:?}");
+        assert!(text.contains(&format!("## {heading}\n")), "{document} lacks {heading:?}");
     }
 
-    let mut is_in_selected_section = headings.is_empty();
+    let (mut section, mut subsection) = ("", "");
     let mut language = None;
     let mut script = String::new();
     for line in text.lines() {
         if let Some(fence) = line.strip_prefix("```") {
             language = language.is_none().then_some(fence);
-        } else if language == Some(wanted) && is_in_selected_section {
-            script.extend([line, "\n"]);
-        } else if let Some(heading) = line.strip_prefix("## ").filter(|_| language.is_none()) {
-            is_in_selected_section = headings.is_empty() || headings.contains(&heading);
+        } else if language == Some(wanted) {
+            if headings.is_empty() || headings.contains(&section) || headings.contains(&subsection)
+            {
+                script.extend([line, "\n"]);
+            }
+        } else if language.is_none() {
+            if let Some(heading) = line.strip_prefix("## ") {
+                (section, subsection) = (heading, "");
+            } else if let Some(heading) = line.strip_prefix("### ") {
+                subsection = heading;
+            }
         }
     }
     assert!(!script.is_empty(), "{document} has no block below {headings:?}");
@@ -347,6 +354,8 @@ fn adapt_to_fixture(text: &str, backup: &BackupFixture) -> String {
         .replace("identity.txt", &backup.path("keys/identity.txt"))
 }
 
+const RESTORE_GUIDE: &str = "docs/how-to/restore-a-cluster.md";
+
 /// The guide takes a snapshot of a surviving member before it stops anything.
 #[test]
 fn kubernetes_guide_saves_the_surviving_data_first() {
@@ -366,34 +375,25 @@ fn kubernetes_guide_saves_the_surviving_data_first() {
         std::fs::copy(file, Path::new(&backup.path("pki")).join(name)).unwrap();
     }
 
-    let save = shell_blocks("docs/how-to/restore-kubernetes.md", &["1. Save the surviving data"]);
+    let save = shell_blocks(RESTORE_GUIDE, &["Save and verify"]);
     let save = save.replace("https://127.0.0.1:2379", cluster.endpoint());
     let script = format!("{}\n{}", fake_host_script(false), adapt_to_fixture(&save, &backup));
     let Some(output) = run_in_namespace(&backup, &script) else { return };
     output.assert_ok().assert_stderr("saved revision 2");
 }
 
-/// The restore guides, each with the headings whose code blocks are run.
-const RESTORE_RECIPES: [(&str, &[&str]); 3] = [
-    (
-        "docs/how-to/restore-a-cluster.md",
-        &["3. Stop the old cluster", "4. Restore the data", "5. Start etcd"],
-    ),
-    (
-        "docs/how-to/restore-a-cluster.md",
-        &["3. Stop the old cluster", "Restore from a single host"],
-    ),
-    (
-        "docs/how-to/restore-kubernetes.md",
-        &[
-            "3. Stop the API servers and etcd",
-            "4. Restore the data",
-            "5. Start etcd, then the API servers",
-        ],
-    ),
+/// The headings of the procedure for static pods, which starts etcd by moving its manifest.
+const KUBERNETES_RECIPE: &[&str] =
+    &["Stop the API servers and etcd", "Restore each node", "Start etcd, then the API servers"];
+
+/// The procedures of the restore guide, each as the headings whose code blocks are run.
+const RESTORE_RECIPES: [&[&str]; 3] = [
+    &["3. Stop the old cluster", "4. Restore the data", "5. Start etcd"],
+    &["3. Stop the old cluster", "Restore from a single host"],
+    KUBERNETES_RECIPE,
 ];
 
-/// Runs the code blocks of each guide in order, and continues even if a command fails.
+/// Runs the code blocks of each procedure in order, and continues even if a command fails.
 #[test]
 #[ignore = "extended: slow"]
 fn restore_guides_start_etcd_only_after_a_successful_restore() {
@@ -401,11 +401,12 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
     let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     backup.run(&["snapshot", "restore", &file, "--data-dir", "old"]).assert_ok();
 
-    for ((page, headings), is_mount_point) in
+    for (headings, is_mount_point) in
         RESTORE_RECIPES.into_iter().flat_map(|recipe| [(recipe, false), (recipe, true)])
     {
         for (restore_command, should_start) in RESTORE_VARIANTS {
-            let recipe = shell_blocks(page, headings).replace("etcdr restore now", restore_command);
+            let recipe =
+                shell_blocks(RESTORE_GUIDE, headings).replace("etcdr restore now", restore_command);
             let script = format!(
                 "{}\nexport ETCDR_CLUSTER=default\n{}\ncd \"$PLACE\"
                 [ -e /etc/kubernetes/manifests/etcd.yaml ] || echo no manifest
@@ -423,7 +424,7 @@ fn restore_guides_start_etcd_only_after_a_successful_restore() {
             let case =
                 format!("{headings:?}, mounted: {is_mount_point}, {restore_command}\n{output:?}");
             let transcript = output.stdout_text();
-            let has_started = if page.contains("kubernetes") {
+            let has_started = if headings == KUBERNETES_RECIPE {
                 !transcript.contains("no manifest")
             } else {
                 std::fs::read_to_string(backup.path("started"))
