@@ -181,7 +181,7 @@ fn point_in_time_example_restores_the_deleted_key() {
     let dir = tempfile::tempdir().unwrap();
     let client_port = free_port().to_string();
     let peer_port = free_port().to_string();
-    let example = shell_blocks("docs/how-to/point-in-time-recovery.md", &["Try it locally"])
+    let example = shell_blocks("docs/point-in-time-tutorial.md", &[])
         .replace("12379", &client_port)
         .replace("12380", &peer_port)
         // `$!` must be the agent, not a subshell that runs the `etcdr` function.
