@@ -4,6 +4,11 @@
 //! sort by revision, and snapshot IDs show where to start, so the cost of a question does not
 //! depend on the age of the timeline. Short segments are listed only for the last merged segment of
 //! a range, and where merged segments are missing or unusable.
+//!
+//! Finding a recovery point thus lists the snapshots, and reads each timeline's record. `timeline`
+//! also reads the manifests, and the headers of the merged segments within `stream.keep`. Audits,
+//! prunes and the reports on the whole archive read every merged segment's header. The `aging`
+//! benchmark measures these costs.
 
 use std::ops::RangeInclusive;
 

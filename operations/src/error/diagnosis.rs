@@ -547,7 +547,7 @@ impl Diagnose for Error {
             Self::OtherManifest => permanent_diagnosis(
                 Failed,
                 NOTHING_DELETED_NOTE,
-                "Restore manually, following docs/how-to/restore-kubernetes.md.",
+                "Restore manually, following docs/how-to/restore-a-cluster.md#kubernetes.",
             ),
             Self::StillRuns { .. } | Self::PodSilent { .. } => permanent_diagnosis(
                 Failed,

@@ -14,7 +14,7 @@ const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
 const CHECK_URL_ADVICE: &str = "Check that the URL is correct and that etcd is serving requests \
     there, then run the command again.";
 const MANIFEST_ADVICE: &str = "Fix the static pod manifest, or restore manually by following \
-    docs/how-to/restore-kubernetes.md.";
+    docs/how-to/restore-a-cluster.md#kubernetes.";
 const DATA_DIR_ADVICE: &str = "Check which data directory etcd.yaml or the unit uses, and make \
     sure that no other etcd process uses the same ports. Then run the command again.";
 const DUPLICATE_ADVICE: &str =

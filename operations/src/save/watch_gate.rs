@@ -7,6 +7,11 @@
 //! etcd does not report the size of a range of revisions, and compaction hides it in the size of
 //! the database. The gate therefore measures it with probes: short watches that each start a few
 //! revisions before the previous one, so that etcd never loads much more than is known to fit.
+//! That takes about a second per 1,000 revisions.
+//!
+//! If the gate refuses a watch, an agent joins at another agent's next segment or starts a new
+//! timeline, a comparison covers fewer segments or none, a witness starts with the next segment,
+//! and `undelete` finds no restart. The gate cannot limit a watch that is already open.
 
 use std::time::Duration;
 

@@ -2,7 +2,16 @@
 //! however often it is read.
 //!
 //! The cache is only an optimization. It never takes the space that the command needs for its
-//! databases, and is not used on tmpfs. Without it, each pass downloads the data again.
+//! databases, and is not used on tmpfs. Without it, each pass downloads the data again:
+//!
+//! - The restore of a snapshot makes one pass, and reads a few chunks again.
+//! - Building a point in time takes two. The HashKV check of the change archive always downloads
+//!   twice, because it uses no cache.
+//! - Thousands of leases add up to two passes to a `semantic` check, a drill and `inspect`.
+//! - `inspect`, a search that selects most keys, and a point in time whose index exceeds its memory
+//!   limit add about one pass for each gigabyte.
+//! - `--kubernetes` reads a rebuilt point in time three more times if the backups record no
+//!   compaction, or if its keys have more than 65,000 leases.
 
 use std::collections::HashMap;
 use std::ops::Range;
