@@ -100,6 +100,8 @@ pub enum Event {
     },
     /// A request to the storage backend succeeded.
     StoreAnswered,
+    /// The size in bytes of the change archive and all else that is not snapshot data.
+    OtherSize(u64),
     /// Requests are waiting for the storage backend, or have stopped waiting.
     StoreWait(StoreWait),
     /// The storage backend was tested for conditional writes (create only if absent).
@@ -318,6 +320,8 @@ pub struct CatalogSummary {
     pub snapshots: u64,
     /// The size of the stored snapshot data, with and without a manifest.
     pub images: ImageBytes,
+    /// The oldest snapshot that is complete and not known to be corrupt.
+    pub oldest: Option<SnapshotId>,
     /// A bounded list of deliberately deleted snapshots, most recent first.
     pub deleted: Vec<DeletedSnapshot>,
     /// A bounded list of the newest snapshots, newest first.

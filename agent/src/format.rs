@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::report::{ClustersReport, DrillStatus, ProblemKind, UpkeepOutcome, UpkeepRun};
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::{
+    ClustersReport, DrillPeriod, DrillStatus, PeriodResult, ProblemKind, StoredStatus,
+    UpkeepOutcome, UpkeepRun,
+};
+use etcdr_schemas::units::format_bytes;
 
 /// Formats a duration with at most two units: `45 s`, `12 min`, `2 h 5 min`, `3 d 4 h`.
 #[must_use]
@@ -106,6 +111,62 @@ pub fn upkeep_run(run: Option<UpkeepRun>, now: DateTime<Utc>) -> String {
     let name = outcome.name();
     let outcome = if outcome == UpkeepOutcome::Ok { name.to_owned() } else { name.to_uppercase() };
     format!("{}, {outcome}", relative(at, now))
+}
+
+/// Describes the size of the backups: `3 GiB, of which 1 GiB change archive and metadata`.
+#[must_use]
+pub fn stored_size(stored: &StoredStatus) -> String {
+    match stored.other_bytes {
+        Some(other) => format!(
+            "{}, of which {} change archive and metadata",
+            format_bytes(stored.bytes.saturating_add(other)),
+            format_bytes(other)
+        ),
+        None => format!("{} without the change archive", format_bytes(stored.bytes)),
+    }
+}
+
+/// Returns the label for the result of a day or a report.
+#[must_use]
+pub const fn period_result(result: PeriodResult) -> &'static str {
+    match result {
+        PeriodResult::Pending => "No drill yet",
+        PeriodResult::Passed => "Passed",
+        PeriodResult::Warnings => "Passed with warnings",
+        PeriodResult::Unverified => "Passed, unverified",
+        PeriodResult::NotTested => "Not tested",
+        PeriodResult::NoDrill => "No drill",
+        PeriodResult::Unknown => "Unknown",
+        PeriodResult::Failed => "Failed",
+    }
+}
+
+/// Summarizes the days of a period: `Drills restored the backups on 90 of 92 days.`
+#[must_use]
+pub fn period_summary(period: &DrillPeriod) -> String {
+    let results = period.days.iter().map(|day| day.result);
+    let days = results.clone().filter(|result| *result != PeriodResult::Pending).count();
+    let restored = results.clone().filter(|result| result.is_success()).count();
+    let unverified = results.filter(|result| *result == PeriodResult::Unverified).count();
+
+    let text = format!("Drills restored the backups on {restored} of {}", counted(days, "day"));
+    match unverified {
+        _ if days == 0 => "No drill has run yet.".to_owned(),
+        0 => format!("{text}."),
+        _ => format!("{text}, but that is unverified for {}.", counted(unverified, "day")),
+    }
+}
+
+/// Summarizes the audits of a period: `91 passed; 1 failed`.
+#[must_use]
+pub fn period_audits(period: &DrillPeriod) -> String {
+    let mut results: Vec<_> = period.audits.iter().map(|audit| audit.result).collect();
+    results.sort_unstable();
+    let describe = |same: &[PeriodResult]| {
+        Some(format!("{} {}", same.len(), period_result(*same.first()?).to_lowercase()))
+    };
+    let counts: Vec<_> = results.chunk_by(|a, b| a == b).filter_map(describe).collect();
+    if counts.is_empty() { "none".to_owned() } else { counts.join("; ") }
 }
 
 /// Summarizes the state of all clusters: `3 of 40 clusters need attention`.

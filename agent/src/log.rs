@@ -221,6 +221,7 @@ fn log_event(event: &Event) {
         | Event::Quota { .. }
         | Event::Certificates(_)
         | Event::StoreAnswered
+        | Event::OtherSize(_)
         | Event::WriteCondition { kept: true, .. }
         | Event::Heartbeat { failure: None } => debug!(?event, "event received"),
         _ => log_maintenance_event(event),

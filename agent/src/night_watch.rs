@@ -110,7 +110,7 @@ impl BackupMonitor {
             let latest = receiver.borrow().clone()?;
             let LatestRepositoryScan { settings, surveys } = &*latest;
             let mut report = status::report(surveys, &settings.config, clock());
-            status::add_upkeep(&mut report, surveys, &settings.config);
+            status::add_upkeep(&mut report, surveys, settings);
             Some(report)
         })
     }

@@ -40,10 +40,12 @@ mod drill;
 mod headline;
 mod html;
 mod page;
+mod period;
 
 pub(crate) use clusters::ClusterPages;
 pub use drill::render_drill;
 pub use page::render;
+pub use period::render_period;
 
 /// The shared state from which the HTTP endpoints are served.
 #[derive(Clone)]

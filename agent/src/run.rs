@@ -46,6 +46,7 @@ mod monitor;
 mod pauses;
 mod requests;
 mod saving;
+mod size_monitor;
 mod snapshot_source;
 mod snapshot_turn;
 mod store_monitor;
@@ -373,11 +374,12 @@ fn start_background_tasks(
         ("_stream", |shared, stop| archiving::archive_changes(shared, stop).boxed());
     let archiving = shared.settings().config.stream.enabled.then_some(archiving);
     // Each monitor has its own task, so that one unresponsive service does not block the others.
-    let monitors: [(&str, BackgroundTaskFn); 7] = [
+    let monitors: [(&str, BackgroundTaskFn); 8] = [
         ("_members", |shared, stop| monitor::watch_members(shared, stop).boxed()),
         ("_membership", |shared, stop| membership::watch_membership(shared, stop).boxed()),
         ("_certificates", |shared, stop| monitor::watch_certificates(shared, stop).boxed()),
         ("_store", |shared, stop| store_monitor::watch_repository(shared, stop).boxed()),
+        ("_size", |shared, stop| size_monitor::watch_size(shared, stop).boxed()),
         ("_upkeep", |shared, stop| upkeep_monitor::watch_upkeep(shared, stop).boxed()),
         ("_takeover", |shared, stop| takeover::watch_for_takeover(shared, stop).boxed()),
         ("_ticks", |shared, stop| monitor::watch_schedules(shared, stop).boxed()),

@@ -17,7 +17,7 @@ use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::{context, output};
+use crate::{context, environment, output};
 
 /// The name of the configuration file in the default locations.
 const CONFIG_FILE_NAME: &str = "etcdr.yaml";
@@ -104,6 +104,7 @@ impl Global {
             watch,
             user_state,
             found_keys,
+            is_in_helm_chart: environment::is_in_helm_chart(),
             ..Settings::default()
         };
         output::print_notices(&self.settings.file_notices(&document.value), self.quiet);
@@ -149,7 +150,8 @@ pub(crate) fn load_agent_settings(path: &Path) -> Result<Settings, Vec<Problem>>
     let mut document = read_config_document(path)?;
     let config = resolve_agent_config(&mut document)?;
     let settings = configuration::check(config, context::object_store_env_vars());
-    settings.map_err(|problems| document.add_line_numbers(problems))
+    let settings = settings.map_err(|problems| document.add_line_numbers(problems))?;
+    Ok(Settings { is_in_helm_chart: environment::is_in_helm_chart(), ..settings })
 }
 
 /// Returns the notes on an agent's configuration file at `path`, and on the files that it names.

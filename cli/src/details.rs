@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use etcdr_schemas::{Notice, NoticeKind};
 
 /// The notes that need no action or that repeat the result. Do not add notes about safety.
-const ROUTINE_NOTICE_KINDS: [NoticeKind; 8] = [
+const ROUTINE_NOTICE_KINDS: [NoticeKind; 11] = [
+    NoticeKind::ExternalResolved,
     NoticeKind::PitrChecksumsVerified,
     NoticeKind::PitrHashVerified,
     NoticeKind::PitrLeaseEnded,
+    NoticeKind::PitrNextChange,
+    NoticeKind::PitrResolved,
     NoticeKind::RestoreAttributesKept,
     NoticeKind::RestoreBuildTime,
     NoticeKind::RestoreHashChanges,
@@ -50,6 +53,9 @@ mod tests {
         assert!(should_hide_notice(&NoticeKind::RestoreBuildTime.with("")));
 
         let safety_notes = [
+            NoticeKind::PitrBaseUnproved,
+            NoticeKind::PitrNextChangeLate,
+            NoticeKind::PitrNotArchived,
             NoticeKind::RestoreHashCheckSkipped,
             NoticeKind::RestoreLaterChanges,
             NoticeKind::RestoreRawDatabase,

@@ -16,6 +16,11 @@ pub(crate) fn is_systemd_offline() -> bool {
     non_empty_variable("SYSTEMD_OFFLINE").as_deref() == Some("1")
 }
 
+/// Returns `true` if the Helm chart has started this process.
+pub(crate) fn is_in_helm_chart() -> bool {
+    non_empty_variable("ETCDR_INSTALLER").as_deref() == Some("helm")
+}
+
 /// Returns the proxy and CA variables that an installation passes on to its services.
 pub(crate) fn network_variables() -> BTreeMap<String, String> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));

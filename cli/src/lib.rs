@@ -89,6 +89,7 @@ pub fn main() -> process::ExitCode {
     if cli.global.wide || cli.global.output != OutputFormat::Table {
         details::enable();
     }
+    times::start_printing_notes(cli.global.quiet);
 
     configure_repository_crate();
 

@@ -4,20 +4,27 @@
 //! could also be copied from etcdr's tables, which are in UTC, so it needs an offset wherever the
 //! two differ.
 
+use std::sync::{Mutex, OnceLock, PoisonError};
+
 use chrono::{
-    DateTime, Datelike as _, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime,
+    DateTime, Datelike as _, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, Offset as _,
     SecondsFormat, SubsecRound as _, TimeDelta, TimeZone, Utc,
 };
 use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
 use etcdr_repository::{Error, SnapshotName, names};
-use etcdr_schemas::NoticeKind;
 use etcdr_schemas::units::{LocalTimeMapping, Span, Zone};
+use etcdr_schemas::{Notice, NoticeKind};
 
-use crate::{context, environment, output};
+use crate::{context, details, environment, output};
 
 const TIME_FORMAT_HINT: &str = "expected a time such as 02:41, 5m (ago), 2026-11-22, \
     \"2026-11-22 07:00Z\" or 2026-11-22T07:00:00+01:00";
+
+/// The notes that have not been printed yet, each with whether its time was ambiguous.
+static PENDING_NOTES: Mutex<Vec<(Notice, bool)>> = Mutex::new(Vec::new());
+/// The value of `--quiet`, once the arguments have been parsed.
+static IS_QUIET: OnceLock<bool> = OnceLock::new();
 
 /// Installs the parsers from this module on every snapshot name and time argument of `command` and
 /// its subcommands.
@@ -45,9 +52,23 @@ pub(crate) fn parse_snapshot_name(text: &str) -> Result<SnapshotName, Error> {
     SnapshotName::parse_with_file_names(text, parse_time)
 }
 
-/// Parses a time. Unless the input is an exact timestamp, prints a note with its interpretation.
+/// Parses a time. Unless the input is an exact timestamp, notes its interpretation.
 pub(crate) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
     parse_and_report_time(text, context::now())
+}
+
+/// Parses a day in UTC, such as `2026-10-01` or `30d`.
+pub(crate) fn parse_utc_day(text: &str) -> Result<NaiveDate, String> {
+    let instant = resolve_time(text, context::now(), &InputTimeZone::Offset(Utc.fix()));
+    let hint = "expected a day such as 2026-10-01, or 30d (ago)";
+    instant.map(|instant| instant.date_naive()).map_err(|_| hint.to_owned())
+}
+
+/// Prints the notes on the times that were parsed before `--quiet` and `--wide` were known, and
+/// lets later ones be printed at once.
+pub(crate) fn start_printing_notes(quiet: bool) {
+    IS_QUIET.get_or_init(|| quiet);
+    print_pending_notes();
 }
 
 /// Parses the end of a period that starts at `from`. A time of day refers to its first occurrence
@@ -62,8 +83,7 @@ pub(crate) fn parse_end_time(text: &str, from: DateTime<Utc>) -> Result<DateTime
     )
 }
 
-/// Parses a time relative to `now`, and prints a note with its interpretation unless the input is
-/// an exact timestamp or `--quiet` is set.
+/// Parses a time relative to `now`, and notes its interpretation unless it is an exact timestamp.
 fn parse_and_report_time(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>, String> {
     let text = text.strip_prefix('@').unwrap_or(text);
     if let Ok(exact) = text.parse() {
@@ -74,21 +94,48 @@ fn parse_and_report_time(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>
     let zone = named_zone.map_or(InputTimeZone::System, InputTimeZone::Named);
     let instant = resolve_time(text, now.trunc_subsecs(3), &zone)?;
 
-    // The arguments are still being parsed, so the flag has to be looked up directly.
-    if !std::env::args_os().any(|arg| arg == "--quiet" || arg == "-q") {
-        let local = zone.to_local(instant);
-        let local_suffix = if local.naive_local() == instant.naive_utc() {
-            String::new()
-        } else {
-            local.format(" (%Y-%m-%d %H:%M:%S %:z local time)").to_string()
-        };
-        let utc = instant.format("%Y-%m-%d %H:%M:%S%.f UTC");
-        output::print_notice(
-            &NoticeKind::TimeResolved.with(format!("interpreting {text} as {utc}{local_suffix}")),
-        );
+    let local = zone.to_local(instant);
+    let local_suffix = if local.naive_local() == instant.naive_utc() {
+        String::new()
+    } else {
+        local.format(" (%Y-%m-%d %H:%M:%S %:z local time)").to_string()
+    };
+    let utc = instant.format("%Y-%m-%d %H:%M:%S%.f UTC");
+    let note = NoticeKind::TimeResolved.with(format!("interpreting {text} as {utc}{local_suffix}"));
+
+    let is_ambiguous = is_ambiguous(text, instant, context::now(), &zone);
+    PENDING_NOTES.lock().unwrap_or_else(PoisonError::into_inner).push((note, is_ambiguous));
+    print_pending_notes();
+    Ok(instant)
+}
+
+/// Returns `true` if the user could have meant another instant by `text`: the same time in UTC,
+/// which etcdr's tables show, or the same time of day today.
+fn is_ambiguous(
+    text: &str,
+    instant: DateTime<Utc>,
+    now: DateTime<Utc>,
+    zone: &InputTimeZone,
+) -> bool {
+    if parse_duration_ago(text).is_some() {
+        return false;
     }
 
-    Ok(instant)
+    let (rest, offset) = split_utc_offset(text);
+    let local = zone.to_local(instant);
+    let is_other_day = local.date_naive() != zone.to_local(now).date_naive();
+    (offset.is_none() && local.naive_local() != instant.naive_utc())
+        || (parse_time_of_day(rest).is_some() && is_other_day)
+}
+
+fn print_pending_notes() {
+    let Some(is_quiet) = IS_QUIET.get() else { return };
+    let mut pending = PENDING_NOTES.lock().unwrap_or_else(PoisonError::into_inner);
+    for (note, is_ambiguous) in pending.drain(..) {
+        if !is_quiet && (is_ambiguous || details::are_enabled()) {
+            output::print_notice(&note);
+        }
+    }
 }
 
 /// The time zone in which a time argument is interpreted.
@@ -294,6 +341,27 @@ mod tests {
                 }
             }
             assert_eq!(suggested, expected, "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn only_a_time_with_another_plausible_meaning_is_ambiguous() {
+        let cases = [
+            ("Europe/Berlin", "5m", false),
+            ("Europe/Berlin", "2d", false),
+            ("Europe/Berlin", "02:41Z", false),
+            ("Europe/Berlin", "2026-11-20 02:41+01", false),
+            ("Europe/Berlin", "02:41", true),
+            ("Europe/Berlin", "2026-11-20", true),
+            ("UTC", "02:41", false),
+            ("UTC", "2026-11-20", false),
+            ("UTC", "07:01", true),
+        ];
+        let now = "2026-11-22T07:00:00Z".parse().unwrap();
+        for (name, text, expected) in cases {
+            let zone = InputTimeZone::Named(name.parse().unwrap());
+            let instant = resolve_time(text, now, &zone).unwrap();
+            assert_eq!(is_ambiguous(text, instant, now, &zone), expected, "{text} in {name}");
         }
     }
 

@@ -2,7 +2,8 @@
 
 use etcdr_schemas::report::{
     AuditReport, AuditVerdict, ClustersReport, CopyOutcome, CopyReport, DrillVerdict, Finding,
-    KeyRotateReport, PruneReport, RotateOutcome, Severity, StreamVerifyReport, VerifyReport,
+    KeyRotateReport, PeriodResult, PruneReport, RotateOutcome, Severity, StreamVerifyReport,
+    VerifyReport,
 };
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
@@ -83,6 +84,13 @@ pub fn of_audit(report: &AuditReport, is_interrupted: bool) -> ExitCode {
         AuditVerdict::Warnings => ExitCode::Warnings,
         AuditVerdict::Good => ExitCode::Done,
     }
+}
+
+/// Returns the exit code of the evidence for a period. A past failure is a warning, because the
+/// present backups may be intact.
+#[must_use]
+pub fn of_period(result: PeriodResult) -> ExitCode {
+    success_exit_code(result != PeriodResult::Passed)
 }
 
 /// Combines the exit codes of the audits of several clusters. `has_findings` refers to findings

@@ -2,6 +2,7 @@
 //! and validates them on reading.
 
 use bytes::Bytes;
+use etcdr_repository::reports::StoredReport;
 use etcdr_repository::{Error as RepositoryError, PublicKey, ReportName, Repository, SigningKey};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{Named, SignatureState};
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 pub mod audits;
 pub mod drills;
 pub(crate) mod notify;
+pub mod period;
 pub mod upkeep;
 
 /// A report that can be stored in a repository.
@@ -49,6 +51,16 @@ pub(crate) enum ReportReadError {
     Damaged(String),
 }
 
+impl From<RepositoryError> for ReportReadError {
+    fn from(error: RepositoryError) -> Self {
+        match error {
+            RepositoryError::BadReportSignature { reason, .. } => Self::BadSignature(reason),
+            RepositoryError::Damaged { .. } => Self::Damaged(error.to_string()),
+            _ => Self::Store(error),
+        }
+    }
+}
+
 /// Writes a report's signature and then the report. An existing report is never overwritten.
 ///
 /// # Errors
@@ -77,19 +89,19 @@ pub(crate) async fn read<R: PersistedReport>(
     name: R::Name,
     extra_keys: &[PublicKey],
 ) -> Result<Option<R>, ReportReadError> {
-    let stored = match repository.report(cluster, name, extra_keys).await {
-        Ok(Some(stored)) => stored,
-        Ok(None) => return Ok(None),
-        Err(RepositoryError::BadReportSignature { reason, .. }) => {
-            return Err(ReportReadError::BadSignature(reason));
-        }
-        Err(error @ RepositoryError::Damaged { .. }) => {
-            return Err(ReportReadError::Damaged(error.to_string()));
-        }
-        Err(error) => return Err(ReportReadError::Store(error)),
-    };
-
+    let Some(stored) = repository.report(cluster, name, extra_keys).await? else { return Ok(None) };
     let requires_signature = repository.checks_signatures() || !extra_keys.is_empty();
+    validate(repository, cluster, name, &stored, requires_signature).map(Some)
+}
+
+/// Parses a report, and checks that it belongs at this location and has any required signature.
+fn validate<R: PersistedReport>(
+    repository: &Repository,
+    cluster: &ClusterName,
+    name: R::Name,
+    stored: &StoredReport,
+    requires_signature: bool,
+) -> Result<R, ReportReadError> {
     if requires_signature && stored.signature != SignatureState::Verified {
         return Err(ReportReadError::Unsigned);
     }
@@ -102,7 +114,7 @@ pub(crate) async fn read<R: PersistedReport>(
         && actual.cluster == expected.cluster
         && actual.repository_id == expected.repository_id
     {
-        return Ok(Some(report));
+        return Ok(report);
     }
 
     let ReportLocation { name, cluster, repository_id } = actual;

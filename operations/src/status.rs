@@ -25,6 +25,7 @@ use crate::setup::settings::Settings;
 use crate::setup::state;
 
 mod check_results;
+pub mod extent;
 mod read;
 mod secondaries;
 
@@ -255,7 +256,7 @@ pub fn report(surveys: &[Survey], config: &Config, now: DateTime<Utc>) -> Cluste
 }
 
 /// Adds the upkeep of each cluster in `report`, and notes on the tasks that are missing.
-pub fn add_upkeep(report: &mut ClustersReport, surveys: &[Survey], config: &Config) {
+pub fn add_upkeep(report: &mut ClustersReport, surveys: &[Survey], settings: &Settings) {
     let find_survey = |name: &str| surveys.iter().find(|survey| survey.repository.name == name);
     let entry = |status: &ClusterStatus| {
         let upkeep = find_survey(&status.repository).and_then(|it| it.upkeep.get(&status.cluster));
@@ -270,7 +271,7 @@ pub fn add_upkeep(report: &mut ClustersReport, surveys: &[Survey], config: &Conf
     };
     let notes = UpkeepTask::ALL.into_iter().flat_map(|task| {
         let last_runs = entries.iter().filter(is_own).map(|entry| entry.upkeep.last(task));
-        upkeep::notes_for_clusters(task, last_runs, config, report.at)
+        upkeep::notes_for_clusters(task, last_runs, settings, report.at)
     });
     report.notices = notes.collect();
     report.upkeep = entries;

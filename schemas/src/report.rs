@@ -17,6 +17,7 @@ mod demo;
 mod diff;
 mod drill;
 mod drill_history;
+mod drill_period;
 mod finding;
 mod health;
 pub mod inspect;
@@ -64,6 +65,10 @@ pub use drill::{
     DrillStage, DrillStep, DrillVerdict, DrilledSnapshot, PlantedDefect,
 };
 pub use drill_history::{DoubtfulReport, DrillHistory, DrillSummary, ProvenRestore};
+pub use drill_period::{
+    AuditEvidence, AuditSummary, DrillDay, DrillEvidence, DrillPeriod, PeriodResult,
+    ReportSignature,
+};
 pub use finding::{Finding, FindingKind, Severity};
 pub use health::{Health, HealthLevel, HealthState};
 pub use inspect::InspectReport;
@@ -175,6 +180,7 @@ impl_named! {
     ClustersReport => "clusters",
     DrillDefects => "drill-defects",
     DrillHistory => "drill-history",
+    DrillPeriod => "drill-period",
     DrillNotice => "drill-notice",
     ConfigCheckReport => "config-check",
     StatusReport => "status",

@@ -13,7 +13,7 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::format_bytes;
 
-use super::html::Html;
+use super::html::{Html, write_message, write_notes};
 use crate::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use crate::metrics;
 
@@ -84,9 +84,7 @@ fn render_clusters_page(report: &ClustersReport) -> String {
         write_cluster_rows(&mut html, cluster, upkeep, report.at);
     }
     html.push_markup("</tbody></table></div>");
-    for note in &report.notices {
-        html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
-    }
+    write_notes(&mut html, &report.notices);
 
     html.push_markup("</section><section><h2>Repositories</h2><dl>");
     for repository in &report.repositories {
@@ -189,11 +187,9 @@ fn write_cluster_rows(
         );
     }
     for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
-        html.push_text_between(
-            "<tr class=\"more\"><td colspan=\"9\" class=\"soft\">",
-            &note.text,
-            "</td></tr>",
-        );
+        html.push_markup("<tr class=\"more\"><td colspan=\"9\" class=\"soft\">");
+        write_message(html, &note.message());
+        html.push_markup("</td></tr>");
     }
 }
 

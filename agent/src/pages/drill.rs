@@ -17,18 +17,8 @@ use crate::format::{grouped, moment, relative, seconds, span};
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
 pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> String {
-    let mut html = Html::default();
-    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    // The page is also shared as a file, without the agent's HTTP headers, so it embeds its policy.
-    html.push_markup(
-        "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src \
-         'unsafe-inline'\"><title>",
-    );
-    html.push_text(verdict_label(report.verdict)).push_markup(" · ").push_text(&report.cluster);
-    html.push_markup(" · recovery drill</title><style>");
-    html.push_markup(include_str!("style.css")).push_markup(include_str!("drill/style.css"));
-    html.push_markup("</style></head><body><main>");
+    let verdict = verdict_label(report.verdict);
+    let mut html = Html::start_report(format!("{verdict} · {} · recovery drill", report.cluster));
 
     write_header(&mut html, report);
     write_verdict(&mut html, report, history, now);
@@ -184,7 +174,7 @@ fn write_headline_figures(html: &mut Html, proven: &ProvenRestore) {
     html.push_markup("</div>");
 }
 
-fn write_card(html: &mut Html, title: &'static str, value: &str, detail: &str) {
+pub(super) fn write_card(html: &mut Html, title: &'static str, value: &str, detail: &str) {
     html.push_text_between("<section><h2>", title, "</h2><b>")
         .push_text_between("", value, "</b><p>");
     html.push_text_between("", detail, "</p></section>");
@@ -240,7 +230,7 @@ fn format_drill_duration(report: &DrillReport) -> String {
 /// The maximum number of characters shown per text. The output of a custom check can be long.
 const MAX_TEXT_CHARS: usize = 600;
 
-fn truncate_text(text: &str) -> String {
+pub(super) fn truncate_text(text: &str) -> String {
     match text.char_indices().nth(MAX_TEXT_CHARS) {
         Some((end, _)) => {
             format!("{}… (truncated; see the JSON report)", text.get(..end).unwrap_or(text))

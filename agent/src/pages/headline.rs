@@ -2,12 +2,14 @@
 //! remaining warnings. A problem shown in the card is not repeated in the list.
 
 use chrono::{DateTime, Utc};
+use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    DrillStatus, DrillVerdict, Health, HealthLevel, HealthState, StatusReport, StatusWarning,
+    DrillStatus, DrillVerdict, Health, HealthLevel, HealthState, PeriodKind, StatusReport,
+    StatusWarning,
 };
 
 use super::html::{Html, write_message};
-use crate::format::{self, relative, span};
+use crate::format::{self, moment, relative, span};
 use crate::status::summarize_data_loss;
 
 /// Returns the CSS class that colors the health card.
@@ -41,6 +43,9 @@ pub(super) fn write_health_card(html: &mut Html, report: &StatusReport, health: 
     // A snapshot that disappeared with its repository cannot be restored.
     if health.state != HealthState::RepositoryGone || report.newest.repository.is_some() {
         write_newest_snapshot(html, report);
+    }
+    if health.state != HealthState::RepositoryGone {
+        write_oldest_recovery_points(html, report);
     }
 
     html.push_markup("</dl><div class=\"state\">");
@@ -91,6 +96,26 @@ fn write_newest_snapshot(html: &mut Html, report: &StatusReport) {
         html.push_text_between("<br>in repository ", repository, "");
     }
     html.push_markup("</dd>");
+}
+
+/// Writes how far back the snapshots and the change archive reach.
+fn write_oldest_recovery_points(html: &mut Html, report: &StatusReport) {
+    let Some(oldest) = report.stored.as_ref().and_then(|stored| stored.oldest) else { return };
+    let mut write = |label, time, detail: &str| {
+        html.push_text_between(label, moment(time), " <span class=\"soft\">(");
+        html.push_text(relative(time, report.at)).push_text_between("", detail, ")</span></dd>");
+    };
+    write("<dt>Snapshots go back to</dt><dd>", oldest.time(), "");
+
+    let periods = report.stream.iter().flat_map(|stream| &stream.periods);
+    let mut periods = periods.skip_while(|period| period.kind != PeriodKind::Changes);
+    if let Some(first) = periods.next() {
+        let detail = match periods.filter(|period| period.kind == PeriodKind::Gap).count() {
+            0 => String::new(),
+            gaps => format!(", with {}", counted(gaps, "gap")),
+        };
+        write("<dt>Point-in-time recovery goes back to</dt><dd>", first.from, &detail);
+    }
 }
 
 /// Writes whether a snapshot can be taken, and when the next one is due.

@@ -5,13 +5,29 @@ use std::fmt::{self, Display, Write as _};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::escape::{escape, is_hidden};
-use etcdr_schemas::{Message, MessagePart};
+use etcdr_schemas::{Message, MessagePart, Notice};
 
 /// An HTML document under construction.
 #[derive(Debug, Default)]
 pub(super) struct Html(String);
 
 impl Html {
+    /// Starts a document about drills, up to the opening `<main>`. Such a page is also shared as a
+    /// file, without the agent's HTTP headers, so it embeds its policy.
+    pub(super) fn start_report(title: impl Display) -> Self {
+        let mut html = Self::default();
+        html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
+        html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
+        html.push_markup(
+            "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
+             style-src 'unsafe-inline'\">",
+        );
+        html.push_text_between("<title>", title, "</title><style>");
+        html.push_markup(include_str!("style.css")).push_markup(include_str!("drill/style.css"));
+        html.push_markup("</style></head><body><main>");
+        html
+    }
+
     /// Appends trusted markup without escaping it.
     pub(super) fn push_markup(&mut self, markup: &'static str) -> &mut Self {
         self.0.push_str(markup);
@@ -48,6 +64,15 @@ pub(super) fn write_message(html: &mut Html, message: &Message) {
             MessagePart::Code(code) => html.push_text_between("<code>", code, "</code>"),
             MessagePart::Command(command) => html.push_text_between("<code>", command, "</code>"),
         };
+    }
+}
+
+/// Writes a paragraph for each note.
+pub(super) fn write_notes(html: &mut Html, notes: &[Notice]) {
+    for note in notes {
+        html.push_markup("<p class=\"soft note\">Note: ");
+        write_message(html, &note.message());
+        html.push_markup("</p>");
     }
 }
 

@@ -5,9 +5,9 @@ use etcdr_operations::save::parse_alarm;
 use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
 use etcdr_schemas::units::format_bytes;
 
-use super::html::Html;
+use super::html::{Html, write_notes};
 use super::{changes, chart, headline};
-use crate::format::{moment, relative, span, upkeep_run};
+use crate::format::{moment, relative, span, stored_size, upkeep_run};
 use crate::status::health;
 
 /// Renders the status page as a complete HTML document, with a table of the `breaks` between
@@ -61,13 +61,15 @@ fn write_upkeep(html: &mut Html, report: &StatusReport) {
 
     html.push_markup("<section><h2>Upkeep, by any host</h2><dl>");
     for task in UpkeepTask::ALL {
+        // The health card states the drill.
+        if task == UpkeepTask::Drill && report.drills.is_some() {
+            continue;
+        }
         html.push_text_between("<dt>Last ", task.name(), "</dt>");
         html.push_text_between("<dd>", upkeep_run(upkeep.last(task), report.at), "</dd>");
     }
     html.push_markup("</dl>");
-    for note in &report.notices {
-        html.push_text_between("<p class=\"soft\">Note: ", &note.text, "</p>");
-    }
+    write_notes(html, &report.notices);
     html.push_markup("</section>");
 }
 
@@ -177,11 +179,8 @@ fn write_repository_card(html: &mut Html, report: &StatusReport) {
         Some(stored) => {
             let noun = if stored.snapshots == 1 { "snapshot" } else { "snapshots" };
             let value = format!("{} {noun}", stored.snapshots);
-            let mut detail = format!(
-                "{}, listed {}",
-                format_bytes(stored.bytes),
-                relative(stored.at, report.at)
-            );
+            let listed = relative(stored.at, report.at);
+            let mut detail = format!("{}; listed {listed}", stored_size(stored));
             if stored.unlisted_images > 0 {
                 let size = format_bytes(stored.unlisted_bytes);
                 detail =

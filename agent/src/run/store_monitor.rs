@@ -9,6 +9,7 @@ use etcdr_operations::reports::{audits, drills};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::setup::trust::known_recipients;
 use etcdr_operations::setup::write_condition::{self, ProbeWriter};
+use etcdr_operations::status::extent::find_oldest_snapshot;
 use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
@@ -364,10 +365,12 @@ async fn summarize_repository(
 
     let snapshots = objects.ids.len() as u64;
     let images = objects.image_bytes();
+    let audited = &cache.verification_statuses;
+    let oldest = find_oldest_snapshot(cluster, &objects, audited, repository.checks_signatures());
     let deleted = cache.deleted_snapshots.clone();
     let mut states = recent.states();
     states.set_timelines(cache.archive.timelines.clone());
-    Ok(CatalogSummary { snapshots, images, deleted, newest, clusters, states })
+    Ok(CatalogSummary { snapshots, images, oldest, deleted, newest, clusters, states })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is

@@ -9,7 +9,7 @@ use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
-    StoreStatus, UpkeepOutcome,
+    StoreStatus, StoredStatus, UpkeepOutcome,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Subcommand, file_watch, message};
@@ -59,6 +59,7 @@ pub(super) fn build_report(
     let schedules = state.schedules.iter().map(|schedule| schedule_status(state, schedule));
     let replicas =
         state.snapshot_replication.values().map(|replica| replica_status(state, replica, now));
+    let totals = state.repository_totals.clone();
     let (last_runs, notices) = upkeep.upkeep_and_notes(now);
     let report = StatusReport {
         agent: agent.name.clone(),
@@ -77,7 +78,7 @@ pub(super) fn build_report(
         not_ready_codes: reasons.iter().map(|(code, _)| (*code).to_owned()).collect(),
         not_ready: reasons.into_iter().map(|(_, text)| text).collect(),
         newest,
-        stored: state.repository_totals.clone(),
+        stored: totals.map(|totals| StoredStatus { other_bytes: state.other_bytes, ..totals }),
         timeline: state.snapshot_history.entries().to_vec(),
         schedules: schedules.collect(),
         paused: !state.schedules.is_empty() && state.schedules.iter().all(|it| it.paused),

@@ -44,6 +44,8 @@ pub(super) struct ObservedState {
     pub(super) schedules: Vec<ScheduleState>,
     /// The totals from the last listing of the repository.
     pub(super) repository_totals: Option<StoredStatus>,
+    /// The last measured size of the objects that are not snapshot data.
+    pub(super) other_bytes: Option<u64>,
     /// The time of the last successful request to the storage backend.
     pub(super) store_responded_at: Option<DateTime<Utc>>,
     /// The last read error, unless a request has succeeded since.
@@ -107,6 +109,7 @@ impl ObservedState {
             alarms: Vec::new(),
             schedules: Vec::new(),
             repository_totals: None,
+            other_bytes: None,
             store_responded_at: None,
             store_read_error: None,
             is_repository_gone: false,
@@ -154,6 +157,7 @@ impl ObservedState {
                 self.record_store_failure(error, next.clone(), *write, now);
             }
             Event::FailedOver { repository, id } => self.record_failover(repository, *id, now),
+            Event::OtherSize(bytes) => self.other_bytes = Some(*bytes),
             Event::StoreAnswered => self.record_store_success(now),
             Event::StoreWait(wait) => self.record_store_wait(wait, now),
             Event::Claim { schedule, outcome, .. } => {
@@ -300,6 +304,8 @@ impl ObservedState {
             at: now,
             unlisted_images: catalog.images.unlisted_count,
             unlisted_bytes: catalog.images.unlisted,
+            other_bytes: None,
+            oldest: catalog.oldest,
         });
         self.snapshot_history.merge_listing(catalog, now);
         self.update_last_consistency_check(&catalog.newest, now);

@@ -51,7 +51,7 @@ impl KnownUpkeep {
         let mut notes = Vec::new();
         if let Some((known, settings)) = &*self.latest.borrow() {
             upkeep = Some(*known);
-            notes = upkeep::notes(known, &settings.config, now);
+            notes = upkeep::notes(known, settings, now);
         }
 
         for note in [&self.accounts_note, &self.unconditional_note] {

@@ -275,3 +275,53 @@ fn trusting_a_drill_key_need_not_make_drills_expected() {
         assert_eq!(etcdr_agent::status::Limits::from_config(&config).drills, expected, "{drills}");
     }
 }
+
+#[test]
+fn period_page_names_the_gaps_and_escapes_the_reports() {
+    let hostile = "<script>alert(1)</script>";
+    let day = |days_ago: i64, result: &str, signature: &str| {
+        let at = noon() - TimeDelta::days(days_ago);
+        let mut report = drill_report(at, DrillVerdict::Proven, 1.0).summarised();
+        hostile.clone_into(&mut report.summary);
+        let mut drill = json!({"drill": report.drill, "result": result, "signature": signature});
+        match result {
+            "unknown" => drill["problem"] = hostile.into(),
+            _ => drill["report"] = json!(report),
+        }
+        let drills = if result == "no_drill" { json!([]) } else { json!([drill]) };
+        json!({"date": at.date_naive(), "result": result, "drills": drills})
+    };
+    let mut passed = day(5, "passed", "valid");
+    passed["recovery_seconds"] = 41.into();
+    passed["data_loss_seconds"] = 120.into();
+    let period = json!({
+        "cluster": "prod", "repository": hostile, "at": noon(), "result": "unknown",
+        "from": "2026-11-19", "to": "2026-11-23", "drill_keys": [], "audit_keys": [],
+        "days": [
+            passed, day(4, "no_drill", ""), day(3, "no_drill", ""), day(2, "unknown", "invalid"),
+            day(1, "unverified", "not_checked"),
+        ],
+        "audits": [{"audit": "20261120T010000Z-00000001", "result": "unknown",
+            "signature": "unsigned", "problem": hostile}],
+    });
+    let page = pages::render_period(&serde_json::from_value(period).unwrap());
+
+    for text in [
+        "on 2 of 5 days, but that is unverified for 1 day",
+        "Days without a drill</dt><dd>2026-11-20 to 2026-11-21<",
+        "untrusted report</dt><dd>2026-11-22<",
+        "<b>1 of 4</b>",
+        ">41 s</td>",
+        ">2 min</td>",
+        "head near",
+    ] {
+        assert!(page.contains(text), "no {text:?} in\n{page}");
+    }
+    // The day that passed, and its entry in the legend.
+    assert_eq!(page.matches("day good").count(), 2);
+    assert_eq!(page.matches("pill good").count(), 1);
+    assert_eq!(page.matches("&lt;script&gt;").count(), 4);
+    for markup in ["<script", "src=", "href=", "url("] {
+        assert!(!page.contains(markup), "{markup}");
+    }
+}

@@ -157,6 +157,27 @@ fn page_shows_archive_lag_and_gaps() {
 }
 
 #[test]
+fn page_shows_how_far_back_the_backups_go_and_their_whole_size() {
+    let status = archiving_agent();
+    let Event::Catalog(mut listing) = catalog(Vec::new(), 8) else { panic!() };
+    listing.oldest = Some(snapshot_id(minutes_ago(30 * 24 * 60)));
+    status.apply(&Event::Catalog(listing), noon());
+    let render = || pages::render(&status.report(noon()), &[]);
+    assert!(render().contains("944.00 MiB without the change archive"), "{}", render());
+
+    status.apply(&Event::OtherSize(80 << 20), noon());
+    let page = render();
+    for text in [
+        "Snapshots go back to</dt><dd>2026-10-25 12:00:00 UTC",
+        "recovery goes back to</dt><dd>2026-11-21 00:40:00 UTC",
+        "(3 d 11 h ago, with 1 gap)",
+        "1.00 GiB, of which 80.00 MiB change archive",
+    ] {
+        assert!(page.contains(text), "no {text:?} in\n{page}");
+    }
+}
+
+#[test]
 fn page_does_not_report_etcd_as_reachable_while_a_member_is_down() {
     let status = healthy_agent();
     assert!(pages::render(&status.report(noon()), &[]).contains("are reachable"));

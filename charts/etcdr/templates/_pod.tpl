@@ -80,7 +80,7 @@ volumes: {{- include "etcdr.volumes" . | nindent 2 }}
 
 {{/* The environment and mounts of the container that accesses the repository. Arguments: etcdr.podSpec's. */}}
 {{- define "etcdr.mainContainer" -}}
-{{- $env := list }}
+{{- $env := list (dict "name" "ETCDR_INSTALLER" "value" "helm") }}
 {{- $needsTmpdir := has .workload (list "watch" "drill") }}
 {{- range .root.Values.extraEnv | default list | deepCopy }}
   {{- if hasKey . "value" }}{{ $_ := set . "value" (include "etcdr.string" .value) }}{{ end }}
@@ -92,9 +92,7 @@ volumes: {{- include "etcdr.volumes" . | nindent 2 }}
 {{- end -}}
 securityContext: {{- include "etcdr.security" . | nindent 2 }}
 terminationMessagePolicy: FallbackToLogsOnError
-{{- with $env }}
-env: {{- toYaml . | nindent 2 }}
-{{- end }}
+env: {{- toYaml $env | nindent 2 }}
 volumeMounts: {{- include "etcdr.volumeMounts" . | nindent 2 }}
 {{- end }}
 

@@ -122,7 +122,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
             if doctor::can_list_repository(&report.checks) {
                 let now = context::now();
                 if let Ok(recorded) = UpkeepReader::default().read(&settings, now).await {
-                    report.notices = upkeep::notes(&recorded, &settings.config, now);
+                    report.notices = upkeep::notes(&recorded, &settings, now);
                     report.upkeep = Some(recorded);
                 }
             }

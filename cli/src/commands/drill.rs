@@ -25,6 +25,7 @@ use crate::shard::{ClusterFlags, RepeatFlag};
 use crate::{child, context, exit, output, progress};
 
 mod all_clusters;
+mod history;
 mod render;
 mod reports;
 
@@ -136,8 +137,7 @@ pub(super) struct Args {
 /// The subcommands of `etcdr drill`, which do not run a drill.
 #[derive(Debug, clap::Subcommand)]
 enum Request {
-    /// List past drills and their results
-    History,
+    History(history::Args),
 }
 
 /// The flags that configure the sandbox. An omitted flag falls back to its setting in `drills`.
@@ -272,11 +272,14 @@ impl Args {
     pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         self.etcd.add_overrides(overrides);
         self.report.add_overrides(overrides);
+        if let Some(Request::History(history)) = &self.request {
+            history.add_overrides(overrides);
+        }
     }
 
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
-        if let Some(Request::History) = self.request {
-            return reports::print_drill_history(global).await;
+        if let Some(Request::History(history)) = &self.request {
+            return history.run(global).await;
         }
         if self.clean {
             return self.remove_sandboxes(global).await;

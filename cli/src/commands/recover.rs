@@ -536,6 +536,7 @@ impl Args {
             address: self.address,
             peer_addresses: self.peer_address.into_iter().collect(),
             rehearsal: self.rehearsal,
+            is_detailed: crate::details::are_enabled(),
             left_behind,
             manual_stop: None,
         })

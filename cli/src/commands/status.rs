@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_agent::admin::{Client, Credentials, Refresh};
-use etcdr_agent::format::{last_passed_drill, relative, span, upkeep_run};
+use etcdr_agent::format::{
+    last_passed_drill, moment, relative, seconds, span, stored_size, upkeep_run,
+};
 use etcdr_agent::status::health;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepTask,
+    Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepOutcome, UpkeepTask,
 };
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, Subcommand};
@@ -256,14 +258,17 @@ fn render_full_status(report: &StatusReport) -> String {
 fn render_storage_usage(report: &StatusReport) -> Vec<String> {
     let Some(stored) = &report.stored else { return Vec::new() };
     let snapshots = counted(stored.snapshots, "snapshot");
-    let mut lines =
-        vec![format!("stored               {snapshots}, {}", format_bytes(stored.bytes))];
+    let line = format!("stored               {snapshots}, {}", stored_size(stored));
+    let mut lines = vec![text_wrap::wrap_indented_for_stdout(&line, VALUE_START_COLUMN)];
 
     if stored.unlisted_images > 0 {
         let count = counted(stored.unlisted_images, "object");
         let size = format_bytes(stored.unlisted_bytes);
         let text = format!("plus {size} in {count} of deleted or unfinished snapshots");
         lines.push(format!("{:VALUE_START_COLUMN$}{text}", ""));
+    }
+    if let Some(oldest) = stored.oldest {
+        lines.push(format!("oldest snapshot      {}", moment(oldest.time())));
     }
     lines
 }
@@ -294,12 +299,29 @@ fn render_change_archive_state(stream: &StreamStatus, now: DateTime<Utc>) -> Str
 
 /// Renders the cluster's last prune, audit and drill, if the agent has read them.
 fn render_upkeep(report: &StatusReport) -> Vec<String> {
-    let Some(upkeep) = &report.upkeep else { return Vec::new() };
     let line = |task: UpkeepTask| {
         let label = format!("last {}", task.name());
-        format!("{label:VALUE_START_COLUMN$}{}", upkeep_run(upkeep.last(task), report.at))
+        let line = format!("{label:VALUE_START_COLUMN$}{}", describe_last_run(report, task)?);
+        Some(text_wrap::wrap_indented_for_stdout(&line, VALUE_START_COLUMN))
     };
-    UpkeepTask::ALL.map(line).into()
+    UpkeepTask::ALL.into_iter().filter_map(line).collect()
+}
+
+/// Describes the last run of `task`. After a failed drill, it adds the last one that passed.
+fn describe_last_run(report: &StatusReport, task: UpkeepTask) -> Option<String> {
+    let last_run = report.upkeep?.last(task);
+    let text = upkeep_run(last_run, report.at);
+    let (UpkeepTask::Drill, Some(run), Some(drills)) = (task, last_run, &report.drills) else {
+        return Some(text);
+    };
+
+    let passed = drills.proven.as_ref().filter(|drill| drill.ended_at == run.at);
+    Some(match passed.and_then(|drill| drill.proven.as_ref()) {
+        Some(restore) => format!("{text}, recovery time {}", seconds(restore.rto_seconds)),
+        // The agent reads the last run sooner than the other reports.
+        None if matches!(run.outcome, UpkeepOutcome::Ok | UpkeepOutcome::Warnings) => text,
+        None => format!("{text}; {}", last_passed_drill(drills, report.at)),
+    })
 }
 
 /// Renders the notes, such as those on missing upkeep.
@@ -308,7 +330,7 @@ fn render_notes(report: &StatusReport) -> Vec<String> {
     notes.map(|note| text_wrap::wrap_labeled_line(&format!("note: {}", note.text))).collect()
 }
 
-/// Renders the latest verification, consistency check and drill, and the quota usage.
+/// Renders the latest verification and consistency check, and the quota usage.
 fn render_latest_checks(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(verification) = &report.last_verify {
@@ -323,10 +345,6 @@ fn render_latest_checks(report: &StatusReport) -> Vec<String> {
     if let Some(time) = report.compared_at {
         let when = relative(time, report.at);
         lines.push(format!("consistency check    last full check {when}"));
-    }
-    if let Some(drills) = &report.drills {
-        let line = format!("restore drills       {}", last_passed_drill(drills, report.at));
-        lines.push(text_wrap::wrap_indented_for_stdout(&line, VALUE_START_COLUMN));
     }
     lines.extend(render_quota_usage(report));
     lines

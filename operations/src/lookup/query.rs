@@ -355,15 +355,16 @@ pub(crate) fn describe_point_in_time(name: &SnapshotName, found: &FoundPoint) ->
         let noun = if count == 1 { "segment" } else { "segments" };
         format!(" and {} of changes in {count} {noun}", format_bytes(found.changed_bytes()))
     };
-    let doubt = if found.is_base_unproved && found.segments() > 0 {
-        ". No record of that snapshot could be compared with the changes"
-    } else {
-        ""
-    };
-    let resolved = NoticeKind::PitrResolved.with(format!(
-        "{name} resolves to revision {}{time_suffix}, built from snapshot {}{changes}{doubt}",
+    let mut notices = vec![NoticeKind::PitrResolved.with(format!(
+        "{name} resolves to revision {}{time_suffix}, built from snapshot {}{changes}",
         found.revision, found.base
-    ));
+    ))];
+    if found.is_base_unproved && found.segments() > 0 {
+        notices.push(NoticeKind::PitrBaseUnproved.with(format!(
+            "no record of the base snapshot {} could be compared with the changes",
+            found.base
+        )));
+    }
 
     let next_change = found.next.map(|next| {
         if next.late {
@@ -377,5 +378,6 @@ pub(crate) fn describe_point_in_time(name: &SnapshotName, found: &FoundPoint) ->
         }
     });
 
-    [resolved].into_iter().chain(next_change).collect()
+    notices.extend(next_change);
+    notices
 }

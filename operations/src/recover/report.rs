@@ -29,7 +29,7 @@ const REPLACEMENT_CONDITION: &str =
 
 /// Returns the findings that do not depend on the plan.
 pub(super) fn list_findings(case: Case<'_>) -> Vec<String> {
-    let mut found = describe_facts(case.facts);
+    let mut found = describe_facts(case.facts, case.request.is_detailed);
     if let Some(step) = repetition_step(case) {
         found.push(format!("{} {}", step.why, step.commands.concat()));
     }

@@ -53,6 +53,8 @@ pub struct Request {
     pub peer_addresses: BTreeMap<String, IpAddr>,
     /// `true` to restore a copy that runs only etcd and the API server (`--rehearsal`).
     pub rehearsal: bool,
+    /// `true` to include findings about etcd's internals.
+    pub is_detailed: bool,
     /// The newer data outside the selected repository.
     pub left_behind: LeftBehind,
     /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is

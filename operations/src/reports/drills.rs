@@ -15,7 +15,7 @@ pub const MAX_REPORTS: usize = 60;
 /// The maximum number of reports that are read to find the last verdict sent to the webhook.
 const MAX_NOTIFICATION_LOOKBACK: usize = 5;
 /// The maximum number of reports that are read concurrently.
-const MAX_CONCURRENT_READS: usize = 4;
+pub(super) const MAX_CONCURRENT_READS: usize = 4;
 /// The maximum number of reports that are listed as doubtful because their ID is in the future.
 const MAX_FUTURE_DATED_REPORTS: usize = 10;
 /// The maximum combined size of a report's summary, tool version and author, which appear in lists.
@@ -23,7 +23,7 @@ const MAX_SUMMARY_BYTES: usize = 4 << 10;
 /// The maximum plausible duration of a drill step: one year.
 const MAX_STEP_SECONDS: f64 = 366.0 * 86_400.0;
 /// The reason for rejecting a report that is dated in the future.
-const DATED_IN_FUTURE: &str =
+pub(super) const DATED_IN_FUTURE: &str =
     "the report is dated in the future: either a clock was wrong, or the report is forged";
 
 /// The ID of a drill and the time at which its report was written, by the storage backend's clock.
@@ -137,7 +137,7 @@ pub async fn read_for_cluster(
     max_reports: usize,
     now: DateTime<Utc>,
 ) -> Result<StoredDrills, Error> {
-    let keys = settings.drill_public_keys()?;
+    let keys = trusted_keys(settings)?;
     let listed = repository.reports(cluster).await?;
     let mut stored = read(repository, cluster, &listed, &keys, max_reports, now).await?;
 
@@ -150,6 +150,18 @@ pub async fn read_for_cluster(
         }
     }
     Ok(stored)
+}
+
+/// Returns the keys that verify drill reports in addition to the repository's public key.
+///
+/// No flag sets `drills.public_keys`, so with `--public-key` alone, every report that the drill key
+/// has signed would be rejected. The `drill.pub` beside the key files then takes its place.
+pub(super) fn trusted_keys(settings: &Settings) -> Result<Vec<PublicKey>, Error> {
+    let configured = settings.drill_public_keys()?;
+    if configured.is_empty() && settings.config.repository.public_key.is_some() {
+        return Ok(settings.found_keys.drill.clone());
+    }
+    Ok(configured)
 }
 
 /// Reads the reports of the newest `max_reports` drills in `listed`, which must be sorted newest
@@ -231,7 +243,7 @@ async fn read_report(
 ///
 /// A report dated in the future would appear as the newest drill until that date, and an extreme
 /// duration would distort every chart that includes it.
-fn reason_if_implausible(
+pub(super) fn reason_if_implausible(
     report: &DrillReport,
     stored_at: DateTime<Utc>,
     now: DateTime<Utc>,

@@ -227,7 +227,8 @@ async fn read_first_valid<N: RunName>(
 
 /// Returns a note for each task that is not recorded or has stopped.
 #[must_use]
-pub fn notes(upkeep: &Upkeep, config: &Config, now: DateTime<Utc>) -> Vec<Notice> {
+pub fn notes(upkeep: &Upkeep, settings: &Settings, now: DateTime<Utc>) -> Vec<Notice> {
+    let config = &settings.config;
     let note = |task: UpkeepTask| {
         let lapse = find_lapse(task, upkeep.last(task), config, now)?;
         let is_scheduled =
@@ -235,7 +236,7 @@ pub fn notes(upkeep: &Upkeep, config: &Config, now: DateTime<Utc>) -> Vec<Notice
         let advice = match agent_schedule_key(task, config) {
             _ if task == UpkeepTask::Prune && is_scheduled => "The first one is scheduled".into(),
             Some(key) => message!["Agents run it on the schedule ", Message::code(key)],
-            None => advise_scheduling(task),
+            None => advise_scheduling(task, settings),
         };
         Some(lapse.kind().with(message![lapse.describe(task), ". ", advice]))
     };
@@ -246,17 +247,17 @@ pub fn notes(upkeep: &Upkeep, config: &Config, now: DateTime<Utc>) -> Vec<Notice
 pub(crate) fn notes_for_clusters(
     task: UpkeepTask,
     last_runs: impl Iterator<Item = Option<UpkeepRun>>,
-    config: &Config,
+    settings: &Settings,
     now: DateTime<Utc>,
 ) -> Vec<Notice> {
     let mut lapses: Vec<_> =
-        last_runs.filter_map(|run| find_lapse(task, run, config, now)).collect();
+        last_runs.filter_map(|run| find_lapse(task, run, &settings.config, now)).collect();
     lapses.sort_unstable_by_key(|lapse| lapse.kind().code());
 
     let note = |same: &[Lapse]| {
         let lapse = same.first()?;
         let text = format!("{} for {}. ", lapse.describe(task), counted(same.len(), "cluster"));
-        Some(lapse.kind().with(message![text, advise_scheduling(task)]))
+        Some(lapse.kind().with(message![text, advise_scheduling(task, settings)]))
     };
     lapses.chunk_by(|a, b| a == b).filter_map(note).collect()
 }
@@ -306,15 +307,18 @@ fn agent_schedule_key(task: UpkeepTask, config: &Config) -> Option<&'static str>
     }
 }
 
-fn advise_scheduling(task: UpkeepTask) -> Message {
+fn advise_scheduling(task: UpkeepTask, settings: &Settings) -> Message {
     let command = match task {
         UpkeepTask::Prune => Subcommand::Prune,
         UpkeepTask::Audit => Subcommand::Audit,
         UpkeepTask::Drill => Subcommand::Drill,
     };
-    let name = task.name();
-    let how = format!(": set {name}.enabled=true in the Helm chart, or run ");
-    message!["Schedule ", command, how, Subcommand::UpkeepInstall, " on a host without etcd"]
+    let mut advice = message!["Schedule ", command, ": "];
+    if settings.is_in_helm_chart {
+        let value = Message::code(format!("{}.enabled=true", task.name()));
+        advice = message![advice, "set ", value, " in the Helm chart, or "];
+    }
+    message![advice, "run ", Subcommand::UpkeepInstall, " on a host without etcd"]
 }
 
 #[cfg(test)]
@@ -342,7 +346,7 @@ mod tests {
         ];
         for (ages, expected) in cases {
             let [prune, audit, drill] = ages.map(run);
-            let notes = notes(&Upkeep::new(prune, audit, drill), &Config::default(), NOW);
+            let notes = notes(&Upkeep::new(prune, audit, drill), &Settings::default(), NOW);
             assert_eq!(notes.len(), expected.len(), "{ages:?}");
             for (note, (code, command)) in notes.iter().zip(expected) {
                 assert!(note.code == *code && !note.is_warning(), "{note:?}");
@@ -353,18 +357,27 @@ mod tests {
 
     #[test]
     fn a_task_that_the_agents_run_needs_no_other_schedule() {
-        let mut config = Config::default();
-        config.prune.cron = Some("@daily".to_owned());
-        config.drills.cron = Some("@daily".to_owned());
-        let notes = notes(&Upkeep::default(), &config, NOW);
+        let mut settings = Settings::default();
+        settings.config.prune.cron = Some("@daily".to_owned());
+        settings.config.drills.cron = Some("@daily".to_owned());
+        let notes = notes(&Upkeep::default(), &settings, NOW);
         let commands: Vec<_> = notes.iter().map(|note| note.message().commands().count()).collect();
         assert_eq!(commands, [0, 2, 0]);
     }
 
     #[test]
+    fn helm_values_are_advised_only_in_the_chart() {
+        for is_in_helm_chart in [false, true] {
+            let settings = Settings { is_in_helm_chart, ..Settings::default() };
+            let text = &notes(&Upkeep::default(), &settings, NOW)[0].text;
+            assert_eq!(text.contains("prune.enabled=true"), is_in_helm_chart, "{text}");
+        }
+    }
+
+    #[test]
     fn clusters_with_the_same_lapse_share_a_note() {
         let runs = [None, Some(200), Some(1), None, Some(300)].map(run).into_iter();
-        let notes = notes_for_clusters(UpkeepTask::Prune, runs, &Config::default(), NOW);
+        let notes = notes_for_clusters(UpkeepTask::Prune, runs, &Settings::default(), NOW);
         let codes: Vec<_> = notes.iter().map(|note| note.code.as_str()).collect();
         assert_eq!(codes, ["upkeep.not_recorded", "upkeep.stopped"]);
     }

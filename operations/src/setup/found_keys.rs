@@ -7,25 +7,28 @@ use etcdr_repository::{FoundKeys, Identities, PublicKey};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{Notice, NoticeKind};
 
-/// Reads each `signing.pub` and `drill.pub` beside the private keys in `config`. Also returns a
-/// note for each such file that is unusable.
+/// Reads each `signing.pub` and `drill.pub` beside the key files in `config`, unless such a key is
+/// configured. Also returns a note for each of those files that is unusable.
 #[must_use]
 pub fn find_public_keys(config: &Config) -> (FoundKeys, Vec<Notice>) {
+    let Config { repository, drills, restore, .. } = config;
     let mut found = FoundKeys::default();
     let mut notes = Vec::new();
-    if config.repository.public_key.is_some() {
-        return (found, notes);
-    }
 
-    let identities = config.restore.identities.iter().filter(|it| !Identities::is_inline_key(it));
-    let files = identities.chain(&config.repository.signing_key).chain(&config.drills.signing_key);
+    let identities = restore.identities.iter().filter(|it| !Identities::is_inline_key(it));
+    let others = [&repository.signing_key, &repository.public_key, &drills.signing_key];
+    let files = identities.chain(others.into_iter().flatten());
     let directories: BTreeSet<_> = files.filter_map(|file| Path::new(file).parent()).collect();
     for directory in directories {
         let file = directory.join("signing.pub");
-        if let Some(key) = read_if_present(&file, &mut notes) {
+        if repository.public_key.is_none()
+            && let Some(key) = read_if_present(&file, &mut notes)
+        {
             found.signing.push((file, key));
         }
-        found.drill.extend(read_if_present(&directory.join("drill.pub"), &mut notes));
+        if drills.public_keys.is_empty() {
+            found.drill.extend(read_if_present(&directory.join("drill.pub"), &mut notes));
+        }
     }
     (found, notes)
 }

@@ -63,6 +63,8 @@ pub struct Settings {
     pub found_keys: FoundKeys,
     /// The recipients that this process has encrypted to.
     pub used_recipients: UsedRecipients,
+    /// Whether this process runs in a pod of the Helm chart, so that advice may name its values.
+    pub is_in_helm_chart: bool,
 }
 
 /// Prints only the configuration, because the other fields may contain secrets.

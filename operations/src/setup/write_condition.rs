@@ -6,7 +6,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Claim, Error, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage};
-use etcdr_schemas::{ClusterName, Notice, NoticeKind};
+use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, message};
 
 use super::settings::Settings;
 
@@ -23,9 +23,13 @@ pub const LOST_CONDITION_ADVICE: &str = "Run `etcdr config check` and restart th
 /// Returns the note about a repository that `init` found to have no conditional writes.
 #[must_use]
 pub fn unconditional_note() -> Notice {
-    NoticeKind::StoreUnconditional.with(format!(
-        "the storage backend does not support conditional writes. {UNCONDITIONAL_ADVICE}"
-    ))
+    NoticeKind::StoreUnconditional.with(message![
+        "the storage backend does not support conditional writes. Several agents can share this \
+         repository if it lists each object as soon as it is written. A snapshot may be taken \
+         twice, and scheduled defragmentation and ",
+        Message::code("node recover"),
+        " are disabled."
+    ])
 }
 
 /// The schedule name under which test locks are written. It is not a valid name for a user's

@@ -176,7 +176,10 @@ impl<'a> UndeletePreflight<'a> {
             let text =
                 "it is internal state of the API server, which an undelete never writes".to_owned();
             let verdict = if warning { UndeleteVerdict::Blocked } else { UndeleteVerdict::Skipped };
-            return (verdict, Some(Reason { code: ReasonCode::InternalKey, warning, text }));
+            return (
+                verdict,
+                Some(Reason { code: ReasonCode::InternalKey, warning, text, routine: false }),
+            );
         }
         let leased = leases::skip_reason(candidate, self.options);
         if let Some(reason) = self.skip_reason(candidate).or(leased) {

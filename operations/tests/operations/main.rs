@@ -3,6 +3,7 @@
 
 mod audit;
 mod deletion_log;
+mod drill_period;
 mod drill_reports;
 mod findings;
 mod local_files;

@@ -251,6 +251,8 @@ notice_kinds! {
     OpenLocalAccess = "open.local_access", Note;
     /// Secrets cannot be read without their encryption-at-rest keys.
     OpenSecretsEncrypted = "open.secrets_encrypted", Warning;
+    /// No record of the base snapshot could be compared with the archived changes.
+    PitrBaseUnproved = "pitr.base_unproved", Note;
     /// The segment checksums match; no HashKV was recorded.
     PitrChecksumsVerified = "pitr.checksums_verified", Note;
     /// The HashKV matches the value that a member reported.

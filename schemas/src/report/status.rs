@@ -180,6 +180,13 @@ pub struct StoredStatus {
     /// The total size of those objects, in bytes.
     #[serde(default)]
     pub unlisted_bytes: u64,
+    /// The size of all other objects, above all the change archive, in bytes. It is measured less
+    /// often than the snapshots, and absent until then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_bytes: Option<u64>,
+    /// The oldest snapshot that is complete and not known to be corrupt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest: Option<SnapshotId>,
 }
 
 /// The replication status of a secondary repository.

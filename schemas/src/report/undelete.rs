@@ -133,17 +133,20 @@ pub struct Reason {
     pub warning: bool,
     /// The message for the user. Its wording may change.
     pub text: String,
+    /// Whether the reason is a note that text output shows only with `--wide`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub routine: bool,
 }
 
 impl Reason {
     /// Creates a reason that needs attention.
     pub fn warning(code: ReasonCode, text: impl Into<String>) -> Self {
-        Self { code, warning: true, text: text.into() }
+        Self { code, warning: true, text: text.into(), routine: false }
     }
 
     /// Creates a reason that does not affect the exit code.
     pub fn note(code: ReasonCode, text: impl Into<String>) -> Self {
-        Self { code, warning: false, text: text.into() }
+        Self { code, warning: false, text: text.into(), routine: false }
     }
 }
 

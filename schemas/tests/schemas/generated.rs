@@ -128,6 +128,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::ClustersReport>();
     check_report_schema::<report::DrillDefects>();
     check_report_schema::<report::DrillHistory>();
+    check_report_schema::<report::DrillPeriod>();
     check_report_schema::<report::DrillNotice>();
     check_report_schema::<report::ConfigCheckReport>();
     check_report_schema::<report::StatusReport>();

@@ -159,7 +159,7 @@ fn upkeep_by_other_processes_is_shown_and_missing_upkeep_is_only_a_note() {
     let mut backup = BackupFixture::new();
     let cluster = Cluster::new(newest(), 1, &PathBuf::from(backup.path("live")));
     backup.use_cluster(&cluster);
-    backup.save();
+    let oldest = backup.save();
     let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@yearly");
     agent.start(&backup);
     agent.wait_for_status("the upkeep is read", |status| {
@@ -177,8 +177,16 @@ fn upkeep_by_other_processes_is_shown_and_missing_upkeep_is_only_a_note() {
     let commands = [&["status"][..], &["status", "--all-clusters"], &["config", "check"]];
     for command in commands {
         assert_eq!(notice_codes(&json(command)), ["upkeep.not_recorded"; 3], "{command:?}");
-        assert!(flatten_output(&run(command)).contains("prune.enabled=true"), "{command:?}");
+        let text = flatten_output(&run(command));
+        assert!(text.contains("etcdr upkeep install") && !text.contains("Helm"), "{text}");
     }
+    let (_, page) = agent.http_get("/");
+    assert!(page.contains("<code>etcdr prune</code>"), "{page}");
+    assert!(!page.contains('`') && !page.contains("Helm"), "{page}");
+    agent.wait_for_status("the extent of the backups is known", |status| {
+        let stored = &status["stored"];
+        stored["other_bytes"].as_u64() > Some(0) && stored["oldest"] == oldest
+    });
     run(&["status"]).assert_ok();
 
     backup.run(&["prune", "--keep-last", "5"]).assert_ok();
@@ -196,10 +204,37 @@ fn upkeep_by_other_processes_is_shown_and_missing_upkeep_is_only_a_note() {
     }
 
     let (_, page) = agent.http_get("/");
-    assert!(page.contains("drill.enabled=true") && !page.contains("prune.enabled=true"), "{page}");
+    assert!(page.contains("<code>etcdr drill<") && !page.contains("<code>etcdr prune<"), "{page}");
     let (_, metrics) = agent.http_get("/metrics");
     for (task, outcome) in [("prune", "ok"), ("audit", "ok"), ("drill", "not_recorded")] {
         let series = format!("etcdr_upkeep_outcome{{task=\"{task}\",outcome=\"{outcome}\"}} 1");
         assert!(metrics.contains(&series), "{metrics}");
     }
+
+    let etcd_dir = newest().dir.display().to_string();
+    backup.run(&["drill", "--etcd-bin-dir", &etcd_dir]).assert_ok();
+    agent.kill();
+    agent.start(&backup);
+    agent.wait_for_status("the drill is read", |status| {
+        status["drills"]["proven"].is_object() && status["upkeep"]["drill"].is_object()
+    });
+    let text = run_with_config(&backup, &agent, &["status"]).stdout_text();
+    assert_eq!(text.matches("drill").count(), 1, "{text}");
+}
+
+#[test]
+fn helm_values_are_advised_in_the_pods_of_the_chart() {
+    let mut backup = BackupFixture::new();
+    backup.set_env("ETCDR_INSTALLER", "helm");
+    let cluster = crate::one_member_cluster(&mut backup);
+    backup.save();
+    let mut agent = Agent::new(&backup, "one", cluster.endpoint(), "@yearly");
+    agent.start(&backup);
+    agent.wait_for_status("the upkeep is read", |status| status["upkeep"].is_object());
+
+    for command in [&["status"][..], &["status", "--all-clusters"], &["config", "check"]] {
+        let text = flatten_output(&run_with_config(&backup, &agent, command));
+        assert!(text.contains("prune.enabled=true"), "{command:?}: {text}");
+    }
+    assert!(agent.http_get("/").1.contains("<code>drill.enabled=true</code>"));
 }

@@ -623,6 +623,8 @@ fn later_snapshot_covers_gap_back_to_its_compact_revision() {
     assert!(text.contains(wording("timeline.by-revision-only")), "{text}");
 
     let name = format!("@r{}", hashes.keys().next_back().unwrap());
-    backup.run(&["verify", &name]).assert_ok().assert_stderr(wording("pitr.later-snapshot"));
+    let verify = |flags: &[&str]| backup.run(&[&["verify", &name], flags].concat()).assert_ok();
+    verify(&["--wide"]).assert_stderr(wording("pitr.later-snapshot"));
+    assert!(!verify(&[]).stderr.contains(wording("pitr.later-snapshot")));
     backup.run(&["drill", &name]).assert_ok();
 }

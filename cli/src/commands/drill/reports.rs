@@ -1,13 +1,12 @@
-//! Stores drill reports, exports them as HTML or JUnit XML, and prints earlier reports.
+//! Stores drill reports, exports them as HTML or JUnit XML, and prints the last report.
 
 use std::path::{Path, PathBuf};
 
-use etcdr_agent::format::{moment, seconds};
 use etcdr_agent::pages;
 use etcdr_operations::exit_code;
 use etcdr_operations::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;
-use etcdr_schemas::report::{DrillHistory, DrillReport, DrillSummary, DrillVerdict};
+use etcdr_schemas::report::{DrillHistory, DrillReport};
 use etcdr_schemas::{ClusterName, ExitCode, NoticeKind, Subcommand, message};
 
 use super::render;
@@ -15,7 +14,6 @@ use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::short_ids::ShortSnapshotIds;
 use crate::{context, files, junit, output};
 
 /// The flags that control how the drill report is stored and exported.
@@ -117,16 +115,8 @@ impl ReportFlags {
     }
 }
 
-/// Prints the drill history of the cluster.
-pub(super) async fn print_drill_history(global: &Global) -> Result<ExitCode> {
-    let history = load_drills(global, &files::cluster_for_reports(global).await?).await?.history;
-    warn_about_untrusted_reports(&history);
-    output::print(global.output, history, render_drill_history)?;
-    Ok(ExitCode::Done)
-}
-
 /// Loads the drill history of `cluster` and its latest trusted report.
-async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDrills> {
+pub(super) async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDrills> {
     let repository = global.open_reports_repository().await?;
     let now = context::now();
     let max_reports = drills::MAX_REPORTS;
@@ -134,14 +124,14 @@ async fn load_drills(global: &Global, cluster: &ClusterName) -> Result<StoredDri
 }
 
 /// Atomically replaces `file`, and prints its path to stderr.
-fn write_file(file: &Path, bytes: &[u8]) -> Result<()> {
+pub(super) fn write_file(file: &Path, bytes: &[u8]) -> Result<()> {
     outfile::replace(file, bytes)?;
     output::print_stderr(format!("wrote {}", file.display()));
     Ok(())
 }
 
 /// Prints a warning for each untrusted report in `history`.
-fn warn_about_untrusted_reports(history: &DrillHistory) {
+pub(super) fn warn_about_untrusted_reports(history: &DrillHistory) {
     for untrusted in &history.doubtful {
         output::print_notice(&NoticeKind::DrillReportUntrusted.with(format!(
             "the report of drill {} is not trusted: {}",
@@ -157,39 +147,4 @@ fn no_report_error(cluster: &str) -> CliError {
         next: message!["Run ", Subcommand::Drill, "."],
         code: ExitCode::NotCovered,
     }
-}
-
-/// Renders the drill history as a table.
-fn render_drill_history(history: &DrillHistory) -> String {
-    if history.drills.is_empty() {
-        return "no drills found".to_owned();
-    }
-    let proven = history.drills.iter().filter_map(|drill| drill.proven.as_ref());
-    let ids = ShortSnapshotIds::new(proven.map(|proven| &proven.snapshot.id));
-    let rows: Vec<_> = history.drills.iter().map(|drill| drill_table_row(drill, &ids)).collect();
-
-    let columns =
-        [("STARTED", 0), ("RESULT", 0), ("RECOVERY TIME", 0), ("SNAPSHOT", 3), ("RUN BY", 4)];
-    let mut text = output::render_table(columns, &rows);
-    if history.earlier > 0 {
-        text.push_str(&format!("\n… and {} more", history.earlier));
-    }
-    text
-}
-
-fn drill_table_row(drill: &DrillSummary, ids: &ShortSnapshotIds) -> [String; 5] {
-    let result = match drill.verdict {
-        DrillVerdict::Proven => "passed",
-        DrillVerdict::ProvenWithWarnings => "passed with warnings",
-        DrillVerdict::NotCarriedOut => "could not run",
-        DrillVerdict::BackupBad => "BAD BACKUP",
-    };
-    let proven = drill.proven.as_ref();
-    [
-        moment(drill.started_at),
-        result.to_owned(),
-        proven.map_or("-".to_owned(), |proven| seconds(proven.rto_seconds)),
-        proven.map_or("-".to_owned(), |proven| ids.abbreviate(&proven.snapshot.id)),
-        drill.by.clone().unwrap_or_else(|| "command line".to_owned()),
-    ]
 }

@@ -127,7 +127,7 @@ impl ClustersFlags {
             }
         }
 
-        status::add_upkeep(&mut report, &surveys, &config);
+        status::add_upkeep(&mut report, &surveys, &global.settings);
         let code = exit_code::of_clusters(&report);
         Ok((report, code))
     }

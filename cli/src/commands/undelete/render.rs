@@ -137,7 +137,7 @@ fn render_object_statuses(objects: &[ObjectVerdict], layout: Layout) -> Vec<Stri
         let namespace = shortened(object.namespace.as_deref().unwrap_or_default());
         let kind = shortened(&object.kind);
 
-        for reason in &object.reasons {
+        for reason in object.reasons.iter().filter(|reason| layout.is_wide() || !reason.routine) {
             let (rank, label) = match object.verdict {
                 UndeleteVerdict::Blocked => (3, "blocked"),
                 _ if reason.warning => (2, "warning"),

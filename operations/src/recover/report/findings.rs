@@ -20,7 +20,7 @@ use crate::save::ancestor::REHEARSAL_GUIDE;
 use crate::support::peer_addresses::Overlap;
 
 /// Describes the members, the local database and the host, with one sentence per finding.
-pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
+pub(crate) fn describe_facts(facts: &RecoveryFacts, is_detailed: bool) -> Vec<String> {
     let state = describe_member(facts, &facts.own_member_state);
     let mut findings = match facts.external_etcd {
         None => vec![format!("etcd on this host {state}")],
@@ -50,7 +50,8 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts) -> Vec<String> {
         None if facts.external_etcd.is_some() => "This host has no etcd member".to_owned(),
         None => format!("{directory} has no database"),
     });
-    if let Some(data) = &facts.database
+    if is_detailed
+        && let Some(data) = &facts.database
         && let (Some(cluster_id), Some((term, index))) = (data.cluster_id, data.raft_position)
     {
         let term = term.0;

@@ -50,7 +50,7 @@ fn backups_of_another_cluster_are_set_aside() {
 #[test]
 fn backup_of_another_cluster_is_restored_only_by_choice() {
     let facts = facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]).without_foreign_backups();
-    let findings = report::findings::describe_facts(&facts).concat();
+    let findings = report::findings::describe_facts(&facts, true).concat();
     assert!(findings.contains("cp1:2382") && findings.contains("cp2:2380"), "{findings}");
 
     for (force, objection) in [(false, Some(TaskObjection::ForeignBackup)), (true, None)] {

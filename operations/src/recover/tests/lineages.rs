@@ -99,7 +99,7 @@ fn cluster_on_the_far_side_of_a_loss_is_never_healthy() {
         ),
     ]);
 
-    let findings = describe_facts(&facts_with(&[RESET, BOTH_WROTE])).join("\n");
+    let findings = describe_facts(&facts_with(&[RESET, BOTH_WROTE]), false).join("\n");
     for part in ["1970-01-01 00:00:00", LAST_POINT, "7 keys", "40 changes", "450 changes"] {
         assert!(findings.contains(part), "{part}: {findings}");
     }
@@ -195,5 +195,5 @@ fn revision_bump_is_not_counted_as_writes() {
 
     assert_eq!(source.discarded_revision_count(&facts), 0);
     assert!(describe_restore_source(&facts, &source, &Default::default()).contains("discards"));
-    assert!(!describe_facts(&facts).concat().contains("1000000000"));
+    assert!(!describe_facts(&facts, true).concat().contains("1000000000"));
 }

@@ -100,7 +100,10 @@ pub(super) fn check_ownership_trees(preflight: &UndeletePreflight<'_>) -> Vec<(u
                 !forest[index].dependents.is_empty()
                     || preflight.candidates[*index].is_workload_or_custom()
             };
-            found.extend(tree.into_iter().filter(may_own).map(|index| (index, latent.clone())));
+            for index in tree.into_iter().filter(may_own) {
+                let routine = forest[&index].dependents.is_empty();
+                found.push((index, Reason { routine, ..latent.clone() }));
+            }
         }
     }
     found

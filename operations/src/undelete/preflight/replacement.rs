@@ -79,7 +79,7 @@ pub(super) fn verdict_if_live_object_kept(
         (ReasonCode::Differs, "the live value differs; add --replace to overwrite it")
     };
     let reason =
-        Reason { code, warning: origin == InclusionReason::RequestedName, text: text.to_owned() };
+        Reason { warning: origin == InclusionReason::RequestedName, ..Reason::note(code, text) };
     Some((UndeleteVerdict::Present, Some(reason)))
 }
 

@@ -580,6 +580,15 @@ fn workloads_that_may_repeat_a_task_get_a_warning() {
 }
 
 #[test]
+fn note_on_the_garbage_collector_is_routine_without_dependents() {
+    let leaf = object("secrets/shop/leaf", "leaf").owned_by("v1 ConfigMap app app");
+    let objects = [object("configmaps/shop/app", "app"), object("deployments/shop/web", "w"), leaf];
+    let (decisions, _) = run_preflight(NOT_RESTARTED, &objects, &[]);
+    let reasons = decisions.iter().flat_map(|decision| &decision.reasons);
+    assert_eq!(reasons.map(|reason| reason.routine).collect::<Vec<_>>(), [false, true]);
+}
+
+#[test]
 fn trees_that_the_garbage_collector_would_examine_are_blocked() {
     let blocked = "Blocked OwnerCached!";
     let noted = "Create OwnerCached";

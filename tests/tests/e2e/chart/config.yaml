@@ -60,7 +60,7 @@
       spec:
         containers:
           - ports: [{containerPort: 9000}]
-            env: [{name: TMPDIR, value: /sandbox}]
+            env: [{name: TMPDIR, value: /sandbox}, {name: ETCDR_INSTALLER, value: helm}]
             volumeMounts: [{mountPath: /state}, {mountPath: /sandbox}, {mountPath: /mnt/cron, readOnly: true}]
 
 - name: local repositories

@@ -1,6 +1,6 @@
 //! Tests that drill reports are stored, signed, and rendered as text, HTML and JUnit XML.
 
-use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
@@ -71,4 +71,48 @@ fn drill_reports_are_stored_and_rendered_as_text_html_and_junit() {
     assert_eq!(output.code, 1, "{output:?}");
     let text = std::fs::read_to_string(&junit_file).unwrap();
     assert!(text.contains("<error ") && text.contains("failures=\"0\""), "{text}");
+}
+
+#[test]
+fn period_is_verified_with_the_flags_that_the_installer_prints() {
+    let mut backup = BackupFixture::new();
+    let version = versions::newest();
+    backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
+    let seed = SourceSnapshot::for_version(version).file.display().to_string();
+    backup.run(&["snapshot", "import", &seed, "--signing-key", "keys/signing.key"]).assert_ok();
+
+    let public_key = "--public-key keys/signing.pub";
+    let flags = format!("--identity keys/identity.txt --signing-key keys/drill.key {public_key}");
+    let drill = run(&format!("drill now {flags} -o json")).assert_ok().json();
+    run(&format!("audit --signing-key keys/signing.key {public_key}")).assert_ok();
+    run(&format!("drill --last {flags}")).assert_ok();
+
+    let day = &drill["started_at"].as_str().unwrap()[..10];
+    let read = |flags: &str, code| {
+        let line = format!("drill history --from {day} --html period.html -o json {flags}");
+        let period = run(&line).assert_code(code).json();
+        assert_matches_schema(&period);
+        (period, std::fs::read_to_string(backup.path("period.html")).unwrap())
+    };
+    for flags in [&flags, public_key] {
+        let (period, page) = read(flags, 0);
+        assert_eq!(period["days"][0]["drills"][0]["signature"], "valid", "{period:#}");
+        assert_eq!(period["audits"][0]["signature"], "valid", "{period:#}");
+        assert!(page.contains("head good") && page.contains(drill["drill"].as_str().unwrap()));
+    }
+    // The default period starts long before this drill.
+    run(&format!("drill history --html period.html {flags}")).assert_code(3);
+
+    let key = format!("default/reports/drills/{}.json", drill["drill"].as_str().unwrap());
+    std::fs::write(backup.object_path(&key), drill.to_string() + " ").unwrap();
+    let (period, page) = read(&flags, 3);
+    assert_eq!(period["days"][0]["result"], "unknown", "{period:#}");
+    assert!(!page.contains("head good") && !page.contains("day good"), "{page}");
+
+    for period in
+        ["--from yesterday", "--from 9999-01-01", "--from 1d --to 2d", "--from 1970-01-01"]
+    {
+        run(&format!("drill history {period}")).assert_code(2);
+    }
 }

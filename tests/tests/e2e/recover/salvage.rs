@@ -27,6 +27,12 @@ fn zeroed_database_is_recovered_from_a_snapshot_and_the_wal() {
         let preview = host.wait_for_diagnosis("quorum_lost");
         assert_eq!(preview["source"]["revision"], 3);
         assert!(preview["found"].to_string().contains(&id), "{preview:#}");
+        let position = wording("recover.wal-position");
+        assert!(preview["found"].to_string().contains(position), "{preview:#}");
+        for (flags, is_printed) in [(&[][..], false), (&["--wide"], true)] {
+            let output = host.run(flags);
+            assert_eq!(output.stdout_text().contains(position), is_printed, "{output:?}");
+        }
 
         host.kill_after_step(
             wording("recover.step-stopped"),

@@ -61,6 +61,13 @@ fn history_lists_changes_and_field_managers_between_local_times() {
     let by_name = ["stream", "history", "cm/prices", "-n", "shop", "--from", "1h"];
     assert_eq!(managers(backup.run_json(&by_name)), json!(["helm", "edit\x1b[2J", null]));
 
+    // A duration has only one meaning.
+    let note = wording_with("time.resolved", &[&"1h"]);
+    for (flags, is_printed) in [(&[][..], false), (&["--wide"], true), (&["--wide", "-q"], false)] {
+        let output = backup.run(&[&by_name, flags].concat()).assert_ok();
+        assert_eq!(output.stderr.contains(&note), is_printed, "{output:?}");
+    }
+
     let point_in_time = format!("@{from}");
     let output =
         backup.run(&["snapshot", "get", &point_in_time, "cm/prices", "-n", "shop"]).assert_ok();

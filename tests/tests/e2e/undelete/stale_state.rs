@@ -28,6 +28,24 @@ fn renew_leader_lease(cluster: &Cluster, holder: &str) {
 }
 
 #[test]
+fn garbage_collector_is_mentioned_for_an_object_without_dependents_only_with_wide() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    put_object(&cluster, "deployments/shop/web", json!({}));
+    backup.save();
+    drop(cluster.ctl(&["del", "/registry/deployments/shop/web"]));
+
+    let run = |flags: &[&str]| {
+        backup.run(&[&["undelete", "latest", "-n", "shop"], flags].concat()).assert_ok()
+    };
+    assert_eq!(outcome(&run(&["-o", "json"]).json(), "web"), "create owner_cached");
+    for (flags, is_printed) in [(&[][..], false), (&["--wide"], true)] {
+        let text = run(flags).stdout_text();
+        assert_eq!(text.contains("kube-controller-manager"), is_printed, "{text}");
+    }
+}
+
+#[test]
 fn ownership_tree_needs_a_controller_manager_restart_since_its_deletion() {
     let mut backup = BackupFixture::new();
     let cluster = one_member_cluster(&mut backup);
