@@ -84,7 +84,9 @@ pub async fn compare(
     rules: &DiffRules,
     restored: &Selection,
 ) -> Result<Differences, Error> {
-    let (before, after) = (before.clone(), after.clone());
+    let (before, mut after) = (before.clone(), after.clone());
+    let is_whole = restored.only_prefixes.is_empty() && restored.exclude_prefixes.is_empty();
+    let same_until = if is_whole { after.continue_from(&before) } else { None };
     let (rules, restored) = (rules.clone(), restored.clone());
     spawn_blocking(move || {
         let summarizer = Summarizer::new(&rules);
@@ -92,8 +94,9 @@ pub async fn compare(
             let before = ComparedState {
                 open: &|| before.open_mvcc_records(),
                 includes: &|key| includes(key) && is_restored(&restored, key),
+                same_until: None,
             };
-            let after = ComparedState { open: &|| after.open_mvcc_records(), includes };
+            let after = ComparedState { open: &|| after.open_mvcc_records(), includes, same_until };
             let summarize = |state: &KeyState| summarizer.summarize(state);
             kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &summarize, visit)
         };

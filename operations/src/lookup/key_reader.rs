@@ -18,7 +18,7 @@ use etcdr_restore_engine::replay::RowSource as _;
 use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{StoredKey, UnreadRevisions};
-use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, Revision, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
@@ -446,6 +446,8 @@ pub struct KeySource {
     snapshot_data: Option<SealedImage>,
     /// The version of a local file when it was opened.
     stamp: Option<FileStamp>,
+    /// The stored snapshot and the object keys of the segments that the records come from.
+    origin: Option<(SnapshotId, Vec<String>)>,
 }
 
 /// A random-access reader over a local file or stored snapshot data.
@@ -478,6 +480,7 @@ impl KeySource {
             archived_changes: None,
             stamp: None,
             snapshot_data: None,
+            origin: None,
         }
     }
 
@@ -493,6 +496,7 @@ impl KeySource {
             open_reader: Arc::new(move || DatabaseReader(Arc::new(image.random()))),
             archived_changes: None,
             stamp: None,
+            origin: Some((*id, Vec::new())),
         })
     }
 
@@ -507,7 +511,27 @@ impl KeySource {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
         let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
-        Ok(Self { archived_changes: Some(changes), ..Self::snapshot(finder, &point.base).await? })
+        let keys = point.segments.iter().map(|(segment, _)| segment.key().to_owned()).collect();
+        Ok(Self {
+            archived_changes: Some(changes),
+            origin: Some((point.base, keys)),
+            ..Self::snapshot(finder, &point.base).await?
+        })
+    }
+
+    /// If this source only adds archived changes to `earlier`, returns the revision of `earlier`,
+    /// and reads their snapshot through its reader from now on.
+    pub(crate) fn continue_from(&mut self, earlier: &Self) -> Option<Revision> {
+        let (base, segments) = self.origin.as_ref()?;
+        let (earlier_base, earlier_segments) = earlier.origin.as_ref()?;
+        let revision = earlier.archived_changes.as_ref().map_or(base.revision(), |it| it.up_to);
+        let is_between =
+            (base.revision()..=self.archived_changes.as_ref()?.up_to).contains(&revision);
+        if base != earlier_base || !segments.starts_with(earlier_segments) || !is_between {
+            return None;
+        }
+        self.open_reader = Arc::clone(&earlier.open_reader);
+        Some(revision)
     }
 
     /// Looks up named keys in the key index of a stored snapshot, reading only the pages that lead

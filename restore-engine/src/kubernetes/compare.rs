@@ -3,7 +3,7 @@
 //! One scan of each state fills a table of checksums. These scans also keep the versions that
 //! probably differ, so most comparisons need no further scan. The other versions are read in
 //! batches. When a table is full, half of its keys are deferred to another pass, so more keys cost
-//! time but not memory.
+//! time but not memory. Of a state that continues the other one, only the changes are scanned.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -35,6 +35,19 @@ pub struct ComparedState<'a, R> {
     pub open: &'a dyn Fn() -> Result<Rows<R>>,
     /// Selects the keys. The others are treated as absent.
     pub includes: &'a KeyFilter<'a>,
+    /// For the second state, the revision up to which it has the keys and the records of the first.
+    /// All its later records must be archived changes.
+    pub same_until: Option<Revision>,
+}
+
+impl<R: ReadAt> ComparedState<'_, R> {
+    fn open_records(&self) -> Result<Rows<R>> {
+        let rows = (self.open)()?;
+        Ok(match self.same_until {
+            Some(revision) => rows.only_changes_after(revision),
+            None => rows,
+        })
+    }
 }
 
 /// A callback that receives a key before and after. At least one of the two exists.
@@ -88,7 +101,11 @@ struct Comparer<'a, R, S> {
 
 impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
     fn run(&self, visit: &mut VisitDifference<'_, S>) -> Result<u64> {
-        let last_before = (self.before.open)()?.last_revision()?;
+        let has_only_changes = self.after.same_until.is_some();
+        let last_before = match self.after.same_until {
+            Some(revision) => revision,
+            None => self.before.open_records()?.last_revision()?,
+        };
         let mut key_count = 0;
         let mut next_hash = Some(0);
         while let Some(first_hash) = next_hash {
@@ -98,11 +115,18 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
             let KeyTable { fingerprints, loaded, .. } = &after;
             let rewritten: HashSet<_> = loaded.keys().copied().collect();
             let is_replaced = |hash, fingerprint, _| match fingerprints.get(&hash) {
+                Some(&Fingerprint::DELETED) => true,
                 Some(later) => *later != fingerprint && rewritten.contains(&hash),
-                None => true,
+                None => !has_only_changes,
             };
-            let before = self.scan(self.before, after.hashes.clone(), &is_replaced)?;
+            let mut before = self.scan(self.before, after.hashes.clone(), &is_replaced)?;
             after.narrow(before.hashes.clone());
+            if has_only_changes {
+                let count = before.fingerprints.len();
+                before.fingerprints.retain(|hash, _| after.fingerprints.contains_key(hash));
+                key_count += (count - before.fingerprints.len()) as u64;
+                after.fingerprints.retain(|_, fingerprint| *fingerprint != Fingerprint::DELETED);
+            }
 
             next_hash = before.hashes.end().checked_add(1);
             key_count += self.visit_differences(before, after, visit)?;
@@ -118,6 +142,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
         may_differ: &(dyn Fn(KeyHash, Fingerprint, Revision) -> bool + Sync),
     ) -> Result<KeyTable<S>> {
         let (includes, needs_value) = (state.includes, self.needs_value);
+        let deleted = state.same_until.map(|_| Fingerprint::DELETED);
         let store =
             VersionStore::new(self.summarize, self.limits.value_bytes, self.limits.summary_bytes);
         let choose = |at: RowKey, record: &KeyValue<'_>| {
@@ -127,7 +152,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
             }
             if at.tombstone {
                 store.remove(record.key, at.main);
-                return Some(((hash, None), 0));
+                return Some(((hash, deleted), 0));
             }
 
             let fingerprint = Fingerprint::new(at, record);
@@ -139,7 +164,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
 
         let (fingerprints, loaded) = Default::default();
         let mut table = KeyTable { hashes: hashes.clone(), fingerprints, loaded };
-        let unread = (state.open)()?.select(&choose, &mut |(hash, fingerprint)| {
+        let unread = state.open_records()?.select(&choose, &mut |(hash, fingerprint)| {
             table.put(hash, fingerprint);
             while table.fingerprints.len() > self.limits.keys {
                 let (first, last) = table.hashes.clone().into_inner();
@@ -218,7 +243,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
             }
             None
         };
-        (state.open)()?.select(&choose, &mut |()| {})?;
+        state.open_records()?.select(&choose, &mut |()| {})?;
         table.loaded.extend(store.into_versions(&wanted));
         Ok(())
     }
@@ -328,7 +353,12 @@ mod tests {
     }
 
     /// Returns the differences, and the number of times that a state was opened.
-    fn differences(before: &[Write], after: &[Write], limits: Limits) -> (Differences, usize) {
+    fn differences(
+        before: &[Write],
+        after: &[Write],
+        same_until: Option<Revision>,
+        limits: Limits,
+    ) -> (Differences, usize) {
         let opened = Cell::new(0);
         let open = |writes| {
             opened.set(opened.get() + 1);
@@ -336,8 +366,8 @@ mod tests {
         };
         let includes = &|key: &[u8]| key.starts_with(b"?");
         let comparer = Comparer {
-            before: &ComparedState { open: &|| open(before), includes },
-            after: &ComparedState { open: &|| open(after), includes },
+            before: &ComparedState { open: &|| open(before), includes, same_until: None },
+            after: &ComparedState { open: &|| open(after), includes, same_until },
             needs_value: &|_| true,
             summarize: &KeyState::clone,
             limits,
@@ -359,7 +389,12 @@ mod tests {
                 assert_eq!(found.insert(key, (old, new)), None);
             }
         };
-        comparer.run(&mut visit).unwrap();
+        let key_count = comparer.run(&mut visit).unwrap();
+        let keys: HashSet<_> = [before, after]
+            .iter()
+            .flat_map(|it| expected_differences(&[], it).into_keys())
+            .collect();
+        assert_eq!(key_count, keys.len() as u64);
         assert!(!summarized.contains(&vec![b'?', 0]), "the first key keeps its values");
         (found, opened.get())
     }
@@ -392,7 +427,21 @@ mod tests {
             value_bytes in 1..2000usize,
             summary_bytes in 1..2000usize,
         ) {
-            let (found, _) = differences(&before, &after, Limits { keys, value_bytes, summary_bytes });
+            let (found, _) = differences(&before, &after, None, Limits { keys, value_bytes, summary_bytes });
+            prop_assert_eq!(found, expected_differences(&before, &after));
+        }
+
+        #[test]
+        fn only_the_changes_of_a_continued_state_are_needed(
+            before in writes(),
+            later in writes(),
+            keys in 1..10usize,
+            bytes in 1..2000usize,
+        ) {
+            let after = [&*before, &later].concat();
+            let same_until = open_with(&before).unwrap().last_revision().ok();
+            let limits = Limits { keys, value_bytes: bytes, summary_bytes: bytes };
+            let (found, _) = differences(&before, &after, same_until, limits);
             prop_assert_eq!(found, expected_differences(&before, &after));
         }
 
@@ -406,7 +455,7 @@ mod tests {
             // The first state is also opened for its revision.
             let expected = (expected_differences(&before, &after), 3);
             let limits = Limits { value_bytes, ..LIMITS };
-            prop_assert_eq!(differences(&before, &after, limits), expected);
+            prop_assert_eq!(differences(&before, &after, None, limits), expected);
         }
     }
 
@@ -418,8 +467,8 @@ mod tests {
         for keys in [1, 2, LIMITS.keys] {
             for (is_included, expected) in [(true, 0), (false, live)] {
                 let comparer = Comparer {
-                    before: &ComparedState { open, includes: &|_| is_included },
-                    after: &ComparedState { open, includes: &|_| true },
+                    before: &ComparedState { open, includes: &|_| is_included, same_until: None },
+                    after: &ComparedState { open, includes: &|_| true, same_until: None },
                     needs_value: &|_| false,
                     summarize: &|_| (),
                     limits: Limits { keys, ..LIMITS },

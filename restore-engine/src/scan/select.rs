@@ -46,6 +46,7 @@ pub struct Rows<R> {
     workers: usize,
     archived_changes: Option<Changes>,
     includes_bumps: bool,
+    skips_snapshot: bool,
     progress: Arc<dyn Progress>,
 }
 
@@ -69,7 +70,15 @@ impl<R: ReadAt> Rows<R> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
         let progress = Arc::new(NoProgress);
-        Ok(Self { db, bucket, workers, archived_changes: changes, includes_bumps: false, progress })
+        Ok(Self {
+            db,
+            bucket,
+            workers,
+            archived_changes: changes,
+            includes_bumps: false,
+            skips_snapshot: false,
+            progress,
+        })
     }
 
     /// Reports each [`Self::select`] to `progress`.
@@ -84,14 +93,25 @@ impl<R: ReadAt> Rows<R> {
         Self { includes_bumps: true, ..self }
     }
 
+    /// Selects only from the archived changes after `revision`, which must not precede the snapshot.
+    #[must_use]
+    pub(crate) fn only_changes_after(self, revision: Revision) -> Self {
+        let changes = self.archived_changes.map(|changes| Changes { after: revision, ..changes });
+        Self { archived_changes: changes, skips_snapshot: true, ..self }
+    }
+
     /// Returns the revision of the point in time, or else that of the snapshot's last record.
     ///
     /// # Errors
     /// Fails if a page on the path to that record is corrupt or unreadable.
     pub fn last_revision(&self) -> Result<Revision> {
-        if let Some(changes) = &self.archived_changes {
-            return Ok(changes.up_to);
+        match &self.archived_changes {
+            Some(changes) => Ok(changes.up_to),
+            None => self.last_revision_in_snapshot(),
         }
+    }
+
+    fn last_revision_in_snapshot(&self) -> Result<Revision> {
         let last = self.db.last(&self.bucket)?.and_then(|(key, _)| RowKey::parse(&key));
         Ok(last.map_or(Revision(0), |row_key| row_key.main))
     }
@@ -107,6 +127,13 @@ impl<R: ReadAt> Rows<R> {
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Vec<UnreadRevisions>> {
+        if self.skips_snapshot
+            && let Some(changes) = &self.archived_changes
+        {
+            self.select_changes(changes, self.last_revision_in_snapshot()?, choose, take)?;
+            return Ok(Vec::new());
+        }
+
         let up_to =
             self.archived_changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
         let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };

@@ -187,6 +187,8 @@ impl<S> Summaries<S> {
 }
 
 impl Fingerprint {
+    /// Marks a deleted key in a table that has only changes. No version has the size 0.
+    pub(super) const DELETED: Self = Self { checksum: 0, revision: 0, size: 0 };
     const SIZE_UNIT: usize = 64;
 
     pub(super) fn new(at: RowKey, record: &KeyValue<'_>) -> Self {

@@ -102,9 +102,8 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
         }
     }
 
-    diff.print(size);
     let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(i64::MAX)];
-    Ok(report(size, stored_bytes, [&rclone, &etcdutl, &baseline.samples], [&latest, &now]))
+    Ok(report(size, stored_bytes, [&rclone, &etcdutl, &baseline.samples, &diff], [&latest, &now]))
 }
 
 /// Returns a repository under `data_dir`, and the size of its snapshot's database. Generates it,
@@ -188,10 +187,10 @@ impl Restores {
 fn report(
     size: u64,
     [snapshot_bytes, stored_bytes]: [u64; 2],
-    [rclone, etcdutl, baseline]: [&Samples; 3],
+    [rclone, etcdutl, baseline, diff]: [&Samples; 4],
     [latest, now]: [&Restores; 2],
 ) -> Value {
-    let samples = [rclone, etcdutl, &latest.samples, &now.samples, baseline];
+    let samples = [rclone, etcdutl, &latest.samples, &now.samples, baseline, diff];
     samples.iter().for_each(|samples| samples.print(size));
     let [plain_mb, snapshot_mb, stored_mb, latest_mb, now_mb] =
         [size, snapshot_bytes, stored_bytes, latest.downloaded_bytes, now.downloaded_bytes]
@@ -213,6 +212,8 @@ fn report(
         ("now, downloaded / stored", now_mb / stored_mb, "<= 1.2"),
         ("latest MiB", peak(latest), "<= 256"),
         ("now MiB", peak(now), "<= 256"),
+        ("diff / now", diff.median() / now.samples.median(), "<= 1"),
+        ("diff MiB / now MiB", diff.peak_mib().unwrap_or(f64::NAN) / peak(now), "<= 1"),
     ]);
     json!({
         "snapshot_bytes": size,
