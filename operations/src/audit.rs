@@ -68,7 +68,7 @@ mod verifier;
 const OTHER_AUDIT_TIMEOUT: Duration = Duration::hours(1);
 const OTHER_AUDIT_POLL_INTERVAL: StdDuration = StdDuration::from_secs(10);
 
-/// The maximum number of clusters that are audited concurrently. Each uses up to 16 connections.
+/// The maximum number of clusters that are audited concurrently.
 const MAX_CONCURRENT_AUDITS: usize = 16;
 
 /// The parameters of an audit.

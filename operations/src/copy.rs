@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Holds are copied, but deletions are not: each repository is pruned by its own rules. An
-//! interrupted run leaves only complete snapshots, and the next run copies the rest.
+//! interrupted run leaves only complete snapshots, and the next run copies the rest. Small
+//! snapshots are copied side by side, because the deletion log already explains any that is absent.
 
 mod changes;
 mod files;
@@ -167,19 +168,18 @@ impl RepositoryCopy<'_> {
         let bytes =
             rows.iter().filter(|row| needs_transfer(row.outcome)).map(|row| row.stored_size);
         context.progress.begin("copying", Some(bytes.sum()));
-        let mut result = Ok(());
-        for row in rows.iter_mut().filter(|row| needs_transfer(row.outcome)) {
-            if !(context.goes_on)() {
-                break;
-            }
-            match self.copy_snapshot(row, context).await {
-                Ok((outcome, reason)) => (row.outcome, row.reason) = (outcome, reason),
-                Err(error) => {
-                    result = Err(error);
-                    break;
-                }
-            }
-        }
+        let run = &*self;
+        let due = rows.iter_mut().filter(|row| needs_transfer(row.outcome));
+        let copies = due.take_while(|_| (context.goes_on)()).map(|row| {
+            let bytes = row.stored_size;
+            let copy = async move {
+                (row.outcome, row.reason) = run.copy_snapshot(row, context).await?;
+                Ok(())
+            };
+            (bytes, copy)
+        });
+        let CopyRequest { from, to, .. } = self.request;
+        let (_, result) = to.overlap_copies(from).complete_sized(copies).await;
         context.progress.end();
         result
     }
@@ -213,7 +213,7 @@ impl RepositoryCopy<'_> {
 
     /// Copies one snapshot. Returns the outcome and, if the snapshot was rejected, the reason.
     async fn copy_snapshot(
-        &mut self,
+        &self,
         row: &CopiedSnapshot,
         context: &CopyContext<'_>,
     ) -> Result<(CopyOutcome, Option<String>), Error> {
@@ -293,6 +293,7 @@ impl RepositoryCopy<'_> {
         in_target.extend(copied_rows.map(|row| row.id));
 
         let holds = from.holds(cluster, now).await.map_err(Error::CopySource)?;
+        let mut copies = Vec::new();
         for (id, state) in holds.into_iter().filter(|(id, _)| in_target.contains(id)) {
             if let HoldState::Unreadable(reason) = &state {
                 self.warnings.push(NoticeKind::HoldUnreadable.with(format!(
@@ -301,11 +302,23 @@ impl RepositoryCopy<'_> {
                 )));
             }
             let HoldState::Holds(hold) = state else { continue };
-            let copied = copy_hold_if_stronger(to, cluster, hold, now).await;
-            copied.map_err(|error| self.wrap_target_error(error))?;
+            copies.push(copy_hold_if_stronger(to, cluster, hold, now));
         }
+        let (_, result) = to.overlap_copies(from).complete(copies).await;
+        result.map_err(|error| self.wrap_target_error(error))?;
 
-        for (old, new) in survey.replaced_snapshots().filter(|(_, new)| in_target.contains(new)) {
+        let replaced: Vec<_> =
+            survey.replaced_snapshots().filter(|(_, new)| in_target.contains(new)).collect();
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        let old_ids: Vec<_> = replaced.iter().map(|(old, _)| *old).collect();
+        let held = to.holds_including(cluster, &old_ids, now).await;
+        let held = held.map_err(|error| self.wrap_target_error(error))?;
+        for (old, new) in replaced {
+            if !held.contains_key(&old) {
+                continue;
+            }
             self.copy_hold_to_replacement(old, new, now)
                 .await
                 .map_err(|error| self.wrap_target_error(error))?;

@@ -30,7 +30,7 @@ use etcdr_repository::retention::{self, Policy, RetentionVerdict};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
     Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, ListingScope,
-    RecordedDeletions, Repository, StoreFault, SweepSummary, newest,
+    RecordedDeletions, Repository, StoreFault, SweepSummary, Work, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -42,7 +42,6 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId, Subcommand, message,
 };
-use futures_util::{StreamExt, stream};
 use hosts::HostHistory;
 pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
@@ -52,9 +51,6 @@ use crate::Error;
 use crate::archive::{KnownSnapshots, prune as prune_changes, required_snapshots};
 use crate::reports::audits;
 use crate::setup::trust::memory::Memory;
-
-/// The maximum number of manifests that are deleted concurrently.
-const MAX_CONCURRENT_DELETIONS: usize = 4;
 
 /// The reason that the deletion log stores for a deletion by name.
 const DELETED_BY_NAME_REASON: &str = "it was asked for by name";
@@ -307,9 +303,17 @@ pub async fn delete(
     let deletions = ids.iter().map(|id| (*id, DELETED_BY_NAME_REASON.to_owned())).collect();
     let recorded = repository.record_pruned(cluster, &inventory, deletions, None, now).await?;
 
+    // Two deletions of one snapshot must not overlap.
+    let has_duplicates = ids.iter().collect::<BTreeSet<_>>().len() < ids.len();
+    let overlap = repository.overlap(Work::Deletion);
+    let overlap = if has_duplicates { overlap.at_most(1) } else { overlap };
+    let deletions =
+        ids.iter().map(|id| repository.delete_snapshot(cluster, id, &recorded, now, force));
+    let (outcomes, result) = overlap.complete(deletions).await;
+    result?;
+
     let mut snapshots = Vec::new();
-    for id in ids {
-        let outcome = repository.delete_snapshot(cluster, id, &recorded, now, force).await?;
+    for (id, outcome) in ids.iter().zip(outcomes) {
         if matches!(outcome, PruneOutcome::Withheld | PruneOutcome::Held) {
             let reason = match outcome {
                 PruneOutcome::Held => "a hold was placed on it in the meantime",
@@ -479,25 +483,13 @@ impl SnapshotDeleter<'_> {
         recorded: &RecordedDeletions,
     ) -> Result<(), RepositoryError> {
         let Self { repository, cluster, now, .. } = *self;
-        let deletions =
-            snapshots.iter().enumerate().rev().filter(|(_, row)| is_pending_deletion(row));
-        // Collect owned values, so that the future is `Send`.
-        let deletions: Vec<_> = deletions.map(|(index, row)| (index, row.id)).collect();
-
-        let mut deleted = stream::iter(deletions)
-            .map(|(index, id)| async move {
-                let deleted = repository.delete_snapshot(cluster, &id, recorded, now, false);
-                Ok::<_, RepositoryError>((index, deleted.await?))
-            })
-            .buffered(MAX_CONCURRENT_DELETIONS);
-
-        while let Some(result) = deleted.next().await {
-            let (index, outcome) = result?;
-            if let Some(row) = snapshots.get_mut(index) {
-                row.outcome = Some(outcome);
-            }
-        }
-        Ok(())
+        let pending = snapshots.iter_mut().rev().filter(|row| is_pending_deletion(row));
+        let deletions = pending.map(|row| async move {
+            let deleted = repository.delete_snapshot(cluster, &row.id, recorded, now, false).await;
+            row.outcome = Some(deleted?);
+            Ok(())
+        });
+        repository.overlap(Work::Deletion).complete(deletions).await.1
     }
 }
 

@@ -7,13 +7,14 @@ use object_store::path::Path;
 
 use crate::error::{Error, Result, StoreFault};
 use crate::repository::Repository;
+use crate::store::overlap::Work;
 use crate::store::retry::with_timeout;
 
 /// The number of keys in one batch, which is the limit of S3's `DeleteObjects`.
 const KEYS_PER_BATCH: usize = 1000;
 
-/// The number of single deletions that are sent at once.
-const SINGLE_DELETION_CONCURRENCY: usize = 32;
+/// The number of single deletions after which their refusals are examined.
+const SINGLE_DELETIONS_PER_GROUP: usize = 32;
 
 impl Repository {
     /// Deletes objects, and returns the number that the storage backend refused to delete.
@@ -31,13 +32,13 @@ impl Repository {
             let left: Vec<_> = batch.iter().filter(|key| !deleted.contains(*key)).collect();
             untried -= batch.len() - left.len();
 
-            for group in left.chunks(SINGLE_DELETION_CONCURRENCY) {
+            for group in left.chunks(SINGLE_DELETIONS_PER_GROUP) {
                 let faults = self.delete_singly(group).await?;
                 refused += faults.len();
                 untried -= group.len();
                 // These credentials cannot delete, so further requests would only be denied too.
                 let denied = faults.iter().filter(|fault| fault.is_denied()).count();
-                if denied == SINGLE_DELETION_CONCURRENCY && deleted.is_empty() {
+                if denied == SINGLE_DELETIONS_PER_GROUP && deleted.is_empty() {
                     return Ok((refused + untried) as u64);
                 }
             }
@@ -72,9 +73,15 @@ impl Repository {
     /// Deletes objects concurrently, and returns the reason for each refusal.
     async fn delete_singly(&self, keys: &[&Path]) -> Result<Vec<StoreFault>> {
         let results =
-            futures_util::future::join_all(keys.iter().map(|key| self.delete_object(key)));
+            self.overlap(Work::Request).run(keys.iter().map(|key| self.delete_object(key)));
         let to_refusal =
             |error: Error| error.store_fault().filter(|fault| fault.is_protected()).ok_or(error);
-        results.await.into_iter().filter_map(Result::err).map(to_refusal).collect()
+        results
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+            .map(to_refusal)
+            .collect()
     }
 }

@@ -8,7 +8,7 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::manifest::{MAX_MANIFEST_BYTES, Manifest};
 use etcdr_schemas::report::{SignatureState, Unusable};
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use object_store::ObjectMeta;
 
 use crate::cache::Stamp;
@@ -18,10 +18,8 @@ use crate::lineages::{Lineages, SnapshotStates};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
+use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
-
-/// The number of concurrent reads in [`Repository::manifests`].
-const MANIFEST_READ_CONCURRENCY: usize = 8;
 
 /// The maximum number of cluster names listed in an error.
 const MAX_CLUSTERS_IN_ERROR: usize = 20;
@@ -153,13 +151,12 @@ impl Repository {
         cluster: &ClusterName,
         ids: &[SnapshotId],
     ) -> (Vec<LoadedManifest>, Vec<Unusable>) {
-        let mut results = stream::iter(ids.iter().copied())
-            .map(|id| async move { (id, self.manifest(cluster, &id).await) })
-            .buffered(MANIFEST_READ_CONCURRENCY);
+        let reads = ids.iter().map(|id| async move { (*id, self.manifest(cluster, id).await) });
+        let results: Vec<_> = self.overlap(Work::Request).run(reads).collect().await;
 
         let mut usable = Vec::new();
         let mut unusable = Vec::new();
-        while let Some((id, result)) = results.next().await {
+        for (id, result) in results {
             match result {
                 Ok(loaded) => usable.push(loaded),
                 Err(Error::UnknownSnapshot { .. })
@@ -285,8 +282,8 @@ fn parse_manifest(cluster: &ClusterName, id: &SnapshotId, bytes: &[u8]) -> Resul
 
 // Incremental loading of a cluster's most recent manifests.
 
-/// The number of concurrent reads when a window of manifests is loaded.
-const RECENT_MANIFEST_CONCURRENCY: usize = 16;
+/// The maximum number of snapshots outside the windows that are read because of their revisions.
+const MAX_MISDATED_SNAPSHOTS: usize = 16;
 
 /// The maximum number of windows to read in search of a usable manifest.
 const MAX_MANIFEST_BATCHES: usize = 64;
@@ -371,7 +368,7 @@ impl<'a> RecentSnapshots<'a> {
             }
         }
         let mut misdated = sorted_by_revision(&misdated);
-        misdated.truncate(RECENT_MANIFEST_CONCURRENCY);
+        misdated.truncate(MAX_MISDATED_SNAPSHOTS);
         misdated
     }
 
@@ -397,8 +394,8 @@ impl<'a> RecentSnapshots<'a> {
         ids.retain(|id| self.loaded_snapshots.iter().all(|loaded| loaded.candidate.id != *id));
 
         let this = &*self;
-        let reads = stream::iter(ids).map(|id| async move { this.load_snapshot(&id).await });
-        let results: Vec<_> = reads.buffered(RECENT_MANIFEST_CONCURRENCY).collect().await;
+        let reads = ids.into_iter().map(|id| async move { this.load_snapshot(&id).await });
+        let results: Vec<_> = this.repository.overlap(Work::Request).run(reads).collect().await;
         for result in results {
             self.loaded_snapshots.extend(result?);
         }
@@ -528,9 +525,6 @@ fn candidate_from_listing(listing: &Listing, id: &SnapshotId, now: DateTime<Utc>
 /// write access can create any number of keys with fake revisions.
 const MAX_REVISION_SEARCH_READS: usize = 512;
 
-/// The number of concurrent manifest reads in the search for the highest revision.
-const REVISION_SEARCH_CONCURRENCY: usize = 16;
-
 /// The result of [`Repository::highest_revision`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HighestRevision {
@@ -563,9 +557,8 @@ impl Repository {
         let read = |id| async move { (id, self.listed_manifest(cluster, listing, &id).await) };
         // The first manifest is nearly always valid, so no other is requested with it.
         let mut ids = ids.into_iter().take(MAX_REVISION_SEARCH_READS);
-        let first = stream::iter(ids.next()).map(read).buffered(1);
-        let mut reads =
-            first.chain(stream::iter(ids).map(read).buffered(REVISION_SEARCH_CONCURRENCY));
+        let first = self.overlap(Work::Request).run(ids.next().map(read));
+        let mut reads = first.chain(self.overlap(Work::Request).run(ids.map(read)));
 
         while let Some((id, read)) = reads.next().await {
             match read {

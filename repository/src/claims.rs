@@ -10,7 +10,7 @@ use etcdr_schemas::claim::ClaimRecord;
 use etcdr_schemas::pause::PauseRecord;
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{ClusterName, Sha256Digest};
-use futures_util::{StreamExt, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
@@ -20,6 +20,7 @@ use crate::newest::Lineage;
 use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
 use crate::scan::KeyPosition;
+use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
 
 /// The highest lock record number for one scheduled run. At three renewals a minute, this lasts two
@@ -31,9 +32,6 @@ const MAX_SCHEDULES: usize = 1_000;
 
 /// The age up to which a run is recent. No lock is renewed for longer (see [`MAX_CLAIMS`]).
 const RECENT_RUN_PERIOD: TimeDelta = TimeDelta::days(3);
-
-/// The number of scheduled runs whose locks are read concurrently.
-const LOCK_READ_CONCURRENCY: usize = 8;
 
 /// The identity of a scheduled run: an etcd cluster, a schedule and a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,9 +160,8 @@ impl Repository {
             tick,
         });
 
-        let reads: Vec<_> = slots.map(|slot| self.read_open_run_lock(slot)).collect();
-        let claims: Vec<_> =
-            stream::iter(reads).buffered(LOCK_READ_CONCURRENCY).try_collect().await?;
+        let reads = slots.map(|slot| self.read_open_run_lock(slot));
+        let claims: Vec<_> = self.overlap(Work::Request).run(reads).try_collect().await?;
         Ok(claims.into_iter().flatten().collect())
     }
 

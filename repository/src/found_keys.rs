@@ -6,12 +6,11 @@
 use std::path::PathBuf;
 
 use etcdr_schemas::{ClusterName, SnapshotId};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 
 use crate::repository::{InfoSignature, Repository};
 use crate::sign::{FoundKeys, PublicKey};
-
-const MAX_CONCURRENT_READS: usize = 16;
+use crate::store::overlap::Work;
 
 /// The view of a repository that a host with the found keys as its configured keys would have.
 #[derive(Debug, Clone)]
@@ -75,7 +74,7 @@ impl Repository {
         let (repository, listing) = (&repository, &listing);
         let verify =
             |id| async move { repository.listed_manifest(cluster, listing, &id).await.is_ok() };
-        let results = stream::iter(signed).map(verify).buffer_unordered(MAX_CONCURRENT_READS);
+        let results = self.overlap(Work::Request).run(signed.into_iter().map(verify));
         results.any(std::future::ready).await
     }
 }

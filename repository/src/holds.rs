@@ -10,7 +10,7 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::hold::{Hold, MAX_HOLD_BYTES};
 use etcdr_schemas::{ClusterName, Diagnose as _, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use object_store::UpdateVersion;
 use object_store::path::Path;
 use tokio::time::sleep;
@@ -21,12 +21,10 @@ use crate::records::JsonRecord as _;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::store::location::StoreKind;
 use crate::store::objects::WriteCondition;
+use crate::store::overlap::Work;
 
 pub mod holders;
 mod owners;
-
-/// The number of concurrent hold reads.
-const HOLD_READ_CONCURRENCY: usize = 8;
 
 /// The maximum number of attempts to lock a local repository, which amounts to ten seconds.
 const MAX_LOCK_ATTEMPTS: usize = 500;
@@ -274,9 +272,9 @@ impl Repository {
         let found = self.look_up_unlisted(unlisted).await?;
         ids.extend(found.iter().filter_map(|hold| layout::parse_hold(cluster, &hold.location)));
 
-        let mut states = stream::iter(ids)
-            .map(|id| async move { (id, self.hold_of(cluster, &id, now).await) })
-            .buffered(HOLD_READ_CONCURRENCY);
+        let reads =
+            ids.into_iter().map(|id| async move { (id, self.hold_of(cluster, &id, now).await) });
+        let mut states = self.overlap(Work::Request).run(reads);
 
         let mut holds = BTreeMap::new();
         while let Some((id, state)) = states.next().await {

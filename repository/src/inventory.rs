@@ -10,13 +10,14 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{ImageKind, MAX_MANIFEST_BYTES, Manifest};
 use etcdr_schemas::report::Unusable;
 use etcdr_schemas::{AuditId, ClusterName, Diagnose as _, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::lineages::SnapshotStates;
 use crate::newest::{self, Candidate, LineagePlace, VerificationStatus};
 use crate::repository::Repository;
+use crate::store::overlap::Work;
 
 mod listing;
 mod omitted;
@@ -25,9 +26,6 @@ pub use listing::{
     ClusterObjects, ExaminedManifest, ImageBytes, ListingScope, MAX_OBJECTS, MAX_UNKNOWN_KEYS,
     ManifestEntry, StoredObject,
 };
-
-/// The number of concurrent manifest reads.
-const MANIFEST_READ_CONCURRENCY: usize = 16;
 
 /// All objects under a cluster's prefix, with a summary of each manifest. Uses about 1 KiB per
 /// snapshot.
@@ -102,12 +100,11 @@ impl Inventory {
         mut on_manifest: impl FnMut(&SnapshotId, &Result<ExaminedManifest>),
     ) {
         let stamps = self.objects.shown.clone();
-        let mut examined = stream::iter(ids.iter().copied())
-            .map(|id| {
-                let stamps = stamps.get(&id).copied().unwrap_or_default();
-                async move { (id, repository.examine(cluster, &id, stamps).await) }
-            })
-            .buffered(MANIFEST_READ_CONCURRENCY);
+        let reads = ids.iter().map(|&id| {
+            let stamps = stamps.get(&id).copied().unwrap_or_default();
+            async move { (id, repository.examine(cluster, &id, stamps).await) }
+        });
+        let mut examined = repository.overlap(Work::Request).run(reads);
 
         while let Some((id, examined)) = examined.next().await {
             let Some(examined) = examined.transpose() else { continue };
@@ -346,9 +343,6 @@ impl Inventory {
 
 // Matching of snapshot data to tombstones.
 
-/// The number of concurrent tombstone reads.
-const TOMBSTONE_READ_CONCURRENCY: usize = 8;
-
 /// A map from the key of snapshot data to its deleted snapshot and the time of deletion, according
 /// to the storage backend's clock.
 pub(crate) type DeletionsByDataKey = BTreeMap<Box<str>, (SnapshotId, DateTime<Utc>)>;
@@ -399,12 +393,11 @@ impl Repository {
         let matched: BTreeSet<SnapshotId> = deletions.values().map(|(id, _)| *id).collect();
         let unmatched = tombstones.iter().filter(|(id, _)| !matched.contains(id));
         let unmatched: Vec<_> = unmatched.map(|(id, stored)| (*id, stored.modified)).collect();
-        let mut reads = stream::iter(unmatched)
-            .map(|(id, modified)| async move {
-                let key = self.read_tombstone_data_key(cluster, &id).await?;
-                Ok::<_, Error>(key.map(|key| (key, (id, modified))))
-            })
-            .buffer_unordered(TOMBSTONE_READ_CONCURRENCY);
+        let reads = unmatched.into_iter().map(|(id, modified)| async move {
+            let key = self.read_tombstone_data_key(cluster, &id).await?;
+            Ok::<_, Error>(key.map(|key| (key, (id, modified))))
+        });
+        let mut reads = self.overlap(Work::Request).run(reads);
 
         while let Some(result) = reads.next().await {
             deletions.extend(result?.filter(|(key, _)| images.contains_key(key)));

@@ -219,9 +219,14 @@ fn encrypt_error(error: EncryptError) -> Error {
     Error::Encrypt { reason }
 }
 
+const PLUGIN_IDENTITY_PREFIX: &str = "AGE-PLUGIN-";
+
 /// A set of age identities (decryption keys). Clones share the same keys.
 #[derive(Clone, Default)]
-pub struct Identities(Arc<Vec<AnyIdentity>>);
+pub struct Identities {
+    keys: Arc<Vec<AnyIdentity>>,
+    has_plugin: bool,
+}
 
 impl Identities {
     /// Returns an empty set, which is sufficient for unencrypted snapshots.
@@ -237,23 +242,28 @@ impl Identities {
     /// Returns [`Error::File`] or [`Error::BadKey`]. Errors never include the contents of a file.
     pub fn read<P: AsRef<Path>>(paths: &[P]) -> Result<Self> {
         let mut identities = Vec::new();
+        let mut has_plugin = false;
         for path in paths {
             let path = path.as_ref();
             if let Some(text) = path.to_str().filter(|text| Self::is_inline_key(text)) {
                 identities.extend(parse_identities(text, "the inline decryption key")?);
+                has_plugin |= text.contains(PLUGIN_IDENTITY_PREFIX);
                 continue;
             }
             let text = files::read_bounded_text_file(path, MAX_KEY_FILE_BYTES)?;
             identities.extend(parse_identities(&text, &path.display().to_string())?);
+            has_plugin |= text.contains(PLUGIN_IDENTITY_PREFIX);
         }
-        Ok(Self(Arc::new(identities)))
+        Ok(Self { keys: Arc::new(identities), has_plugin })
     }
 
     /// Returns `true` if `text` contains one or more identities, rather than the path of a file.
     #[must_use]
     pub fn is_inline_key(text: &str) -> bool {
         let is_key_line = |line: &str| {
-            ["AGE-SECRET-KEY-", "AGE-PLUGIN-"].iter().any(|prefix| line.starts_with(prefix))
+            ["AGE-SECRET-KEY-", PLUGIN_IDENTITY_PREFIX]
+                .iter()
+                .any(|prefix| line.starts_with(prefix))
         };
         let text = key_text::key(text.as_bytes());
         text.starts_with("-----BEGIN") || text.lines().any(is_key_line)
@@ -264,13 +274,21 @@ impl Identities {
     /// # Errors
     /// Returns [`Error::BadKey`] if the text is not a valid, unencrypted identity file.
     pub fn parse(text: &str, origin: &str) -> Result<Self> {
-        Ok(Self(Arc::new(parse_identities(text, origin)?)))
+        let has_plugin = text.contains(PLUGIN_IDENTITY_PREFIX);
+        Ok(Self { keys: Arc::new(parse_identities(text, origin)?), has_plugin })
+    }
+
+    /// Returns how many files may be opened at once. A plugin may use a hardware key, which serves
+    /// one process at a time.
+    #[must_use]
+    pub const fn max_concurrent_uses(&self) -> usize {
+        if self.has_plugin { 1 } else { usize::MAX }
     }
 
     /// Returns `true` if the set contains no identities.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.keys.is_empty()
     }
 
     /// Checks that these identities can decrypt data that is encrypted to `recipients`. May block,
@@ -344,7 +362,7 @@ impl Identities {
         key: &str,
         recipients: &[String],
     ) -> Result<age::stream::StreamReader<R>> {
-        let identities = self.0.iter().map(|identity| identity.as_ref() as &dyn Identity);
+        let identities = self.keys.iter().map(|identity| identity.as_ref() as &dyn Identity);
         self.open_age_file(input, identities, key, recipients)
     }
 
@@ -356,8 +374,11 @@ impl Identities {
         recipients: &[String],
     ) -> Result<AgeFileKey> {
         let recorder = FileKeyRecorder::default();
-        let identities: Vec<_> =
-            self.0.iter().map(|identity| recorder.recording_identity(identity.as_ref())).collect();
+        let identities: Vec<_> = self
+            .keys
+            .iter()
+            .map(|identity| recorder.recording_identity(identity.as_ref()))
+            .collect();
 
         // Opening also verifies the header MAC, which confirms that the file key is correct.
         self.open_age_file(
@@ -408,7 +429,7 @@ impl Identities {
 
 impl fmt::Debug for Identities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Identities({})", self.0.len())
+        write!(f, "Identities({})", self.keys.len())
     }
 }
 
@@ -483,7 +504,7 @@ impl Identities {
     pub fn of_passphrase(passphrase: String) -> Self {
         let mut identity = age::scrypt::Identity::new(passphrase.into());
         identity.set_max_work_factor(SCRYPT_WORK_FACTOR);
-        Self(Arc::new(vec![Box::new(identity)]))
+        Self { keys: Arc::new(vec![Box::new(identity)]), has_plugin: false }
     }
 }
 

@@ -13,7 +13,7 @@ use etcdr_schemas::ledger::{LedgerChanges, LedgerEntry, LedgerPage, MAX_PAGE_BYT
 use etcdr_schemas::report::Unusable;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Diagnose as _, Revision, Sha256Digest, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use object_store::path::Path;
 
 use crate::error::{Result, StoreFault};
@@ -21,14 +21,12 @@ use crate::inventory::{Inventory, StoredObject};
 use crate::layout;
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::SignatureSubject;
+use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
 
 mod record;
 
 pub use record::{Origin, RecordedDeletions};
-
-/// The number of concurrent page reads.
-const LOG_PAGE_READ_CONCURRENCY: usize = 8;
 
 /// The maximum number of times to read the log if pages disappear during a read.
 const MAX_DELETION_LOG_READS: u32 = 3;
@@ -361,12 +359,14 @@ impl Repository {
             ledger.unusable_pages.push(Unusable { key: key.to_string(), reason });
         }
 
-        let mut reads = stream::iter(pages.into_iter().take(MAX_DELETION_LOG_PAGES))
-            .map(|(key, listed)| async move {
+        let reads = pages.into_iter().take(MAX_DELETION_LOG_PAGES).map(|(key, listed)| {
+            let read = async move {
                 let page = self.read_deletion_log_page(cluster, &key).await;
                 (key, listed, page)
-            })
-            .buffered(LOG_PAGE_READ_CONCURRENCY);
+            };
+            (listed.object.size, read)
+        });
+        let mut reads = self.overlap(Work::Request).run_sized(reads);
         let mut vanished = false;
         while let Some((key, listed, page)) = reads.next().await {
             match page? {

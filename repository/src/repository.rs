@@ -22,7 +22,9 @@ use crate::layout;
 use crate::sign::{FoundKeys, PublicKey, SigningKey};
 use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
+use crate::store::overlap::{JobLimit, Overlap, Pace, Work};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
+use crate::store::turn::Turn;
 use crate::store::unfinished::IncompleteUploadBackend;
 use crate::store::upload::{
     UploadPartReceiver, UploadPartSize, UploadPartWriter, upload_part_channel,
@@ -43,6 +45,9 @@ const MAX_REPOSITORY_INFO_BYTES: u64 = 1 << 20;
 
 /// The number of bytes that may be downloaded ahead of their consumer on any link.
 const MIN_READ_AHEAD_BYTES: u64 = 8 << 20;
+
+/// The number of overlapping jobs of all operations on a repository together.
+const MAX_SHARED_JOBS: usize = 256;
 
 /// A handle to an open backup repository. Cloning the handle is cheap.
 #[derive(Clone)]
@@ -72,6 +77,8 @@ pub struct Repository {
     /// The cache of downloaded snapshot data and segments, if enabled.
     download_cache: Option<Arc<dyn DownloadCache>>,
     pub(crate) download_window: DownloadWindow,
+    pace: Pace,
+    job_limit: JobLimit,
     /// Whether a sequential read of snapshot data verifies several chunks together.
     pub(crate) reads_groups: bool,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
@@ -181,6 +188,8 @@ impl Repository {
             manifest_cache: None,
             download_cache: None,
             download_window: DownloadWindow::default(),
+            pace: Pace::Background,
+            job_limit: JobLimit::new(MAX_SHARED_JOBS),
             reads_groups: false,
             delete_permission: Arc::default(),
             simulated_damage_key: None,
@@ -230,13 +239,14 @@ impl Repository {
     pub fn with_request_limit(mut self, max_requests: usize) -> Self {
         if !self.location.is_local() {
             self.store = Arc::new(LimitStore::new(self.store, max_requests.max(1)));
+            self.job_limit = JobLimit::new(max_requests);
         }
         self
     }
 
     /// Downloads with as many concurrent requests as the link can carry, for a user who is waiting.
     /// Each open snapshot then keeps up to 48 MiB of downloaded data in memory. Uploads adapt in
-    /// the same way, with up to 40 MiB.
+    /// the same way, with up to 40 MiB, and [`Repository::overlap`] runs more jobs at once.
     ///
     /// Without this setting, a transfer uses at most four requests, which leaves room for etcd's
     /// own traffic. A local repository keeps to that limit. On a CPU without SHA instructions, it
@@ -244,8 +254,10 @@ impl Repository {
     #[must_use]
     pub fn with_fast_downloads(mut self) -> Self {
         if self.location.is_local() {
+            self.pace = Pace::FastDirectory;
             self.reads_groups = Sha256State::has_fast_sections();
         } else {
+            self.pace = Pace::FastBucket;
             self.download_window = DownloadWindow::adaptive(self.retry_policy.request_timeout());
         }
         self
@@ -268,6 +280,23 @@ impl Repository {
     #[must_use]
     pub fn read_ahead_bytes(&self) -> u64 {
         self.download_window.bytes().max(MIN_READ_AHEAD_BYTES)
+    }
+
+    /// Returns the budget for a series of jobs in this repository. Their bytes are limited by
+    /// [`Repository::read_ahead_bytes`].
+    pub fn overlap(&self, work: Work) -> Overlap<'_> {
+        let (limit, jobs) = (self.job_limit.clone(), self.pace.max_jobs(work));
+        Overlap::within(limit, jobs, || self.read_ahead_bytes(), || self.throttled_requests())
+    }
+
+    /// Returns the budget for a series of copies from `source`, which both repositories can reduce.
+    pub fn overlap_copies<'a>(&'a self, source: &'a Self) -> Overlap<'a> {
+        Overlap::within(
+            self.job_limit.clone(),
+            self.pace.max_jobs(Work::Transfer).max(source.pace.max_jobs(Work::Transfer)),
+            || self.read_ahead_bytes().min(source.read_ahead_bytes()),
+            || self.throttled_requests().saturating_add(source.throttled_requests()),
+        )
     }
 
     /// Returns the number of requests so far that the storage backend has throttled or failed with
@@ -482,6 +511,19 @@ impl Repository {
         let store = self.writable_store().await?;
         let condition = self.write_condition();
         objects::create(store, key, bytes, &self.retry_policy, condition).await
+    }
+
+    /// Like [`Repository::create_object`]. Only the write waits for `turn`, which is passed on as
+    /// soon as the storage backend has acknowledged it.
+    pub(crate) async fn create_object_in_turn(
+        &self,
+        key: &Path,
+        bytes: &Bytes,
+        turn: &mut Turn,
+    ) -> Result<VerifiedWrite> {
+        let store = self.writable_store().await?;
+        let condition = self.write_condition();
+        objects::create_in_turn(store, key, bytes, &self.retry_policy, condition, turn).await
     }
 
     /// Creates an object with a conditional write, without first checking whether it exists.

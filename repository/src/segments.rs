@@ -31,6 +31,7 @@ use crate::repository::Repository;
 use crate::scan::KeyPosition;
 use crate::sign::SignatureSubject;
 use crate::store::retry::{with_retries, with_timeout};
+use crate::store::turn::Turn;
 use crate::transfer::TransferError;
 use crate::{bridge, layout};
 
@@ -395,7 +396,8 @@ impl Repository {
     ///
     /// Returns the header, and `false` if a segment with the same first revision already existed
     /// and was kept. An existing segment is replaced if it is corrupt, or if it has the same
-    /// changes but is encrypted to outdated recipients.
+    /// changes but is encrypted to outdated recipients. Nothing is written before `turn`, which may
+    /// be passed on once the segment is stored.
     ///
     /// # Errors
     /// Returns [`TransferError`] if the source segment is corrupt, or was written to a repository
@@ -404,13 +406,14 @@ impl Repository {
         &self,
         source: &Self,
         segment: &ListedSegment,
+        turn: &mut Turn,
     ) -> std::result::Result<(SegmentHeader, bool), TransferError> {
         let (header, bytes, _) =
             source.read_whole_segment(segment).await.map_err(TransferError::Source)?;
 
         let written = async {
             self.check_segment_origin(segment, &header).await?;
-            if was_created(self.create_object(&segment.key, &bytes).await)? {
+            if was_created(self.create_object_in_turn(&segment.key, &bytes, turn).await)? {
                 return Ok(true);
             }
 
@@ -423,6 +426,7 @@ impl Repository {
                 }),
             };
             if must_replace {
+                turn.wait().await?;
                 self.put_object(&segment.key, &bytes).await?;
             }
             Ok(must_replace)

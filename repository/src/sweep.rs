@@ -15,7 +15,7 @@ use chrono::{DateTime, Duration, Utc};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{PruneOutcome, SweptKind, SweptObject, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use object_store::path::Path;
 use objects::classify_deletion;
 
@@ -25,15 +25,13 @@ use crate::inventory::{
 };
 use crate::records::none_if_missing;
 use crate::repository::Repository;
+use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
 use crate::store::unfinished::IncompleteUpload;
 use crate::{layout, store};
 
 mod objects;
 mod votes;
-
-/// The number of concurrent delete requests.
-const DELETE_CONCURRENCY: usize = 8;
 
 /// The maximum number of objects that [`SweepSummary::objects`] lists individually.
 pub const MAX_LISTED: usize = 1_000;
@@ -196,20 +194,19 @@ impl Repository {
         options: SweepOptions,
         swept: &mut SweepSummary,
     ) -> Result<Vec<Path>> {
-        let mut kept = Vec::new();
-        let mut erased = stream::iter(items)
-            .map(|item| async move {
-                let outcome = if options.dry_run {
-                    None
-                } else {
-                    Some(self.delete_if_unreferenced(cluster, &item).await?)
-                };
-                Ok::<_, crate::Error>((item, outcome))
-            })
-            .buffer_unordered(DELETE_CONCURRENCY);
+        let deletions = items.into_iter().map(|item| async move {
+            let outcome = if options.dry_run {
+                None
+            } else {
+                Some(self.delete_if_unreferenced(cluster, &item).await?)
+            };
+            Ok::<_, crate::Error>((item, outcome))
+        });
+        let (erased, result) = self.overlap(Work::Deletion).complete(deletions).await;
+        result?;
 
-        while let Some(result) = erased.next().await {
-            let (item, outcome) = result?;
+        let mut kept = Vec::new();
+        for (item, outcome) in erased {
             swept.record_object(SweptObject {
                 key: item.key.to_string(),
                 kind: item.kind,

@@ -7,7 +7,7 @@ use etcdr_repository::ListingScope::Everything;
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
     Candidate, ClusterObjects, Clusters, Error as RepositoryError, Grace, Inventory, Repository,
-    VerificationStatus, WriteCondition, layout, newest,
+    VerificationStatus, Work, WriteCondition, layout, newest,
 };
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -15,7 +15,7 @@ use etcdr_schemas::report::{
     AuditVerdict, Finding, Level, Severity,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 
 use super::findings::Findings;
 use super::manifest_facts::{self, AuditedSnapshots};
@@ -30,9 +30,6 @@ use crate::archive::read_timelines;
 use crate::reports::audits::EarlierAudits;
 use crate::setup::trust::memory::Fault;
 use crate::verify;
-
-/// The maximum number of objects that are rechecked concurrently.
-const MAX_CONCURRENT_RECHECKS: usize = 16;
 
 /// The state of an audit before any snapshot data is read.
 pub(super) struct MetadataAudit {
@@ -313,20 +310,17 @@ async fn recheck_orphaned_data(
     gone: &BTreeSet<SnapshotId>,
     findings: &mut Findings,
 ) -> Result<(), Error> {
-    let mut rechecks = stream::iter(orphans)
-        .map(|orphan| async move {
-            let has_manifest = match &orphan.snapshot {
-                Some(id) if gone.contains(id) => return Ok(None),
-                Some(id) => repository.has_manifest(cluster, id).await?,
-                None => false,
-            };
-            // Since the listing, the save may have committed, or a prune may have deleted the data.
-            let exists = repository.stored_image(cluster, &orphan.key).await?.is_some();
-            Ok::<_, Error>(
-                (exists && !has_manifest).then(|| compare::orphaned_data_finding(&orphan)),
-            )
-        })
-        .buffered(MAX_CONCURRENT_RECHECKS);
+    let rechecks = orphans.into_iter().map(|orphan| async move {
+        let has_manifest = match &orphan.snapshot {
+            Some(id) if gone.contains(id) => return Ok(None),
+            Some(id) => repository.has_manifest(cluster, id).await?,
+            None => false,
+        };
+        // Since the listing, the save may have committed, or a prune may have deleted the data.
+        let exists = repository.stored_image(cluster, &orphan.key).await?.is_some();
+        Ok::<_, Error>((exists && !has_manifest).then(|| compare::orphaned_data_finding(&orphan)))
+    });
+    let mut rechecks = repository.overlap(Work::Request).run(rechecks);
     while let Some(finding) = rechecks.next().await {
         findings.extend(finding?);
     }
@@ -361,14 +355,14 @@ async fn recheck_mismatched_objects(
     facts: &mut AuditedSnapshots,
     findings: &mut Findings,
 ) -> Result<(), Error> {
-    let mut checked = stream::iter(compare::snapshot_data_mismatches(objects, facts))
-        .map(|mismatch| async move {
+    let checked =
+        compare::snapshot_data_mismatches(objects, facts).into_iter().map(|mismatch| async move {
             let object = repository.stored_image(cluster, &mismatch.object_key).await?;
             let has_manifest = repository.has_manifest(cluster, &mismatch.id).await?;
             let finding = compare::confirm_mismatch(&mismatch, object, has_manifest);
             Ok::<_, Error>((mismatch.id, finding))
-        })
-        .buffered(MAX_CONCURRENT_RECHECKS);
+        });
+    let mut checked = repository.overlap(Work::Request).run(checked);
     while let Some(checked) = checked.next().await {
         if let (id, Some(finding)) = checked? {
             facts.with_damaged_data.insert(id);
@@ -376,15 +370,16 @@ async fn recheck_mismatched_objects(
         }
     }
 
-    let mut chunk_lists = stream::iter(compare::chunk_list_mismatches(objects, facts))
-        .map(|(id, expected_size)| async move {
+    let chunk_lists = compare::chunk_list_mismatches(objects, facts).into_iter().map(
+        |(id, expected_size)| async move {
             let actual_size =
                 repository.stored_chunk_list(cluster, &id).await?.map(|list| list.size);
             let is_lost =
                 actual_size != Some(expected_size) && repository.has_manifest(cluster, &id).await?;
             Ok::<_, Error>(is_lost.then(|| layout::chunk_list(cluster, &id).to_string()))
-        })
-        .buffered(MAX_CONCURRENT_RECHECKS);
+        },
+    );
+    let mut chunk_lists = repository.overlap(Work::Request).run(chunk_lists);
     while let Some(lost_key) = chunk_lists.next().await {
         let kind = verify::CHUNKS_UNUSABLE;
         findings.extend(

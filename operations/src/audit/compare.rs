@@ -176,6 +176,7 @@ mod tests {
             state: ManifestState::Usable(ManifestDetails {
                 data_object_key: key(*n),
                 stored_size: *size,
+                plain_size: *size,
                 chunk_list_size: None,
                 previous_manifest_sha256: None,
                 replaced_snapshot: None,

@@ -50,6 +50,7 @@ pub(super) struct ManifestDetails {
     /// The object key of the snapshot data.
     pub(super) data_object_key: Box<str>,
     pub(super) stored_size: u64,
+    pub(super) plain_size: u64,
     /// The size of the chunk list in bytes, or `None` if the manifest refers to no chunk list.
     pub(super) chunk_list_size: Option<u64>,
     /// The SHA-256 of the previous manifest in the chain.
@@ -176,6 +177,7 @@ fn extract_details(manifest: &Manifest) -> ManifestDetails {
         state: Some(Box::new(state)),
         data_object_key: manifest.image.key.as_str().into(),
         stored_size: manifest.image.stored_size,
+        plain_size: manifest.image.plain_size,
         chunk_list_size: manifest.image.chunk_list.as_ref().map(|list| list.size),
         previous_manifest_sha256: manifest.previous_manifest_sha256,
         replaced_snapshot: manifest.replaces,

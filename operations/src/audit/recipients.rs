@@ -188,6 +188,7 @@ mod tests {
                 let details = ManifestDetails {
                     data_object_key: "x".into(),
                     stored_size: 1,
+                    plain_size: 1,
                     chunk_list_size: None,
                     previous_manifest_sha256: None,
                     replaced_snapshot: None,

@@ -130,7 +130,7 @@ impl SegmentVerifier<'_> {
         if segments.next_segments().next().is_none() {
             return Some(AuditState::Complete);
         }
-        let batch = check::take_batch(segments.next_segments(), max_bytes);
+        let batch = check::take_batch(self.finder.repository, segments.next_segments(), max_bytes);
         if batch.is_empty() || !budget.allows_read(0, (self.clock)()) {
             return Some(AuditState::OutOfBudget);
         }

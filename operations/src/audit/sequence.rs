@@ -370,6 +370,7 @@ mod tests {
         let details = ManifestDetails {
             data_object_key: "x".into(),
             stored_size: 1,
+            plain_size: 1,
             chunk_list_size: None,
             previous_manifest_sha256: previous.map(digest),
             replaced_snapshot: None,

@@ -1,15 +1,16 @@
-//! Verifies the selected snapshots in turn, at the requested level. A failed snapshot does not end
-//! the audit.
+//! Verifies the selected snapshots in batches, at the requested level. A failed snapshot does not
+//! end the audit.
 
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use etcdr_repository::{Identities, Repository};
+use etcdr_repository::{Identities, Overlap, Repository, Work};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, VerifyVerdict,
 };
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, SnapshotId};
+use futures_util::StreamExt as _;
 
 use super::choose::{self, Budget};
 use super::manifest_facts::{AuditedSnapshots, ManifestState};
@@ -21,6 +22,10 @@ pub(super) const MAX_FINDINGS_PER_SNAPSHOT: usize = 20;
 
 /// The number of consecutive snapshots that may fail with a transient error before the audit stops.
 const MAX_CONSECUTIVE_FAILURES: u32 = 3;
+
+/// The least that a snapshot counts against the budget for overlapping if it is decompressed, which
+/// needs threads and buffers of its own.
+const MIN_DECOMPRESSED_BYTES: u64 = 1 << 20;
 
 /// The context for verifying the snapshots of one cluster.
 pub(super) struct AuditVerifier<'a> {
@@ -62,44 +67,105 @@ impl AuditQueue {
 }
 
 impl AuditVerifier<'_> {
-    /// Verifies the next snapshot. Returns the reason if no further snapshot can follow.
+    /// Verifies the next snapshots, as many as can be read at once. Returns the reason if no
+    /// further snapshot can follow.
     pub(super) async fn verify_next(
         &self,
         queue: &mut AuditQueue,
         budget: &mut Budget,
         stop: &mut Stop,
     ) -> Option<AuditState> {
-        let Some(&id) = queue.pending.front() else { return Some(AuditState::Complete) };
-        if !budget.allows_read(self.bytes_to_read(&id), (self.clock)()) {
+        let Some(first) = queue.pending.front() else { return Some(AuditState::Complete) };
+        if !budget.allows_read(self.bytes_to_read(first), (self.clock)()) {
             return Some(AuditState::OutOfBudget);
         }
 
-        let check = tokio::select! {
-            biased;
-            () = stop.wait() => return Some(AuditState::Interrupted),
-            check = self.verify_snapshot(&id) => check,
+        let mut overlap = self.repository.overlap(Work::Transfer);
+        if self.level > Level::Object {
+            overlap = overlap.at_most(self.identities.max_concurrent_uses());
+        }
+        let batch = self.next_batch(queue, budget, &overlap);
+        let mut checks = overlap.run(batch.into_iter().map(|id| self.verify_unless_deleted(id)));
+
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = stop.wait() => return Some(AuditState::Interrupted),
+                next = checks.next() => next,
+            };
+            let (id, check) = next?;
+            queue.pending.pop_front();
+            match check {
+                Checked::Deleted => queue.deleted_during_audit.push(id),
+                Checked::Unknown => {}
+                Checked::Verified(verification) => self.record(verification, queue, budget),
+            }
+            if queue.consecutive_failures >= MAX_CONSECUTIVE_FAILURES {
+                self.abort(queue);
+                return Some(AuditState::Interrupted);
+            }
+        }
+    }
+
+    /// Returns the next pending snapshot, and those after it that fit into `overlap`. Together,
+    /// they take at most half of the remaining bytes, so that the segments get their share.
+    fn next_batch(
+        &self,
+        queue: &AuditQueue,
+        budget: &Budget,
+        overlap: &Overlap<'_>,
+    ) -> Vec<SnapshotId> {
+        let count = overlap.count_fitting(queue.pending.iter().map(|id| self.bytes_in_flight(id)));
+        let mut batch = Vec::new();
+        let mut bytes = 0_u64;
+        for id in queue.pending.iter().take(count) {
+            bytes = bytes.saturating_add(self.bytes_to_read(id));
+            if !batch.is_empty() && budget.bytes.is_some_and(|remaining| bytes > remaining / 2) {
+                break;
+            }
+            batch.push(*id);
+        }
+        batch
+    }
+
+    /// Returns the size with which a snapshot counts against the budget for overlapping.
+    fn bytes_in_flight(&self, id: &SnapshotId) -> u64 {
+        let Some(details) = self.audited_snapshots.get(id).and_then(|fact| fact.details()) else {
+            return 0;
         };
-        queue.pending.pop_front();
-
-        // A snapshot that was deleted in the meantime gets no result.
-        let is_good = check.as_ref().is_none_or(SnapshotVerification::has_passed);
-        if !is_good
-            && self.repository.was_deliberately_deleted(self.cluster, &id).await.unwrap_or(false)
-        {
-            queue.deleted_during_audit.push(id);
-        } else if let Some(SnapshotVerification { result, is_transient_failure }) = check {
-            queue.consecutive_failures =
-                if is_transient_failure { queue.consecutive_failures + 1 } else { 0 };
-            budget.deduct_bytes(result.bytes);
-            queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
-            self.progress.advance(result.bytes);
-            queue.results.push(result);
+        match self.level {
+            Level::Manifest => 0,
+            Level::Object => details.stored_size,
+            _ => details.stored_size.max(details.plain_size).max(MIN_DECOMPRESSED_BYTES),
         }
+    }
 
+    async fn verify_unless_deleted(&self, id: SnapshotId) -> (SnapshotId, Checked) {
+        let Some(verification) = self.verify_snapshot(&id).await else {
+            return (id, Checked::Unknown);
+        };
+        let was_deleted = !verification.has_passed()
+            && self.repository.was_deliberately_deleted(self.cluster, &id).await.unwrap_or(false);
+        (id, if was_deleted { Checked::Deleted } else { Checked::Verified(verification) })
+    }
+
+    fn record(
+        &self,
+        SnapshotVerification { result, is_transient_failure }: SnapshotVerification,
+        queue: &mut AuditQueue,
+        budget: &mut Budget,
+    ) {
+        queue.consecutive_failures =
+            if is_transient_failure { queue.consecutive_failures + 1 } else { 0 };
+        budget.deduct_bytes(result.bytes);
+        queue.bytes_read = queue.bytes_read.saturating_add(result.bytes);
+        self.progress.advance(result.bytes);
+        queue.results.push(result);
+    }
+
+    /// Records why the audit ends, and returns the snapshots that failed last to the queue.
+    fn abort(&self, queue: &mut AuditQueue) {
         let failures = queue.consecutive_failures;
-        if failures < MAX_CONSECUTIVE_FAILURES {
-            return None;
-        }
         let last_finding = queue.results.last().and_then(|result| result.findings.first());
         let cause = last_finding.map(|finding| finding.message.as_str()).unwrap_or_default();
         let message = format!(
@@ -107,7 +173,6 @@ impl AuditVerifier<'_> {
         );
         queue.abort_reason = Some(kinds::UNCHECKED.at(self.cluster.to_string(), message));
         requeue_last_results(queue, failures);
-        Some(AuditState::Interrupted)
     }
 
     /// Returns the number of stored bytes that verifying a snapshot will read.
@@ -212,6 +277,15 @@ impl AuditVerifier<'_> {
         let at = (self.clock)();
         AuditResult { id: *id, outcome, passed, at, bytes: 0, findings: Vec::new() }
     }
+}
+
+/// The outcome for a pending snapshot.
+enum Checked {
+    Verified(SnapshotVerification),
+    /// Another command has deleted the snapshot in the meantime.
+    Deleted,
+    /// The snapshot is not among the audited manifests.
+    Unknown,
 }
 
 /// The result of verifying one snapshot.

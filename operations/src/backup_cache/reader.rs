@@ -5,11 +5,11 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{
     Error as RepositoryError, Identities, ListedSegment, Listing, OpenSegment, Repository,
-    StoreFault,
+    StoreFault, Work,
 };
 use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use tokio::sync::Mutex;
 
 use super::{
@@ -17,8 +17,8 @@ use super::{
     bodies, is_unavailable,
 };
 
-/// The maximum number of objects to read concurrently.
-const MAX_CONCURRENT_READS: usize = 16;
+/// The maximum number of concurrent reads if any of them opens a segment or a snapshot.
+const MAX_CONCURRENT_BODY_READS: usize = 16;
 
 /// The maximum number of times that the listings are refreshed because listed objects have been
 /// merged or deleted.
@@ -125,19 +125,22 @@ impl ObjectSource<'_> {
         let listing = cache.snapshots().ok().cloned().unwrap_or_default();
         let now = cache.now;
 
+        let mut overlap = self.repository.overlap(Work::Request);
+        if objects.iter().any(|object| object.identity().is_none()) {
+            overlap = overlap.at_most(MAX_CONCURRENT_BODY_READS);
+        }
+        let max_reads = overlap.max_jobs();
+
         // These make concurrent requests of their own, so other reads leave room for them.
         let own_requests = |object: &ObjectRequest| match object {
-            ObjectRequest::SnapshotIdForName(_) | ObjectRequest::DeletionLog => {
-                MAX_CONCURRENT_READS
-            }
+            ObjectRequest::SnapshotIdForName(_) | ObjectRequest::DeletionLog => max_reads,
             ObjectRequest::TimelineListing | ObjectRequest::MvccRecordsInSnapshot { .. } => 2,
             _ => 0,
         };
         let reserved: usize = objects.iter().map(own_requests).sum();
-        let concurrency = MAX_CONCURRENT_READS.saturating_sub(reserved).max(1);
 
         let reads = objects.into_iter().map(|object| self.read_object(object, &listing, now));
-        let mut reads = stream::iter(reads).buffered(concurrency);
+        let mut reads = overlap.at_most(max_reads.saturating_sub(reserved)).run(reads);
         while let Some(content) = reads.next().await {
             cache.add(content?);
         }

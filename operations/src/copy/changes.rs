@@ -1,9 +1,12 @@
 //! Copies the change archive to another repository byte for byte.
+//!
+//! Segments are downloaded and read back side by side, but each new one is written only after the
+//! one before it. However a copy ends, it therefore leaves no gap in a timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::{
-    Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError,
+    Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError, Turn,
 };
 use etcdr_schemas::report::CopiedChanges;
 use etcdr_schemas::repository::CopyRecord;
@@ -38,6 +41,15 @@ pub struct CopiedUntil {
     /// Whether the newest segment is encrypted, which determines the object key of the next
     /// segment.
     is_newest_segment_encrypted: bool,
+}
+
+/// A segment that the destination lacks, or has with outdated recipients.
+struct DueSegment<'s> {
+    segment: &'s ListedSegment,
+    /// The short segments that are copied instead if this merged segment is corrupt.
+    substitutes: Vec<&'s ListedSegment>,
+    /// Whether it is written only after all earlier segments.
+    is_ordered: bool,
 }
 
 impl CopyChanges<'_> {
@@ -82,7 +94,7 @@ impl CopyChanges<'_> {
                 until.is_newest_segment_encrypted,
             );
             let Some(next) = next.await.map_err(Error::CopySource)? else { return Ok(copied) };
-            let result = self.copy_segment(&next, &mut copied).await;
+            let result = self.copy_segment(&next, &mut Turn::default(), &mut copied).await;
             let header = result.map_err(|error| self.map_transfer_error(error))?;
             until.last = header.last;
         }
@@ -196,29 +208,17 @@ impl CopyChanges<'_> {
         let mut passes = ShortSegmentPasses::new(from, cluster, timeline);
         while let Some(pass) = passes.next().await.map_err(TransferError::Source)? {
             let listed = merge_listings([pass.own_packs(&packs), &pass.short]);
-            let missing = self.segments_to_copy(timeline, &listed).await?;
-            let short: Vec<_> =
-                missing.iter().copied().filter(|it| it.kind == SegmentKind::Live).collect();
+            let due = self.segments_to_copy(timeline, &listed).await?;
+            let short = due.iter().map(|it| it.segment).filter(|it| it.kind == SegmentKind::Live);
+            let short: Vec<_> = short.collect();
             let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
             let merged = find_merged_segments(from, &packs, &short, &known_ends, check).await;
-            let merged = merged.map_err(TransferError::Source)?;
+            let due = without_merged(due, &merged.map_err(TransferError::Source)?);
 
-            // The short segments of a merged segment that cannot be copied replace it.
-            let mut is_pack_damaged = false;
-            for segment in missing {
-                let is_short = segment.kind == SegmentKind::Live;
-                is_pack_damaged &= is_short;
-                if is_short && !is_pack_damaged && merged.contains(&segment.first) {
-                    continue;
-                }
-                if !should_continue() {
-                    return Ok(None);
-                }
-                if dry_run {
-                    add_to_totals(copied, segment);
-                } else if !self.copy_if_intact(segment, copied).await? {
-                    is_pack_damaged |= !is_short;
-                }
+            if dry_run {
+                due.iter().for_each(|it| add_to_totals(copied, it.segment));
+            } else if !self.copy_segments(&due, should_continue, copied).await? {
+                return Ok(None);
             }
             last_short = pass.short.last().cloned().or(last_short);
         }
@@ -231,13 +231,54 @@ impl CopyChanges<'_> {
         }))
     }
 
+    /// Copies the `due` segments. Returns `false` if `should_continue` stopped the copy.
+    async fn copy_segments(
+        &self,
+        due: &[DueSegment<'_>],
+        should_continue: &(dyn Fn() -> bool + Send + Sync),
+        copied: &mut CopiedChanges,
+    ) -> Result<bool, TransferError> {
+        let jobs = due.iter().take_while(|_| should_continue()).zip(Turn::series());
+        let jobs = jobs.map(|(due, turn)| (due.segment.size, self.copy_in_turn(due, turn)));
+        let (parts, result) = self.to.overlap_copies(self.from).complete_sized(jobs).await;
+        result?;
+
+        let is_complete = parts.len() == due.len();
+        for part in parts {
+            copied.segments += part.segments;
+            copied.bytes = copied.bytes.saturating_add(part.bytes);
+            copied.damaged.extend(part.damaged);
+        }
+        Ok(is_complete)
+    }
+
+    /// Copies a segment or its substitutes, and passes `turn` on unless that fails.
+    async fn copy_in_turn(
+        &self,
+        due: &DueSegment<'_>,
+        mut turn: Turn,
+    ) -> Result<CopiedChanges, TransferError> {
+        let mut copied = CopiedChanges::default();
+        let at_once = &mut Turn::default();
+        let write_turn = if due.is_ordered { &mut turn } else { at_once };
+        if !self.copy_if_intact(due.segment, write_turn, &mut copied).await? {
+            turn.wait().await.map_err(TransferError::Target)?;
+            for short in &due.substitutes {
+                self.copy_if_intact(short, &mut Turn::default(), &mut copied).await?;
+            }
+        }
+        turn.pass().await.map_err(TransferError::Target)?;
+        Ok(copied)
+    }
+
     /// Copies a listed segment. Returns `false` if it is corrupt in the source.
     async fn copy_if_intact(
         &self,
         segment: &ListedSegment,
+        turn: &mut Turn,
         copied: &mut CopiedChanges,
     ) -> Result<bool, TransferError> {
-        match self.copy_segment(segment, copied).await {
+        match self.copy_segment(segment, turn, copied).await {
             Err(TransferError::Source(error)) if is_corruption(&error) => {
                 copied.damaged.push(segment.key().to_owned());
                 return Ok(false);
@@ -261,9 +302,10 @@ impl CopyChanges<'_> {
     async fn copy_segment(
         &self,
         segment: &ListedSegment,
+        turn: &mut Turn,
         copied: &mut CopiedChanges,
     ) -> Result<SegmentHeader, TransferError> {
-        let received = match self.to.receive_segment(self.from, segment).await {
+        let received = match self.to.receive_segment(self.from, segment, turn).await {
             // The destination has no copy record for the segment's origin yet.
             Err(TransferError::Target(RepositoryError::OtherRepository {
                 found: origin_id,
@@ -275,9 +317,11 @@ impl CopyChanges<'_> {
                     cluster: self.cluster.clone(),
                     written_at: segment.modified,
                 };
+                // Two writers of the record could leave it with the other one's signature.
+                turn.wait().await.map_err(TransferError::Target)?;
                 let recorded = self.to.record_copy(&record, self.to.signer()).await;
                 recorded.map_err(TransferError::Target)?;
-                self.to.receive_segment(self.from, segment).await
+                self.to.receive_segment(self.from, segment, turn).await
             }
             received => received,
         };
@@ -317,7 +361,7 @@ impl CopyChanges<'_> {
         &self,
         timeline: TimelineId,
         listed: &'s [ListedSegment],
-    ) -> Result<Vec<&'s ListedSegment>, TransferError> {
+    ) -> Result<Vec<DueSegment<'s>>, TransferError> {
         let mut in_target = BTreeSet::new();
         for kind in [SegmentKind::Pack, SegmentKind::Live] {
             // The destination may have far more segments than the source.
@@ -333,14 +377,23 @@ impl CopyChanges<'_> {
             |segment: &&ListedSegment| in_target.contains(&(segment.kind, segment.first));
         let copied: Vec<_> = listed.iter().filter(is_in_target).collect();
 
-        // A key rotation rewrites all segments in order, so it is enough to check the first and the
+        // A key rotation rewrites the last segment last, so it is enough to check the first and the
         // last.
         let mut was_rotated = false;
         for segment in copied.first().into_iter().chain(copied.last()) {
             was_rotated |= self.has_outdated_recipients(segment).await?;
         }
 
-        Ok(listed.iter().filter(|segment| was_rotated || !is_in_target(segment)).collect())
+        // Replacing a segment leaves no gap. The last one waits, for the sake of the check above.
+        let mut due = Vec::new();
+        for segment in listed {
+            let is_new = !is_in_target(&segment);
+            if is_new || was_rotated {
+                let is_ordered = is_new || copied.last() == Some(&segment);
+                due.push(DueSegment { segment, substitutes: Vec::new(), is_ordered });
+            }
+        }
+        Ok(due)
     }
 
     /// Returns `true` if the destination's copy of a segment is still encrypted to the recipients
@@ -364,6 +417,28 @@ impl CopyChanges<'_> {
             TransferError::Target(error) => Error::from_copy_target_error(self.to, error),
         }
     }
+}
+
+/// Turns the short segments that start at one of the `merged` revisions into substitutes for the
+/// merged segment before them.
+fn without_merged<'s>(
+    due: Vec<DueSegment<'s>>,
+    merged: &BTreeSet<Revision>,
+) -> Vec<DueSegment<'s>> {
+    let mut kept: Vec<DueSegment<'s>> = Vec::new();
+    let mut last_pack = None;
+    for next in due {
+        if next.segment.kind == SegmentKind::Pack {
+            last_pack = Some(kept.len());
+        } else if merged.contains(&next.segment.first) {
+            if let Some(pack) = last_pack.and_then(|index| kept.get_mut(index)) {
+                pack.substitutes.push(next.segment);
+            }
+            continue;
+        }
+        kept.push(next);
+    }
+    kept
 }
 
 fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {

@@ -1,16 +1,13 @@
 //! Finds the segments of the change archive that need to be re-encrypted.
 
-use etcdr_repository::{Error, ListedSegment, Recipients, Repository, StoreFault};
+use etcdr_repository::{Error, ListedSegment, Recipients, Repository, StoreFault, Work};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::stream::{SegmentKind, TimelineId};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 
 use super::survey::recipient_set;
 use crate::archive::ShortSegmentPasses;
 use crate::backup_cache::merge_listings;
-
-/// The number of segment headers that are read concurrently.
-const HEADER_READ_CONCURRENCY: usize = 16;
 
 /// Finds the encrypted segments whose recipients differ from the wanted ones, a part at a time.
 /// This includes segments with a corrupt header, and segments from earlier versions that do not
@@ -44,8 +41,9 @@ impl<'a> SegmentsToRotate<'a> {
                 && let Some(pass) = passes.next().await?
             {
                 let listed = merge_listings([pass.own_packs(packs), &pass.short]);
-                let reads = stream::iter(listed).map(|segment| self.keep_if_due(segment));
-                let due: Vec<_> = reads.buffered(HEADER_READ_CONCURRENCY).try_collect().await?;
+                let reads = listed.into_iter().map(|segment| self.keep_if_due(segment));
+                let due: Vec<_> =
+                    repository.overlap(Work::Request).run(reads).try_collect().await?;
                 return Ok(Some(due.into_iter().flatten().collect()));
             }
 

@@ -9,12 +9,17 @@
 //! Every snapshot can be decrypted by the old or the new recipients at all times, because the old
 //! snapshot is deleted only after its replacement has been stored and read back. An interrupted run
 //! leaves two copies of some snapshots, and the next run resumes from there.
+//!
+//! Small snapshots are re-encrypted side by side. Their manifests are still committed oldest first,
+//! because each links to the one before it.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use chrono::{DateTime, Utc};
 use etcdr_repository::{
-    Error as RepositoryError, HoldState, Identities, LoadedManifest, Recipients, Repository,
-    SigningKey, StoreFault,
+    Error as RepositoryError, HoldState, Identities, ListedSegment, LoadedManifest, Overlap,
+    Recipients, RecordedDeletions, Repository, SigningKey, StoreFault, Turn, Work,
 };
 use etcdr_schemas::hold::Hold;
 use etcdr_schemas::manifest::{FilesArchive, Manifest};
@@ -33,7 +38,7 @@ use crate::Clock;
 use crate::setup::trust::memory::Memory;
 
 /// The number of snapshots whose deletion is logged together.
-const SNAPSHOTS_PER_BATCH: usize = 16;
+const SNAPSHOTS_PER_BATCH: usize = 64;
 
 /// The parameters of a key rotation.
 pub struct RotateRequest<'a> {
@@ -126,7 +131,7 @@ impl RotateRequest<'_> {
                 plan: survey,
                 clock,
                 progress,
-                new_manifest_checksums: BTreeMap::new(),
+                new_manifest_checksums: Mutex::default(),
             };
             failure = rotation.reencrypt_snapshots(rows).await.err();
             if failure.is_none() {
@@ -185,27 +190,44 @@ impl RotateRequest<'_> {
         cluster: &ClusterName,
         total: &mut RotatedChanges,
     ) -> Result<(), RepositoryError> {
-        let keys = (self.identities, self.recipients);
         let mut due =
             changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
         while let Some(segments) = due.next().await? {
-            for segment in segments {
-                let written =
-                    self.repository.rewrap_segment(&segment, keys, self.signing_key).await;
-                match written {
-                    Ok(true) => {
-                        total.segments += 1;
-                        total.bytes = total.bytes.saturating_add(segment.size);
-                    }
-                    Ok(false) => {}
-                    Err(error) => {
-                        classify_rotation_error(error)?;
-                        total.left += 1;
-                    }
+            // A copy infers from the last segment that all of them have been re-encrypted.
+            let (earlier, last) = segments.split_at(segments.len().saturating_sub(1));
+            for group in [earlier, last] {
+                let jobs = group.iter().map(|it| (it.size, self.reencrypt_segment(it)));
+                let (parts, result) = self.overlap().complete_sized(jobs).await;
+                for part in parts {
+                    total.segments += part.segments;
+                    total.bytes = total.bytes.saturating_add(part.bytes);
+                    total.left += part.left;
                 }
+                result?;
             }
         }
         Ok(())
+    }
+
+    async fn reencrypt_segment(
+        &self,
+        segment: &ListedSegment,
+    ) -> Result<RotatedChanges, RepositoryError> {
+        let keys = (self.identities, self.recipients);
+        let mut rotated = RotatedChanges::default();
+        match self.repository.rewrap_segment(segment, keys, self.signing_key).await {
+            Ok(true) => (rotated.segments, rotated.bytes) = (1, segment.size),
+            Ok(false) => {}
+            Err(error) => {
+                classify_rotation_error(error)?;
+                rotated.left = 1;
+            }
+        }
+        Ok(rotated)
+    }
+
+    fn overlap(&self) -> Overlap<'_> {
+        self.repository.overlap(Work::Transfer).at_most(self.identities.max_concurrent_uses())
     }
 }
 
@@ -251,6 +273,12 @@ fn classify_rotation_error(
     Ok((outcome, error.to_string()))
 }
 
+/// A snapshot whose replacement has been committed.
+struct Replacement<'r> {
+    row: &'r mut RotatedSnapshot,
+    new: LoadedManifest,
+}
+
 /// The re-encryption of one cluster's snapshots.
 struct ClusterKeyRotation<'a> {
     request: &'a RotateRequest<'a>,
@@ -259,7 +287,7 @@ struct ClusterKeyRotation<'a> {
     clock: &'a Clock,
     progress: &'a dyn Progress,
     /// The SHA-256 of each rewritten manifest, by the SHA-256 of the manifest that it replaces.
-    new_manifest_checksums: BTreeMap<Sha256Digest, Sha256Digest>,
+    new_manifest_checksums: Mutex<BTreeMap<Sha256Digest, Sha256Digest>>,
 }
 
 impl ClusterKeyRotation<'_> {
@@ -269,42 +297,50 @@ impl ClusterKeyRotation<'_> {
         mut rows: Vec<&mut RotatedSnapshot>,
     ) -> Result<(), RepositoryError> {
         for batch in rows.chunks_mut(SNAPSHOTS_PER_BATCH) {
-            let mut written = Vec::new();
-            let mut failure = None;
-            for (index, row) in batch.iter_mut().enumerate() {
-                match self.write_reencrypted_snapshot(&row.id).await {
-                    Ok(new) => written.push((index, new)),
-                    Err(error) => match classify_rotation_error(error) {
-                        Ok((outcome, reason)) => {
-                            (row.outcome, row.reason) = (outcome, Some(reason));
-                        }
-                        Err(error) => {
-                            failure = Some(error);
-                            break;
-                        }
-                    },
-                }
-            }
+            let rotation = &self;
+            let jobs = batch.iter_mut().zip(Turn::series());
+            let jobs = jobs.map(|(row, turn)| (row.stored_size, rotation.reencrypt(row, turn)));
+            let (written, result) = self.request.overlap().complete_sized(jobs).await;
 
             // Delete the replaced snapshots even after a failure, because their replacements are
             // committed.
-            let deleted = self.delete_replaced_snapshots(batch, &written).await;
-            failure.map_or(deleted, Err)?;
+            let written = written.into_iter().flatten().collect();
+            let deleted = self.delete_replaced_snapshots(written).await;
+            result.and(deleted)?;
         }
         Ok(())
     }
 
-    /// Writes a copy of `old` that is encrypted to the new recipients. Returns the new manifest,
-    /// read back as a restore would read it.
+    /// Writes the replacement for the snapshot in `row`, or records in `row` why there is none.
+    async fn reencrypt<'r>(
+        &self,
+        row: &'r mut RotatedSnapshot,
+        mut turn: Turn,
+    ) -> Result<Option<Replacement<'r>>, RepositoryError> {
+        let replacement = match self.write_reencrypted_snapshot(&row.id, &mut turn).await {
+            Ok(new) => Some(Replacement { row, new }),
+            Err(error) => {
+                let (outcome, reason) = classify_rotation_error(error)?;
+                (row.outcome, row.reason) = (outcome, Some(reason));
+                None
+            }
+        };
+        turn.pass().await?;
+        Ok(replacement)
+    }
+
+    /// Writes a copy of `old` that is encrypted to the new recipients, and commits it in its
+    /// `turn`. Returns the new manifest, read back as a restore would read it.
     async fn write_reencrypted_snapshot(
-        &mut self,
+        &self,
         old: &SnapshotId,
+        turn: &mut Turn,
     ) -> Result<LoadedManifest, RepositoryError> {
         let RotateRequest { repository, identities, recipients, .. } = *self.request;
         let loaded = repository.manifest(self.cluster, old).await?;
         let image = &loaded.manifest.image;
         if let Some(new) = self.find_earlier_replacement(old, &loaded.manifest).await? {
-            self.new_manifest_checksums.insert(loaded.sha256, new.sha256);
+            self.new_checksums().insert(loaded.sha256, new.sha256);
             return Ok(new);
         }
 
@@ -316,19 +352,16 @@ impl ClusterKeyRotation<'_> {
         let new_image =
             repository.rewrap_image(self.cluster, image, &id, keys, self.progress).await?;
 
-        let previous = loaded.manifest.previous_manifest_sha256;
         let manifest = Manifest {
             id,
             image: new_image.describe(image.plain_sha256),
             files,
             tool_version: self.request.tool_version.to_owned(),
-            previous_manifest_sha256: previous
-                .map(|digest| *self.new_manifest_checksums.get(&digest).unwrap_or(&digest)),
             replaces: Some(*old),
             ..loaded.manifest
         };
 
-        match self.commit_replacement(old, manifest).await {
+        let committed = match self.commit_replacement(old, manifest, turn).await {
             Err(error @ RepositoryError::CommitUnsure { .. }) => return Err(error),
             Err(error) => {
                 // Clean up the unused hold and data. They are harmless if they cannot be deleted.
@@ -336,12 +369,19 @@ impl ClusterKeyRotation<'_> {
                 let _ = repository.discard(new_image).await;
                 return Err(error);
             }
-            Ok(()) => {}
-        }
+            Ok(committed) => committed,
+        };
 
-        let new = repository.manifest(self.cluster, &id).await?;
-        self.new_manifest_checksums.insert(loaded.sha256, new.sha256);
-        Ok(new)
+        // This serialization is identical to the stored manifest.
+        let json = committed.to_json();
+        let json = json.map_err(|error| RepositoryError::Worker(error.to_string()))?;
+        self.new_checksums().insert(loaded.sha256, Sha256Digest::of(&json));
+        turn.pass().await?;
+        repository.manifest(self.cluster, &id).await
+    }
+
+    fn new_checksums(&self) -> MutexGuard<'_, BTreeMap<Sha256Digest, Sha256Digest>> {
+        self.new_manifest_checksums.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores a snapshot's host files under the ID `id`, encrypted to the new recipients.
@@ -414,12 +454,13 @@ impl ClusterKeyRotation<'_> {
     }
 
     /// Commits the manifest of a replacement snapshot, after testing decryption and copying the
-    /// hold on `old`.
+    /// hold on `old`. It links to the replacement of its predecessor, if there is one.
     async fn commit_replacement(
         &self,
         old: &SnapshotId,
-        manifest: Manifest,
-    ) -> Result<(), RepositoryError> {
+        mut manifest: Manifest,
+        turn: &mut Turn,
+    ) -> Result<Manifest, RepositoryError> {
         let RotateRequest { repository, identities, untried, signing_key, .. } = *self.request;
         if !untried {
             repository.open_image(&manifest.image, identities).await?;
@@ -427,7 +468,12 @@ impl ClusterKeyRotation<'_> {
 
         // Place the hold first, so that a prune never sees the new snapshot without it.
         self.copy_hold(old, &manifest.id).await?;
-        repository.commit_without_relinking(manifest, signing_key).await.map(drop)
+
+        turn.wait().await?;
+        if let Some(previous) = &mut manifest.previous_manifest_sha256 {
+            *previous = self.new_checksums().get(previous).copied().unwrap_or(*previous);
+        }
+        repository.commit_without_relinking(manifest, signing_key).await
     }
 
     /// Copies the hold on `old`, if there is one, to `new`.
@@ -454,19 +500,16 @@ impl ClusterKeyRotation<'_> {
         repository.hold(self.cluster, &hold).await
     }
 
-    /// Deletes the snapshots in `batch` that have been replaced. `written` contains the index and
-    /// new manifest of each.
+    /// Logs and deletes the snapshots that have been replaced.
     async fn delete_replaced_snapshots(
         &mut self,
-        batch: &mut [&mut RotatedSnapshot],
-        written: &[(usize, LoadedManifest)],
+        written: Vec<Replacement<'_>>,
     ) -> Result<(), RepositoryError> {
         let repository = self.request.repository;
         let now = (self.clock)();
 
         let mut deletions = Vec::new();
-        for (index, new) in written {
-            let Some(row) = batch.get(*index) else { continue };
+        for Replacement { row, new } in &written {
             // Audits must link the old snapshot's successor to the new manifest.
             if let Some(entry) = self.plan.inventory.entries.get_mut(&row.id) {
                 entry.previous = Some(new.sha256);
@@ -478,27 +521,35 @@ impl ClusterKeyRotation<'_> {
         let recorded =
             repository.record_pruned(self.cluster, inventory, deletions, None, now).await?;
 
-        for (index, new) in written {
-            let Some(row) = batch.get_mut(*index) else { continue };
-            let (old, new) = (row.id, &new.manifest);
-            self.copy_hold(&old, &new.id).await?;
-            row.replaced_by = Some(new.id);
-            // A concurrent prune may have deleted the new snapshot as expired. The old one has then
-            // expired too.
-            if !repository.has_manifest(self.cluster, &new.id).await? {
-                (row.outcome, row.replaced_by) = (RotateOutcome::Due, None);
-                continue;
-            }
+        let jobs = written.into_iter().map(|it| self.delete_replaced(it, &recorded, now));
+        repository.overlap(Work::Deletion).complete(jobs).await.1
+    }
 
-            let deleted = repository.delete_snapshot(self.cluster, &old, &recorded, now, true);
-            row.outcome = match deleted.await? {
-                PruneOutcome::Deleted | PruneOutcome::Gone => RotateOutcome::Rotated,
-                PruneOutcome::Withheld | PruneOutcome::Held => RotateOutcome::Withheld,
-            };
-            self.request.memory.saved([new], now);
-            if row.outcome == RotateOutcome::Rotated {
-                self.request.memory.forget(&[old]);
-            }
+    async fn delete_replaced(
+        &self,
+        Replacement { row, new }: Replacement<'_>,
+        recorded: &RecordedDeletions,
+        now: DateTime<Utc>,
+    ) -> Result<(), RepositoryError> {
+        let repository = self.request.repository;
+        let (old, new) = (row.id, &new.manifest);
+        self.copy_hold(&old, &new.id).await?;
+        row.replaced_by = Some(new.id);
+        // A concurrent prune may have deleted the new snapshot as expired. The old one has then
+        // expired too.
+        if !repository.has_manifest(self.cluster, &new.id).await? {
+            (row.outcome, row.replaced_by) = (RotateOutcome::Due, None);
+            return Ok(());
+        }
+
+        let deleted = repository.delete_snapshot(self.cluster, &old, recorded, now, true);
+        row.outcome = match deleted.await? {
+            PruneOutcome::Deleted | PruneOutcome::Gone => RotateOutcome::Rotated,
+            PruneOutcome::Withheld | PruneOutcome::Held => RotateOutcome::Withheld,
+        };
+        self.request.memory.saved([new], now);
+        if row.outcome == RotateOutcome::Rotated {
+            self.request.memory.forget(&[old]);
         }
         Ok(())
     }

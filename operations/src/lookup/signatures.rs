@@ -5,17 +5,15 @@
 use std::path::PathBuf;
 
 use etcdr_repository::{
-    Error as RepositoryError, ListedSegment, SnapshotName, VerifyingRepository,
+    Error as RepositoryError, ListedSegment, SnapshotName, VerifyingRepository, Work,
 };
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 
 use crate::archive::{FoundPoint, Position};
 use crate::support::alternative::PinnedPoint;
-
-const MAX_CONCURRENT_READS: usize = 16;
 
 /// Data that a found key does not verify, although that key has signed other objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +89,7 @@ pub(super) async fn find_unverified(
             }
         });
     }
-    let segments = stream::iter(segments).buffered(MAX_CONCURRENT_READS).try_collect::<()>();
+    let segments = repository.overlap(Work::Request).run(segments).try_collect::<()>();
 
     let (base, segments) = tokio::join!(base, segments);
     let fault = base.and(segments).err()?;

@@ -60,6 +60,8 @@ impl Fixture {
         let signer = || SigningKey::parse(&pair.secret_file, "test").unwrap();
         let repository =
             crate::support::init_test_repository(store, &keys).await.with_signer(Some(signer()));
+        // As in the command, the snapshots are then re-encrypted side by side.
+        let repository = repository.with_fast_downloads();
 
         for hour in HOURS {
             let options = SealOptions { level: 1, ..crate::support::test_seal_options(&keys) };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt as _;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
@@ -18,10 +18,8 @@ use crate::repository::Repository;
 use crate::scan::KeyPosition;
 use crate::store::confirmed_listing::with_confirmed_listings;
 use crate::store::location::StoreKind;
+use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
-
-/// The number of concurrent requests for single keys.
-const LOOKUP_CONCURRENCY: usize = 16;
 
 impl Repository {
     /// Returns a handle that continues a listing that silently ends early, at the cost of one more
@@ -71,7 +69,7 @@ impl Repository {
             let found = self.head_object(&location).await?;
             Ok(found.map(|object| ObjectMeta { location, ..object }))
         };
-        let found = stream::iter(keys).map(look_up).buffered(LOOKUP_CONCURRENCY);
+        let found = self.overlap(Work::Request).run(keys.into_iter().map(look_up));
         found.try_filter_map(|object| std::future::ready(Ok(object))).try_collect().await
     }
 }
@@ -92,9 +90,10 @@ impl Inventory {
     ) -> Result<()> {
         let listed: BTreeSet<_> = self.objects.ids.iter().copied().collect();
         let mut named = named_snapshots(&self.objects);
-        let staged = stream::iter(unnamed_staging_ids(&self.objects, &named))
+        let staged = unnamed_staging_ids(&self.objects, &named)
+            .into_iter()
             .map(|staging_id| repository.find_staged_snapshot(cluster, staging_id));
-        let staged: Vec<_> = staged.buffered(LOOKUP_CONCURRENCY).try_collect().await?;
+        let staged: Vec<_> = repository.overlap(Work::Request).run(staged).try_collect().await?;
         named.extend(staged.into_iter().flatten());
 
         let mut keys = Vec::new();

@@ -352,7 +352,7 @@ async fn verify_segments(
     let mut rest = segments.as_slice();
     let mut rows = rows.into_iter();
     while !rest.is_empty() {
-        let batch = take_batch(rest.iter().copied(), u64::MAX);
+        let batch = take_batch(finder.repository, rest.iter().copied(), u64::MAX);
         rest = rest.get(batch.len()..).unwrap_or_default();
         let outcomes = verify_batch(finder, &batch, report.level).await;
         for ((segment, outcome), rows) in batch.iter().zip(outcomes).zip(&mut rows) {

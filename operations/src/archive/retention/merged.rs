@@ -3,19 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, precedence};
+use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, Work, precedence};
 use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 
 use crate::archive::graph::coverage::contiguous_ranges;
 use crate::backup_cache::is_corruption;
-
-/// The number of objects that are read concurrently.
-const READ_CONCURRENCY: usize = 32;
-
-/// The total size of the merged segments that are verified concurrently.
-const MAX_VERIFIED_BYTES: u64 = 32 << 20;
 
 /// The tolerated error of the clocks that date a segment.
 const MAX_CLOCK_ERROR: TimeDelta = TimeDelta::hours(1);
@@ -112,8 +106,7 @@ pub(crate) async fn find_merged_segments(
         }
     }
 
-    let contained: Vec<_> =
-        stream::iter(undecided).buffered(READ_CONCURRENCY).try_collect().await?;
+    let contained: Vec<_> = repository.overlap(Work::Request).run(undecided).try_collect().await?;
     merged.extend(contained.into_iter().flatten());
     Ok(merged)
 }
@@ -132,15 +125,11 @@ async fn read_merged_ranges(
         following.filter_map(|next| Some([next.checked_sub(1)?, next])).flatten().collect();
     let packs: Vec<_> = indexes.into_iter().filter_map(|index| packs.get(index)).collect();
 
-    let largest = packs.iter().map(|pack| pack.size).max().unwrap_or_default();
-    let fitting = usize::try_from(MAX_VERIFIED_BYTES / largest.max(1)).unwrap_or(usize::MAX);
-    let concurrency = match check {
-        MergedSegmentCheck::Header => READ_CONCURRENCY,
-        MergedSegmentCheck::Body => fitting.clamp(1, READ_CONCURRENCY),
-    };
-
-    let reads: Vec<_> = packs.into_iter().map(|pack| read_range(repository, pack, check)).collect();
-    let read: Vec<_> = stream::iter(reads).buffered(concurrency).try_collect().await?;
+    let reads = packs.into_iter().map(|pack| {
+        let bytes = if check == MergedSegmentCheck::Body { pack.size } else { 0 };
+        (bytes, read_range(repository, pack, check))
+    });
+    let read: Vec<_> = repository.overlap(Work::Request).run_sized(reads).try_collect().await?;
     let (ranges, positions): (Vec<_>, Vec<_>) = read.into_iter().flatten().unzip();
     let positions = positions.into_iter().flatten().flatten().map(|it| (it.revision, it));
     Ok((join_ranges(&ranges), positions.collect()))

@@ -1,10 +1,12 @@
 //! Verifies the bodies of segments, several at a time and within a fixed amount of memory.
 
-use etcdr_repository::{Error as RepositoryError, ListedSegment, OpenSegment, StoreFault};
+use etcdr_repository::{
+    Error as RepositoryError, ListedSegment, OpenSegment, Repository, StoreFault, Work,
+};
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::report::{Finding, Level};
 use etcdr_schemas::stream::SegmentHeader;
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
 use tokio::task::spawn_blocking;
 
 use super::{DAMAGED, UNCHECKED};
@@ -12,11 +14,8 @@ use crate::Error;
 use crate::archive::reading::finder::Finder;
 use crate::backup_cache::{is_corruption, is_unavailable};
 
-/// The maximum number of segments that are read concurrently.
-const MAX_BATCH_SEGMENTS: usize = 16;
-
-/// The maximum total size of the segments that are read concurrently. A larger one is read alone.
-const MAX_BATCH_BYTES: u64 = 32 << 20;
+/// The maximum number of segments that are decoded at once. Each needs a block of 4 MiB.
+const MAX_CONCURRENT_DECODERS: usize = 16;
 
 /// The result of verifying one segment.
 #[derive(Debug)]
@@ -30,18 +29,21 @@ pub(crate) enum SegmentOutcome {
 
 /// Returns the first of `segments` that may be verified together, within `max_bytes` in total.
 pub(crate) fn take_batch<'a>(
+    repository: &Repository,
     segments: impl Iterator<Item = &'a ListedSegment>,
     max_bytes: u64,
 ) -> Vec<&'a ListedSegment> {
+    let overlap = repository.overlap(Work::Request);
     let mut batch = Vec::new();
     let mut bytes = 0_u64;
-    for segment in segments.take(MAX_BATCH_SEGMENTS) {
+    for segment in segments.take(overlap.max_jobs()) {
         bytes = bytes.saturating_add(segment.size);
-        if bytes > max_bytes || (bytes > MAX_BATCH_BYTES && !batch.is_empty()) {
+        if bytes > max_bytes {
             break;
         }
         batch.push(segment);
     }
+    batch.truncate(overlap.count_fitting(batch.iter().map(|segment| segment.size)));
     batch
 }
 
@@ -52,11 +54,11 @@ pub(crate) async fn verify_batch(
     batch: &[&ListedSegment],
     level: Level,
 ) -> Vec<Result<SegmentOutcome, Error>> {
-    let mut checks = Vec::new();
-    for segment in batch {
-        checks.push(verify_segment(finder, segment, level));
+    let mut overlap = finder.repository.overlap(Work::Request);
+    if level > Level::Object {
+        overlap = overlap.at_most(MAX_CONCURRENT_DECODERS);
     }
-    join_all(checks).await
+    overlap.run(batch.iter().map(|segment| verify_segment(finder, segment, level))).collect().await
 }
 
 async fn verify_segment(
