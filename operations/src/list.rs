@@ -11,8 +11,10 @@ use etcdr_repository::{
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, RaftIndex, Revision, SnapshotId};
+use futures_util::future::join4;
 
 use crate::archive;
+use crate::platform::saved_search::{FileSaver, FileSavers};
 use crate::reports::{audits, drills};
 use crate::setup::trust::memory::{Memory, Missing};
 
@@ -39,6 +41,8 @@ pub struct Listed {
     pub notices: Vec<Notice>,
     /// The snapshots that are recorded in this host's local state but have disappeared.
     pub missing: Vec<Missing>,
+    /// The host that has saved each snapshot's files.
+    pub(crate) savers: FileSavers,
 }
 
 /// Lists the snapshots of a cluster, newest first. This reads every manifest.
@@ -58,19 +62,22 @@ pub async fn snapshots(
 ) -> Result<Listed, Error> {
     let (inventory, mut manifests) = read_inventory(repository, cluster).await?;
 
+    let listing = inventory.objects.listing();
+    let (proofs, drills, holds, (timelines, missing_changes)) = Box::pin(join4(
+        audits::read_snapshot_results(repository, cluster, &inventory.objects, now),
+        read_drill_times(repository, cluster, &inventory, drill_keys, now),
+        repository.holds(cluster, now),
+        archive::read_timelines_and_missing_changes(repository, cluster, &listing, memory, now),
+    ))
+    .await;
+
     let mut notes = Vec::new();
-    let proofs = audits::read_snapshot_results(repository, cluster, &inventory.objects, now).await;
     let proofs = default_on_error(proofs, "audit reports", &mut notes);
-    let drills = read_drill_times(repository, cluster, &inventory, drill_keys, now).await;
     let drills = default_on_error(drills, "drill reports", &mut notes);
     // The list is still useful if the holds cannot be read.
-    let holds = default_on_error(repository.holds(cluster, now).await, "holds", &mut notes);
+    let holds = default_on_error(holds, "holds", &mut notes);
 
     let candidates = inventory.candidates(&proofs, now);
-    let listing = inventory.objects.listing();
-    let (timelines, missing_changes) =
-        archive::read_timelines_and_missing_changes(repository, cluster, &listing, memory, now)
-            .await;
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
     let recent = newest::window(&candidates);
     let live = repository.live_clusters(cluster, &listing, &lineages, recent).await;
@@ -78,9 +85,11 @@ pub async fn snapshots(
         .unwrap_or_else(|| lineages.clusters(recent));
 
     let mut snapshots = Vec::new();
+    let mut savers = FileSavers::new();
     let mut image_lookups = 0;
     for candidate in &candidates {
         let Some(manifest) = manifests.remove(&candidate.id) else { continue };
+        savers.insert(candidate.id, manifest.saver.clone());
         let proof = proofs.get(&candidate.id);
         let listed = inventory.objects.images.get(manifest.data_object_key.as_str());
         let mut has_image = listed.is_some_and(|image| image.size == manifest.stored_size);
@@ -116,7 +125,7 @@ pub async fn snapshots(
 
     let mut missing = memory.missing_snapshots(repository, cluster, &listing, now).await?;
     missing.extend(missing_changes.into_iter().map(Missing::from));
-    Ok(Listed { list, lineages, notices: notes, missing })
+    Ok(Listed { list, lineages, notices: notes, missing, savers })
 }
 
 /// Lists the objects of a cluster, and summarizes its usable manifests.
@@ -201,6 +210,7 @@ struct ManifestSummary {
     encrypted: bool,
     suspect: bool,
     imported: bool,
+    saver: Option<FileSaver>,
 }
 
 impl ManifestSummary {
@@ -215,6 +225,7 @@ impl ManifestSummary {
             encrypted: manifest.image.codec.encryption.is_some(),
             suspect: !manifest.suspect.is_empty(),
             imported: manifest.kind == ImageKind::Imported,
+            saver: FileSaver::of(manifest),
         }
     }
 

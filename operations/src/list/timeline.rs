@@ -13,6 +13,7 @@ use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
 
 use crate::list::{self, Listed};
 use crate::lookup::replicas;
+use crate::platform::saved_search::FileSavers;
 use crate::reports::audits;
 use crate::setup::settings::Settings;
 use crate::setup::trust::memory::Memory;
@@ -34,6 +35,8 @@ pub struct Backups {
     pub breaks: Vec<BreakReport>,
     /// The etcd clusters that are being backed up, if there are several.
     pub(crate) live_clusters: Vec<ClusterId>,
+    /// The host that has saved each snapshot's files.
+    pub(crate) savers: FileSavers,
 }
 
 /// Reads the restorable periods, the snapshots and the breaks between them.
@@ -45,21 +48,32 @@ pub async fn read_backups(
     repository: &Repository,
     now: DateTime<Utc>,
 ) -> Result<Backups, Error> {
+    // The agents may keep changes for longer than this host's configuration does.
+    let inferred =
+        archive::infer_agent_retention(repository, &settings.config.cluster, now).await?;
+    let keep = Span(settings.config.stream.keep.span().0.max(inferred.0));
+    read_recent_backups(settings, repository, keep, now).await
+}
+
+/// Like [`read_backups`], as if changes were kept only for `keep`. Older segments are not read.
+pub(crate) async fn read_recent_backups(
+    settings: &Settings,
+    repository: &Repository,
+    keep: Span,
+    now: DateTime<Utc>,
+) -> Result<Backups, Error> {
     let cluster = &settings.config.cluster;
     let keys = settings.drill_public_keys()?;
     let memory = Memory::from_settings(settings);
-    let Listed { list, lineages, .. } =
+    let Listed { list, lineages, savers, .. } =
         list::snapshots(repository, cluster, &memory, &keys, now).await?;
 
-    // The agents may keep changes for longer than this host's configuration does.
-    let inferred = archive::infer_agent_retention(repository, cluster, now).await?;
-    let keep = Span(settings.config.stream.keep.span().0.max(inferred.0));
     let no_identities = Identities::none();
     let finder = archive::Finder::new(repository, cluster, &no_identities, now);
     let periods = Box::pin(finder.restorable_periods(&list.snapshots, keep)).await?;
 
     let SnapshotList { snapshots, breaks, live_clusters, .. } = list;
-    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters })
+    Ok(Backups { periods, snapshots, lineages, breaks, live_clusters, savers })
 }
 
 /// The latest backups of a cluster.

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use etcdr_repository::{
     Error as RepositoryError, HostArchive, HostDirectory, HostFile, Identities, Repository,
 };
-use etcdr_schemas::manifest::Member;
-use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_schemas::manifest::{Manifest, Member};
+use etcdr_schemas::{ClusterName, MemberId, SnapshotId};
 
 use super::accounts::{Accounts, translate_owners};
 use super::detect::saved_member;
@@ -33,6 +33,25 @@ pub(crate) struct SavedHost {
     pub(crate) files: SavedFiles,
 }
 
+/// The host that has saved the files of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FileSaver {
+    Named(String),
+    /// The snapshot names no host, so the ID of its member stands for one.
+    Unnamed(Option<MemberId>),
+}
+
+/// The saver of each snapshot whose manifest has been read, or `None` if it has no host files.
+pub(crate) type FileSavers = BTreeMap<SnapshotId, Option<FileSaver>>;
+
+impl FileSaver {
+    /// Returns `None` if the snapshot has no host files.
+    pub(crate) fn of(manifest: &Manifest) -> Option<Self> {
+        let name = manifest.files.as_ref()?.host.clone();
+        Some(name.map_or(Self::Unnamed(manifest.source.member_id), Self::Named))
+    }
+}
+
 /// The search for the hosts that have saved their files.
 #[derive(Default)]
 pub(crate) struct SavedHostSearch<'a> {
@@ -42,6 +61,8 @@ pub(crate) struct SavedHostSearch<'a> {
     pub(crate) wanted: Option<&'a str>,
     /// Whether this host has no settings, so that only its address or name identifies it.
     pub(crate) is_blank: bool,
+    /// The savers that are already known. Only one manifest of each is read again.
+    pub(crate) savers: FileSavers,
     /// The members in the newest snapshot that has files.
     pub(crate) newest_members: Option<Vec<Member>>,
     /// The hosts that the search has passed.
@@ -147,13 +168,17 @@ impl SavedFiles {
                 break;
             }
 
+            if let Some(known) = search.savers.get(&id)
+                && known.as_ref().is_none_or(|saver| seen_hosts.contains(saver))
+            {
+                continue;
+            }
+
             let manifest = repository.manifest(cluster, &id).await?.manifest;
-            let Some(archive) = &manifest.files else { continue };
+            let Some(saved_by) = FileSaver::of(&manifest) else { continue };
             if search.newest_members.is_none() {
                 search.newest_members = Some(manifest.members.clone());
             }
-            // If a snapshot names no host, the ID of its member stands for one.
-            let saved_by = archive.host.clone().ok_or(manifest.source.member_id);
             if seen_hosts.contains(&saved_by) {
                 continue;
             }
@@ -173,7 +198,7 @@ impl SavedFiles {
                 continue;
             }
 
-            let saver = archive.host.as_deref();
+            let saver = manifest.files.as_ref().and_then(|archive| archive.host.as_deref());
             let HostArchive { files, directories, .. } = with_local_owners(saved, saver);
             search.directories.insert(id, directories);
             seen_hosts.insert(saved_by);

@@ -1,25 +1,26 @@
 //! Reads the recovery points and the saved host files from the repository.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{
     Error as RepositoryError, HostDirectory, HostFile, Listing, Loss, RecentSnapshots, Repository,
-    SnapshotName,
+    SnapshotName, Work,
 };
 use etcdr_schemas::lineage::{Break, BreakKind, State};
 use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverPoint, SnapshotSummary, TimelinePeriod};
+use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
+use futures_util::future::{join, join5};
 
 use super::search::member_search;
 use crate::Error;
 use crate::archive::{
-    Finder, LastChange, MassDeletion, PointName, Position, SearchScope, Seen, forked_changes,
-    last_mass_deletion, read_losses_before,
+    Deletion, Finder, ForkedChanges, LastChange, MassDeletion, PointName, Position, SearchScope,
+    Seen, forked_changes, last_mass_deletion, read_losses_before,
 };
 use crate::list::timeline::{self, Backups};
 use crate::lookup::data_loss::{self, potential_data_loss};
@@ -28,7 +29,9 @@ use crate::lookup::{Locate, Reference, Source, Unverified};
 use crate::platform::detect::is_set_up;
 use crate::platform::member::LocalMember;
 use crate::platform::peer_urls::has_any_peer_url;
-use crate::platform::saved_search::{SavedHost, SavedHostSearch, is_same_host_name};
+use crate::platform::saved_search::{
+    FileSaver, FileSavers, SavedHost, SavedHostSearch, is_same_host_name,
+};
 use crate::platform::{SavedFiles, this_host};
 use crate::recover::context::Context;
 use crate::recover::host::local::{cluster_uid, members_of, version_advice};
@@ -55,7 +58,9 @@ const MAX_COMPARED_CLUSTERS: usize = 8;
 const MAX_SNAPSHOTS_IF_FILES_MISSING: usize = 200;
 /// The maximum number of snapshots to search for host files if none appear to be missing.
 const MAX_SNAPSHOTS_IF_FILES_PRESENT: usize = 5;
-const MAX_CONCURRENT_READS: usize = 16;
+/// The period before the newest snapshot whose segment headers are read. A recovery needs only the
+/// end of each timeline.
+const SURVEYED_PERIOD: Span = Span::seconds(6 * 3600);
 
 /// The backups that are available for a recovery.
 #[derive(Debug, Clone, Default)]
@@ -101,6 +106,8 @@ pub(crate) struct AvailableBackups {
     pub(crate) host_files: Option<SavedFiles>,
     /// The hosts that the search for those files has passed.
     pub(crate) saved_hosts: Vec<SavedHost>,
+    /// The host that has saved each snapshot's files, as far as the overview shows it.
+    pub(crate) savers: FileSavers,
     /// The directories of the saved files, by snapshot.
     pub(crate) saved_directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
     /// This host's data directory in its saved settings: the newest, and the last before `loss`.
@@ -248,7 +255,23 @@ impl AvailableBackups {
         let listing = repository.list(cluster).await?;
         let archived = self.find_newest_point(&finder, None).await;
 
-        let overview = timeline::read_backups(settings, &repository, now).await;
+        let defers_deletion_search =
+            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
+        let deletion = async {
+            if defers_deletion_search {
+                return Ok(None);
+            }
+            find_recent_mass_deletion(&finder).await
+        };
+        let (overview, last_change, deletion, forks, verifying) = join5(
+            Box::pin(timeline::read_recent_backups(settings, &repository, SURVEYED_PERIOD, now)),
+            Box::pin(finder.last_change()),
+            Box::pin(deletion),
+            Box::pin(forked_changes(&repository, cluster)),
+            Box::pin(repository.verifying(cluster)),
+        )
+        .await;
+
         let snapshots = match &overview {
             Ok(listed) => listed.snapshots.iter().map(|summary| summary.id).collect(),
             Err(_) => listing.ids.clone(),
@@ -274,13 +297,16 @@ impl AvailableBackups {
             return Ok(());
         };
 
-        match finder.last_change().await {
+        match last_change {
             Ok(change) => self.last_archived_change = change,
             Err(error) => self.notes.push(format!("Cannot read the last archived change: {error}")),
         }
-        self.start_deletion_search(request, &finder).await;
-        self.read_forks(&finder).await;
-        let verifying = Box::pin(repository.verifying(cluster)).await;
+        self.has_deferred_deletion_search = defers_deletion_search;
+        self.add_mass_deletion(&finder, deletion);
+        match forks {
+            Ok(forks) => self.add_forks(forks, now),
+            Err(error) => self.notes.push(format!("Cannot read the forks: {error}")),
+        }
         if verifying.is_some() {
             Box::pin(self.check_signatures(request, &finder)).await;
         }
@@ -294,15 +320,26 @@ impl AvailableBackups {
         self.snapshot_manifest = Some(manifest);
 
         settings.identities()?;
-        match KeySource::snapshot(&finder, &snapshot_id).await {
-            Ok(keys) => self.cluster_uid = cluster_uid(keys).await,
+        let uid = async {
+            let keys = KeySource::snapshot(&finder, &snapshot_id).await?;
+            Ok::<_, Error>(cluster_uid(keys).await)
+        };
+        let host_files = async {
+            if identities.is_empty() {
+                return Ok(());
+            }
+            self.read_host_files(request, context, &finder, &snapshots, host).await
+        };
+        let (uid, host_files) = join(Box::pin(uid), Box::pin(host_files)).await;
+        match uid {
+            Ok(uid) => self.cluster_uid = uid,
             Err(error) => self.notes.push(format!("Cannot open the newest snapshot: {error}")),
         }
+        host_files?;
 
         if identities.is_empty() {
             return Ok(());
         }
-        self.read_host_files(request, context, &finder, &snapshots, host).await?;
         if let Some(verifying) = &verifying {
             Box::pin(
                 self.prefer_signed_files(request, context, &finder, verifying, &snapshots, host),
@@ -400,7 +437,8 @@ impl AvailableBackups {
         listed: &Backups,
         archived: Option<Position>,
     ) -> Result<Option<SnapshotId>, Error> {
-        let Backups { periods, snapshots, .. } = listed;
+        let Backups { periods, snapshots, savers, .. } = listed;
+        self.savers.clone_from(savers);
         let (Some(last_period), Some(newest)) = (periods.last(), snapshots.first()) else {
             return Ok(None);
         };
@@ -494,6 +532,7 @@ impl AvailableBackups {
             host_name: Some(&context.host_name),
             wanted: request.move_from.as_deref(),
             is_blank: is_set_up(member_search(request, context)) == Some(false),
+            savers: self.savers.clone(),
             ..SavedHostSearch::default()
         };
         self.host_files = find_saved_host_files(context, finder, snapshots, host, search).await?;
@@ -568,18 +607,10 @@ impl AvailableBackups {
     }
 
     /// Offers the forks whose alarm is active, and mentions all that can be restored.
-    async fn read_forks(&mut self, finder: &Finder<'_>) {
-        let forks = match Box::pin(forked_changes(finder.repository, finder.cluster)).await {
-            Ok(forks) => forks,
-            Err(error) => {
-                self.notes.push(format!("Cannot read the forks: {error}"));
-                return;
-            }
-        };
-
+    fn add_forks(&mut self, forks: Vec<ForkedChanges>, now: DateTime<Utc>) {
         for fork in forks {
             self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
-            if fork.is_alarm_active(finder.now) {
+            if fork.is_alarm_active(now) {
                 self.other_lost_ends.push(RecoverPoint {
                     name: fork.name.to_string(),
                     at: fork.at,
@@ -603,15 +634,6 @@ impl AvailableBackups {
         self.set_newest_point(&name, point.unwrap_or(snapshot.id.into()), finder.now);
     }
 
-    /// Searches for a recent mass deletion, or puts that off if the request may not need it.
-    async fn start_deletion_search(&mut self, request: &Request, finder: &Finder<'_>) {
-        self.has_deferred_deletion_search =
-            request.mode == Mode::Execute && matches!(request.action, Action::RestoreBackup(_));
-        if !self.has_deferred_deletion_search {
-            self.read_recent_mass_deletion(finder).await;
-        }
-    }
-
     /// Returns the backups with any recent mass deletion, if the search for that has been put off.
     pub(super) async fn with_deferred_deletion_search(mut self, context: &Context<'_>) -> Self {
         if !self.has_deferred_deletion_search {
@@ -626,14 +648,14 @@ impl AvailableBackups {
             let now = (context.clock)();
             let finder = Finder::new(&repository, &settings.config.cluster, &identities, now)
                 .with_memory(Memory::from_settings(settings));
-            self.read_recent_mass_deletion(&finder).await;
+            self.add_mass_deletion(&finder, find_recent_mass_deletion(&finder).await);
         }
         self
     }
 
-    /// Reads the last mass deletion within [`MAX_MASS_DELETION_AGE`], if any.
-    async fn read_recent_mass_deletion(&mut self, finder: &Finder<'_>) {
-        match last_mass_deletion(finder, finder.now - MAX_MASS_DELETION_AGE).await {
+    /// Records the result of [`find_recent_mass_deletion`].
+    fn add_mass_deletion(&mut self, finder: &Finder<'_>, found: Result<Option<Deletion>, Error>) {
+        match found {
             Ok(Some(deletion)) => {
                 self.pinned_before_deletion = Some(deletion.before.to_string());
                 self.recent_mass_deletion = deletion.mass;
@@ -645,6 +667,10 @@ impl AvailableBackups {
             Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
         }
     }
+}
+
+async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Result<Option<Deletion>, Error> {
+    last_mass_deletion(finder, finder.now - MAX_MASS_DELETION_AGE).await
 }
 
 fn repository_name(settings: &Settings) -> String {
@@ -784,13 +810,8 @@ async fn find_saved_host_files(
 
     // `prune` keeps the last files of a lost host, however many snapshots follow them.
     let name = search.wanted.unwrap_or(&context.host_name);
-    let older = stream::iter(snapshots.iter().skip(limit))
-        .map(|id| id_if_saved_by(finder, *id, name))
-        .buffered(MAX_CONCURRENT_READS)
-        .filter_map(ready)
-        .take(MAX_SNAPSHOTS_IF_FILES_PRESENT)
-        .collect()
-        .await;
+    let older = snapshots.get(limit..).unwrap_or_default();
+    let older = find_saved_by(finder, older, name, &search.savers).await;
     if let Ok(Some(saved)) = search_snapshots(context, finder, older, host, search).await
         && are_own_files(context, &saved)
     {
@@ -821,11 +842,32 @@ fn are_own_files(context: &Context<'_>, saved: &SavedFiles) -> bool {
     saved.data_dir(&context.host_name, None).is_some()
 }
 
-/// Returns `id` if that snapshot is readable, and has the files of the host `name`.
-async fn id_if_saved_by(finder: &Finder<'_>, id: SnapshotId, name: &str) -> Option<SnapshotId> {
-    let manifest = finder.repository.manifest(finder.cluster, &id).await.ok()?.manifest;
-    let saver = manifest.files?.host?;
-    if is_same_host_name(&saver, name) { Some(id) } else { None }
+/// Returns the first few of `snapshots` that are readable, and have the files of the host `name`.
+async fn find_saved_by(
+    finder: &Finder<'_>,
+    snapshots: &[SnapshotId],
+    name: &str,
+    known: &FileSavers,
+) -> Vec<SnapshotId> {
+    let Finder { repository, cluster, .. } = *finder;
+    let reads = snapshots.iter().map(|id| async move {
+        if let Some(saver) = known.get(id) {
+            return (*id, saver.clone());
+        }
+        let loaded = repository.manifest(cluster, id).await.ok();
+        (*id, loaded.and_then(|loaded| FileSaver::of(&loaded.manifest)))
+    });
+    let mut savers = repository.overlap(Work::Request).run(reads);
+
+    let mut found = Vec::new();
+    while found.len() < MAX_SNAPSHOTS_IF_FILES_PRESENT
+        && let Some((id, saver)) = savers.next().await
+    {
+        if matches!(saver, Some(FileSaver::Named(saver)) if is_same_host_name(&saver, name)) {
+            found.push(id);
+        }
+    }
+    found
 }
 
 #[cfg(test)]
