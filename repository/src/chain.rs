@@ -4,11 +4,13 @@ use chrono::{DateTime, Utc};
 use etcdr_schemas::manifest::ImageKind;
 use etcdr_schemas::report::Unusable;
 use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest, SnapshotId};
+use futures_util::StreamExt as _;
 
 use crate::catalog::LoadedManifest;
 use crate::error::{Error, Result, StoreFault};
 use crate::newest::WINDOW;
 use crate::repository::Repository;
+use crate::store::overlap::Work;
 
 /// The number of manifests to search on each side of a snapshot for its predecessor.
 ///
@@ -131,9 +133,17 @@ impl Repository {
         let older = ids.iter().skip(position).take(MAX_PREDECESSOR_DISTANCE);
         let newer = ids.iter().take(position).rev().take(MAX_PREDECESSOR_DISTANCE);
 
-        for other in older.chain(newer).filter(|other| **other != id) {
-            match self.read_manifest_bytes(cluster, other).await {
-                Ok(bytes) if Sha256Digest::of(&bytes) == expected => return Ok(Some(*other)),
+        let others: Vec<_> = older.chain(newer).copied().filter(|other| *other != id).collect();
+
+        // The first one is nearly always the predecessor, so no other is requested with it.
+        let read = |other| async move { (other, self.read_manifest_bytes(cluster, &other).await) };
+        let mut others = others.into_iter();
+        let first = self.overlap(Work::Request).run(others.next().map(read));
+        let mut reads = first.chain(self.overlap(Work::Request).run(others.map(read)));
+
+        while let Some((other, bytes)) = reads.next().await {
+            match bytes {
+                Ok(bytes) if Sha256Digest::of(&bytes) == expected => return Ok(Some(other)),
                 // Skip neighbors that do not match, are invalid, or were pruned after the listing.
                 Ok(_) | Err(Error::Damaged { .. }) => {}
                 Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}

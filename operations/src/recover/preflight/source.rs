@@ -9,6 +9,7 @@ use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_restore_engine::semantic::kinds;
 use etcdr_schemas::report::{Finding, FindingKind, History, Level, VerifyReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind};
+use tokio::sync::OnceCell;
 
 use super::clients::ClientImpact;
 use super::encryption;
@@ -402,15 +403,18 @@ async fn verify_source(
         Some(id) => Reference::Name(id.into()),
         None => reference,
     };
-    // Each check opens the keys only if it needs them.
-    let keys = open_keys(&resolver, &built, &reference, &new_file);
-    let (verified, token) = Box::pin(check_keys(context, facts, keys)).await?;
-    let keys = open_keys(&resolver, &built, &reference, &new_file);
-    let impact = Box::pin(ClientImpact::read(facts, &source, keys)).await?;
+    // The keys are opened by the first check that needs them.
+    let opened = OnceCell::new();
+    let keys = || async {
+        let open = || Box::pin(open_keys(&resolver, &built, &reference, &new_file));
+        opened.get_or_try_init(open).await.cloned()
+    };
+    let (verified, token) = Box::pin(check_keys(context, facts, keys())).await?;
+    let impact = Box::pin(ClientImpact::read(facts, &source, keys())).await?;
 
     let is_backup = matches!(source.location, SourceLocation::Backup(_));
     if is_backup && impact.has_api_servers_elsewhere() && token.is_none() {
-        let keys = open_keys(&resolver, &built, &reference, &new_file).await?;
+        let keys = keys().await?;
         let note =
             encryption::unsaved_keys_note(context.settings, keys, revision.unwrap_or_default());
         // The API servers may have the keys, so host files that cannot be read prevent nothing.
