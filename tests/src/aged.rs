@@ -17,6 +17,7 @@ use crate::backup::BackupFixture;
 use crate::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
 use crate::fleet::{Agent, wait_until};
 use crate::memory_bucket::{self, Clones, MemoryBucket, Object, Series};
+use crate::process::run_to_exit;
 use crate::versions;
 
 /// The seconds from one short segment to the next. Each has one revision.
@@ -25,6 +26,9 @@ const SECONDS_PER_SEGMENT: i64 = 5;
 pub const SEGMENTS_PER_MERGE: usize = 60;
 /// The number of short segments that are written in a day.
 pub const SEGMENTS_PER_DAY: usize = 17_280;
+
+/// The flags with which `copy`, run in the fixture's directory, writes to the replica.
+pub const REPLICA_FLAGS: &str = "--config=replica.yaml --to=replica";
 
 /// A bucket with a short timeline that can be extended into the past, and the etcd that it is of.
 #[derive(Debug)]
@@ -131,6 +135,80 @@ impl AgedRepository {
         let omitted = if has_archive { "/live/" } else { "/deltas/" };
         contents.series.retain(|series| !(series.entry)(0).0.contains(omitted));
         contents.clones = Clones::new(count);
+    }
+
+    /// Resets the bucket to `hours` hourly snapshots before the real one. With `has_archive`, each
+    /// is followed by twelve merged segments, and otherwise no changes are archived at all.
+    ///
+    /// # Panics
+    /// Panics if the agent's objects are not as expected.
+    pub fn set_hours(&self, hours: usize, has_archive: bool) {
+        let per_hour = SEGMENTS_PER_DAY / 24;
+        self.generate_past(hours * per_hour, |age| age.is_multiple_of(per_hour));
+
+        let mut contents = self.bucket.contents();
+        let mut series = std::mem::take(&mut contents.series);
+        series.retain(|series| has_archive && (series.entry)(0).0.contains("/packs/"));
+        // Stored objects are listed with their true sizes.
+        for series in series {
+            for index in 0..series.exists.len() {
+                let (key, modified) = (series.entry)(index);
+                contents.objects.insert(key, Object { bytes: (series.bytes)(index), modified });
+            }
+        }
+        if !has_archive {
+            contents.objects.retain(|key, _| !key.contains("/deltas/") && !key.contains("/holds/"));
+        }
+    }
+
+    /// Saves a snapshot with the host files under `path`, and makes every snapshot refer to them as
+    /// those of the host `host`.
+    ///
+    /// # Panics
+    /// Panics if the save fails.
+    pub fn add_host_files(&self, path: &str, host: &str) {
+        let config = self.backup.path("files.yaml");
+        std::fs::write(&config, json!({ "files": [path] }).to_string()).expect("a file");
+        let save = ["snapshot", "save", "--warnings-ok", "--config", &config];
+        self.backup.run(&save).assert_ok();
+
+        let mut contents = self.bucket.contents();
+        let mut files = Value::Null;
+        let manifests = contents.objects.iter_mut().filter(|it| it.0.contains("/manifests/"));
+        for (_, object) in manifests.rev() {
+            let mut manifest: Value = serde_json::from_slice(&object.bytes).expect("JSON");
+            if files.is_null() {
+                files = manifest["files"].take();
+                files["host"] = host.into();
+            }
+            manifest["files"] = files.clone();
+            object.bytes = manifest.to_string().into();
+        }
+    }
+
+    /// Starts a second bucket with an empty repository, which [`REPLICA_FLAGS`] makes the
+    /// destination of a copy. Also returns its entry for the setting `repositories`.
+    ///
+    /// # Panics
+    /// Panics if the repository cannot be created.
+    #[must_use]
+    pub fn start_replica(&self) -> (MemoryBucket, Value) {
+        let bucket = MemoryBucket::start();
+        let [credentials, config] = ["replica.env", "replica.yaml"].map(|it| self.backup.path(it));
+        let lines = bucket.env().into_iter().map(|(name, value)| format!("{name}={value}"));
+        std::fs::write(&credentials, lines.collect::<Vec<_>>().join("\n")).expect("a file");
+        let entry = json!({
+            "name": "replica", "url": format!("{}/replica", memory_bucket::URL),
+            "credentials_file": credentials,
+        });
+        std::fs::write(&config, json!({ "repositories": [entry] }).to_string()).expect("a file");
+
+        let recipient = self.backup.recipient();
+        let init = ["--config", &config, "--repository=replica", "init", "--recipient", &recipient];
+        let home = tempfile::tempdir().expect("a temporary directory");
+        run_to_exit(self.backup.command(&init).env("HOME", home.path()), &[]).assert_ok();
+        drop(bucket.take_log());
+        (bucket, entry)
     }
 
     /// Generates `segments` short segments, and a snapshot at each age that `has_snapshot` selects.

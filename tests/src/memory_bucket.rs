@@ -19,8 +19,10 @@ use hyper_util::rt::TokioIo;
 use tokio::runtime::Runtime;
 
 mod clones;
+mod sequence;
 
 pub use clones::Clones;
+pub use sequence::{most_at_once, requests_in_sequence};
 
 /// The URL of the repository in the bucket.
 pub const URL: &str = "s3://bucket";
@@ -82,6 +84,10 @@ pub struct LoggedRequest {
     pub generated: usize,
     /// The last revision, if a segment was stored.
     pub stored_revision: Option<i64>,
+    /// The size of the request body.
+    pub received_bytes: usize,
+    /// The time at which the request arrived.
+    pub arrived_at: Instant,
     /// The time of the response.
     pub at: Instant,
 }
@@ -103,6 +109,10 @@ pub struct Contents {
     pub last_authorization: String,
     /// The time that each request takes.
     pub delay: Duration,
+    /// If set, requests are answered in rounds: all together, once none has arrived for this long.
+    /// The number of requests in sequence then hardly depends on the speed of the client.
+    pub round_pause: Option<Duration>,
+    rounds: sequence::Rounds,
     /// The rate at which each connection transfers, or `None` for no limit.
     pub bytes_per_second: Option<u32>,
     /// The total size of the response bodies so far, even if a client did not read them to the end.
@@ -218,6 +228,11 @@ async fn serve(
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
+    let round = lock().rounds.join();
+    while lock().is_round_open(round) {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+
     let upload = lock().bytes_per_second.map(|rate| Duration::from_secs(body.len() as u64) / rate);
     let delay = lock().delay + upload.unwrap_or_default().saturating_sub(start.elapsed());
     if !delay.is_zero() {
@@ -225,7 +240,7 @@ async fn serve(
     }
 
     let mut contents = lock();
-    let reply = contents.answer(&parts, &body);
+    let reply = contents.answer(&parts, &body, start);
     if parts.method == Method::HEAD {
         return Ok(send(reply, None));
     }
@@ -317,7 +332,7 @@ impl Contents {
         self.refusal.as_mut().and_then(|refusal| refusal(operation, key))
     }
 
-    fn answer(&mut self, request: &Parts, body: &Bytes) -> Reply {
+    fn answer(&mut self, request: &Parts, body: &Bytes, arrived_at: Instant) -> Reply {
         if self.log.len() >= self.arriving.0 {
             self.objects.append(&mut self.arriving.1);
         }
@@ -376,6 +391,8 @@ impl Contents {
             target,
             generated,
             stored_revision,
+            received_bytes: body.len(),
+            arrived_at,
             at: Instant::now(),
         });
         response

@@ -30,6 +30,7 @@ mod lineages;
 mod many_clusters;
 mod node;
 mod open;
+mod overlap;
 mod packaging;
 mod prune;
 mod reclaim;

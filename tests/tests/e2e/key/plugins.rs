@@ -56,3 +56,31 @@ fn plugin_key_encrypts_and_decrypts_and_a_missing_plugin_is_named() {
     assert_eq!(backup.snapshot_ids().len(), 1);
     verify("keys/identity.txt").assert_ok();
 }
+
+#[test]
+fn rotation_and_audit_run_one_plugin_at_a_time() {
+    let mut backup = BackupFixture::without_repository();
+    // Like a hardware key, this plugin fails while another instance is decrypting.
+    let exclusive = "case $1 in *identity*)
+        /bin/mkdir \"$HOME/busy\" || exit 1; /bin/sleep 0.1; /bin/rmdir \"$HOME/busy\";;
+        esac\nwhile read";
+    let plugin = backup.path("age-plugin-standin");
+    fs::write(&plugin, PLUGIN.replacen("while read", exclusive, 1)).unwrap();
+    fs::set_permissions(&plugin, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(backup.path("plugin-recipient.txt"), RECIPIENT).unwrap();
+    fs::write(backup.path("plugin-identity.txt"), IDENTITY).unwrap();
+    backup.set_env("PATH", &backup.path(""));
+    backup.set_env("ETCDR_IDENTITY", &backup.path("plugin-identity.txt"));
+    backup.run(&["init", "--recipient", "plugin-recipient.txt"]).assert_ok();
+    let _cluster = crate::one_member_cluster(&mut backup);
+    for _ in 0..3 {
+        backup.save();
+    }
+
+    assert_eq!(backup.run_json(&["audit", "--level=content"])["totals"]["good"], 3);
+    backup.run(&["key", "replace", "keys/recipient.txt", "--warnings-ok"]).assert_ok();
+    let keys = ["--identity=plugin-identity.txt", "--identity=keys/identity.txt"];
+    let report = backup.run_json(&[&["key", "rotate"], &keys[..]].concat());
+    let rows = report["snapshots"].as_array().unwrap().iter();
+    assert_eq!(rows.filter(|row| row["outcome"] == "rotated").count(), 3, "{report}");
+}
