@@ -92,7 +92,7 @@ pub(crate) fn run_command(aged: &AgedRepository, line: &'static str) -> Value {
     json!({ "name": line, "seconds": seconds, "peak_mib": peak_mib, "requests": requests })
 }
 
-fn copy_to_directory(aged: &AgedRepository, directory: &Path) -> anyhow::Result<()> {
+pub(crate) fn copy_to_directory(aged: &AgedRepository, directory: &Path) -> anyhow::Result<()> {
     let contents = aged.bucket.contents();
     for key in contents.keys_containing("") {
         let (object, path) = (contents.get(&key).unwrap(), directory.join(key));

@@ -27,6 +27,7 @@ mod saving;
 mod standbys;
 mod streaming;
 mod undeleting;
+mod width;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -140,6 +141,10 @@ async fn run_separate_benchmark(
             tokio::task::spawn_blocking(move || clusters::run(&settings)).await??
         }
         "standbys" => tokio::task::spawn_blocking(standbys::run).await??,
+        "width" => {
+            let settings = settings.clone();
+            tokio::task::spawn_blocking(move || width::run(&settings)).await??
+        }
         _ => return Ok(None),
     }))
 }

@@ -105,7 +105,7 @@ impl DrillTimings {
 
 /// Restores with `etcdutl` and starts etcd. Returns the seconds until the restore finished and the
 /// seconds until the member was ready.
-async fn recover_with_etcdutl(
+pub(crate) async fn recover_with_etcdutl(
     settings: &Settings,
     binary: &EtcdBinary,
     plain_file: &Path,
