@@ -71,6 +71,9 @@ const OTHER_AUDIT_POLL_INTERVAL: StdDuration = StdDuration::from_secs(10);
 /// The maximum number of clusters that are audited concurrently.
 const MAX_CONCURRENT_AUDITS: usize = 16;
 
+/// The factor by which a batch of snapshots may grow after one that needed no checkpoint.
+const BATCH_GROWTH: usize = 8;
+
 /// The parameters of an audit.
 #[derive(Debug)]
 pub struct AuditRequest {
@@ -187,12 +190,15 @@ pub async fn run(
     let sizes = queue.pending.iter().map(|id| verifier.bytes_to_read(id));
     progress.begin("auditing", Some(sizes.fold(segments.total_bytes(), u64::saturating_add)));
     let mut turns = Turns::new(budget);
+    // A killed audit repeats its batch, so batches grow only while they fit between checkpoints.
+    let mut max_batch = 1_usize;
     let state = loop {
         let used = budget.used;
         let has_ended = match turns.next(segments.is_next_urgent()) {
             Turn::End(state) => break state,
             Turn::Snapshot => {
-                let end = verifier.verify_next(&mut queue, budget, stop).await;
+                let end = verifier.verify_next(&mut queue, max_batch, budget, stop).await;
+                max_batch = max_batch.saturating_mul(BATCH_GROWTH);
                 turns.snapshots.record(end, budget.used - used)
             }
             Turn::Segments => {
@@ -205,6 +211,7 @@ pub async fn run(
         if let Some(now) = (!has_ended).then(clock).filter(|now| checkpoints.is_due(*now)) {
             let report = baseline.build_report(&queue, &segments, AuditState::Running, now);
             checkpoints.save_progress(report, now).await;
+            max_batch = 1;
         }
     };
     progress.end();

@@ -32,6 +32,7 @@ const MAX_RETAINED_RECIPIENTS: usize = 65;
 
 /// The result of reading and validating a manifest.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "nearly every manifest is usable")]
 pub(super) enum ManifestState {
     /// The manifest is valid and trusted.
     Usable(ManifestDetails),

@@ -67,11 +67,12 @@ impl AuditQueue {
 }
 
 impl AuditVerifier<'_> {
-    /// Verifies the next snapshots, as many as can be read at once. Returns the reason if no
+    /// Verifies the next snapshots, up to `max_batch` at once. Returns the reason if no
     /// further snapshot can follow.
     pub(super) async fn verify_next(
         &self,
         queue: &mut AuditQueue,
+        max_batch: usize,
         budget: &mut Budget,
         stop: &mut Stop,
     ) -> Option<AuditState> {
@@ -80,7 +81,7 @@ impl AuditVerifier<'_> {
             return Some(AuditState::OutOfBudget);
         }
 
-        let mut overlap = self.repository.overlap(Work::Transfer);
+        let mut overlap = self.repository.overlap(Work::Transfer).at_most(max_batch);
         if self.level > Level::Object {
             overlap = overlap.at_most(self.identities.max_concurrent_uses());
         }

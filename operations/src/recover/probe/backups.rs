@@ -303,10 +303,7 @@ impl AvailableBackups {
         }
         self.has_deferred_deletion_search = defers_deletion_search;
         self.add_mass_deletion(&finder, deletion);
-        match forks {
-            Ok(forks) => self.add_forks(forks, now),
-            Err(error) => self.notes.push(format!("Cannot read the forks: {error}")),
-        }
+        self.add_forks(forks, now);
         if verifying.is_some() {
             Box::pin(self.check_signatures(request, &finder)).await;
         }
@@ -320,10 +317,7 @@ impl AvailableBackups {
         self.snapshot_manifest = Some(manifest);
 
         settings.identities()?;
-        let uid = async {
-            let keys = KeySource::snapshot(&finder, &snapshot_id).await?;
-            Ok::<_, Error>(cluster_uid(keys).await)
-        };
+        let uid = read_cluster_uid(&finder, &snapshot_id);
         let host_files = async {
             if identities.is_empty() {
                 return Ok(());
@@ -607,7 +601,19 @@ impl AvailableBackups {
     }
 
     /// Offers the forks whose alarm is active, and mentions all that can be restored.
-    fn add_forks(&mut self, forks: Vec<ForkedChanges>, now: DateTime<Utc>) {
+    fn add_forks(
+        &mut self,
+        forks: Result<Vec<ForkedChanges>, RepositoryError>,
+        now: DateTime<Utc>,
+    ) {
+        let forks = match forks {
+            Ok(forks) => forks,
+            Err(error) => {
+                self.notes.push(format!("Cannot read the forks: {error}"));
+                return;
+            }
+        };
+
         for fork in forks {
             self.notes.push(format!("{}. Their last point is {}", fork.describe(), fork.name));
             if fork.is_alarm_active(now) {
@@ -667,6 +673,10 @@ impl AvailableBackups {
             Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
         }
     }
+}
+
+async fn read_cluster_uid(finder: &Finder<'_>, id: &SnapshotId) -> Result<Option<String>, Error> {
+    Ok(cluster_uid(KeySource::snapshot(finder, id).await?).await)
 }
 
 async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Result<Option<Deletion>, Error> {
