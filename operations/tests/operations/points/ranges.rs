@@ -146,6 +146,6 @@ async fn base_that_nothing_proves_is_reported_in_a_note() {
         let (name, mut notices) = ("now".parse().unwrap(), Vec::new());
         Query::new(&name, false).build(&finder, options, &mut notices).await.unwrap();
         let text = format!("{notices:?}");
-        assert_eq!(text.contains("No record of that snapshot"), has_note, "{text}");
+        assert_eq!(text.contains("pitr.base_unproved"), has_note, "{text}");
     }
 }
