@@ -128,6 +128,7 @@ impl Pages {
 }
 
 async fn status_page(State(pages): State<Pages>) -> Html<String> {
+    pages.status.upkeep.size_requested.notify_one();
     let report = pages.status.report(pages.now());
     Html(render(&report, &pages.status.breaks()))
 }

@@ -1,4 +1,7 @@
 //! Measures the size of the change archive, which the listings of the repository monitor omit.
+//!
+//! That takes a listing which grows with the archive's age, so it is done only while someone looks
+//! at the status page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use crate::event::Event;
 /// The delay before a failed measurement is retried.
 const SIZE_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
-/// Keeps the size up to date until the agent stops.
+/// Measures the size on request until the agent stops.
 pub(super) async fn watch_size(shared: Arc<SharedState>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         () = measure_repeatedly(&shared) => {}
@@ -23,6 +26,7 @@ pub(super) async fn watch_size(shared: Arc<SharedState>, mut stop: watch::Receiv
 
 async fn measure_repeatedly(shared: &SharedState) {
     loop {
+        shared.upkeep.size_requested.notified().await;
         let delay = match measure_other_size(&shared.settings()).await {
             Ok(size) => {
                 shared.emit_event(&Event::OtherSize(size.bytes));

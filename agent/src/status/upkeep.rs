@@ -26,6 +26,8 @@ pub struct KnownUpkeep {
     latest: watch::Sender<Option<(Upkeep, Arc<Settings>)>>,
     refresh_requested: Notify,
     listing_requested: Notify,
+    /// Notified when someone looks at the size of the backups.
+    pub(crate) size_requested: Notify,
     /// Changes whenever the status reflects a recent listing of the snapshots.
     listed: watch::Sender<()>,
     pub(crate) member_probes: MemberProbeRequests,

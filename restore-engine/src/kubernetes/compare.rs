@@ -134,7 +134,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
         Ok(key_count)
     }
 
-    /// Fills the table of a state. Keeps the versions that `may_differ` selects, while there is room.
+    /// Fills the table of a state. Keeps the versions that `may_differ` selects, if they fit.
     fn scan(
         &self,
         state: &ComparedState<'_, R>,
@@ -427,7 +427,8 @@ mod tests {
             value_bytes in 1..2000usize,
             summary_bytes in 1..2000usize,
         ) {
-            let (found, _) = differences(&before, &after, None, Limits { keys, value_bytes, summary_bytes });
+            let (found, _) =
+                differences(&before, &after, None, Limits { keys, value_bytes, summary_bytes });
             prop_assert_eq!(found, expected_differences(&before, &after));
         }
 

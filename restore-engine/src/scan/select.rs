@@ -93,7 +93,7 @@ impl<R: ReadAt> Rows<R> {
         Self { includes_bumps: true, ..self }
     }
 
-    /// Selects only from the archived changes after `revision`, which must not precede the snapshot.
+    /// Selects only the archived changes after `revision`, which must not precede the snapshot.
     #[must_use]
     pub(crate) fn only_changes_after(self, revision: Revision) -> Self {
         let changes = self.archived_changes.map(|changes| Changes { after: revision, ..changes });
