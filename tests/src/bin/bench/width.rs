@@ -26,7 +26,7 @@ use crate::downloading::rclone_copy;
 const ISOLATED_VARIABLE: &str = "ETCDR_BENCH_ISOLATED";
 
 /// The commands that leave the backups as they are, or add little. `{out}` is an unused path.
-const COMMANDS: [&str; 24] = [
+const COMMANDS: [&str; 23] = [
     "snapshot list",
     "snapshot show latest",
     "snapshot status latest",
@@ -35,7 +35,6 @@ const COMMANDS: [&str; 24] = [
     "timeline",
     "status --all-clusters",
     "stream status",
-    "stream history /new --within=10m",
     "repository show",
     "key list",
     "inspect latest",
