@@ -3,6 +3,8 @@ etcd:
   endpoint: http://etcd3:2379
 repository:
   url: file:///repository
+  signing_key: /keys/signing.key
+  public_key: /keys/signing.pub
 schedules:
   - name: often
     cron: "@every 30s"

@@ -36,9 +36,11 @@ services:
     entrypoint: ["/bin/sh", "-c"]
     command:
       - |
-        test -f /repository/etcdr.json || etcdr init --repository file:///repository --no-encryption
-        chown -R 65532:65532 /repository
-    volumes: ["repository:/repository"]
+        test -f /keys/signing.key || etcdr keygen --dir /keys
+        test -f /repository/etcdr.json ||
+          etcdr init --repository file:///repository --no-encryption --signing-key /keys/signing.key
+        chown -R 65532:65532 /repository /keys
+    volumes: ["repository:/repository", "keys:/keys"]
 
   etcd1:
     <<: *etcd
@@ -53,18 +55,19 @@ services:
   agent1:
     <<: *agent
     ports: ["127.0.0.1:23831:2383"]
-    volumes: ["repository:/repository", "./agent1.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "keys:/keys:ro", "./agent1.yaml:/etc/etcdr/etcdr.yaml:ro"]
     tmpfs: ["/run/etcdr:mode=1777"]
   agent2:
     <<: *agent
     ports: ["127.0.0.1:23832:2383"]
-    volumes: ["repository:/repository", "./agent2.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "keys:/keys:ro", "./agent2.yaml:/etc/etcdr/etcdr.yaml:ro"]
     tmpfs: ["/run/etcdr:mode=1777"]
   agent3:
     <<: *agent
     ports: ["127.0.0.1:23833:2383"]
-    volumes: ["repository:/repository", "./agent3.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes: ["repository:/repository", "keys:/keys:ro", "./agent3.yaml:/etc/etcdr/etcdr.yaml:ro"]
     tmpfs: ["/run/etcdr:mode=1777"]
 
 volumes:
   repository: {}
+  keys: {}

@@ -3,6 +3,8 @@ etcd:
   endpoint: http://node1:2379
 repository:
   url: file:///repository
+  signing_key: /keys/signing.key
+  public_key: /keys/signing.pub
 agent:
   name: node1
   http: 0.0.0.0:2383

@@ -30,22 +30,40 @@ services:
     entrypoint: ["/bin/sh", "-c"]
     command:
       - |
-        test -f /repository/etcdr.json || etcdr init --repository file:///repository --no-encryption
-        chown -R 65532:65532 /repository /data1 /data2 /data3 /state
-    volumes: ["repository:/repository", "data1:/data1", "data2:/data2", "data3:/data3", "state:/state"]
+        test -f /keys/signing.key || etcdr keygen --dir /keys
+        test -f /repository/etcdr.json ||
+          etcdr init --repository file:///repository --no-encryption --signing-key /keys/signing.key
+        chown -R 65532:65532 /repository /keys /data1 /data2 /data3 /state
+    volumes: ["repository:/repository", "keys:/keys", "data1:/data1", "data2:/data2", "data3:/data3", "state:/state"]
 
   node1:
     <<: *node
-    volumes: ["repository:/repository", "data1:/data", "state:/state", "./node1.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes:
+      - repository:/repository
+      - keys:/keys:ro
+      - data1:/data
+      - state:/state
+      - ./node1.yaml:/etc/etcdr/etcdr.yaml:ro
   node2:
     <<: *node
-    volumes: ["repository:/repository", "data2:/data", "state:/state", "./node2.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes:
+      - repository:/repository
+      - keys:/keys:ro
+      - data2:/data
+      - state:/state
+      - ./node2.yaml:/etc/etcdr/etcdr.yaml:ro
   node3:
     <<: *node
-    volumes: ["repository:/repository", "data3:/data", "state:/state", "./node3.yaml:/etc/etcdr/etcdr.yaml:ro"]
+    volumes:
+      - repository:/repository
+      - keys:/keys:ro
+      - data3:/data
+      - state:/state
+      - ./node3.yaml:/etc/etcdr/etcdr.yaml:ro
 
 volumes:
   repository: {}
+  keys: {}
   data1: {}
   data2: {}
   data3: {}

@@ -1,5 +1,6 @@
 # An etcd StatefulSet (not a control plane's etcd) whose pods run `etcdr node`: etcd and its agent in
 # one container. Build the image with examples/docker/drill.Dockerfile. See docs/node.md.
+# Create the Secret etcdr-store as in docs/how-to/back-up-statefulset.md#install.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -14,6 +15,8 @@ data:
     repository:
       url: s3://backups/etcd
       credentials_file: /etc/etcdr-secret/store.env
+      signing_key: /etc/etcdr-secret/signing.key
+      public_key: /etc/etcdr-secret/signing.pub
     agent:
       http: 0.0.0.0:2383
       state_dir: /state/agent

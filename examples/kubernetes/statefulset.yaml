@@ -13,6 +13,8 @@ data:
     repository:
       url: s3://backups/etcd
       credentials_file: /etc/etcdr-secret/store.env
+      signing_key: /etc/etcdr-secret/signing.key
+      public_key: /etc/etcdr-secret/signing.pub
     schedules:
       - name: hourly
         cron: "@hourly"
