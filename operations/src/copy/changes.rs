@@ -48,7 +48,9 @@ struct DueSegment<'s> {
     segment: &'s ListedSegment,
     /// The short segments that are copied instead if this merged segment is corrupt.
     substitutes: Vec<&'s ListedSegment>,
-    /// Whether it is written only after all earlier segments.
+    /// Whether it replaces a copy with outdated recipients.
+    is_replacement: bool,
+    /// Whether it is written only after all segments that are due before it.
     is_ordered: bool,
 }
 
@@ -213,7 +215,7 @@ impl CopyChanges<'_> {
             let short: Vec<_> = short.collect();
             let (known_ends, check) = (BTreeMap::new(), MergedSegmentCheck::Header);
             let merged = find_merged_segments(from, &packs, &short, &known_ends, check).await;
-            let due = without_merged(due, &merged.map_err(TransferError::Source)?);
+            let due = in_order(without_merged(due, &merged.map_err(TransferError::Source)?));
 
             if dry_run {
                 due.iter().for_each(|it| add_to_totals(copied, it.segment));
@@ -376,39 +378,55 @@ impl CopyChanges<'_> {
         let is_in_target =
             |segment: &&ListedSegment| in_target.contains(&(segment.kind, segment.first));
         let copied: Vec<_> = listed.iter().filter(is_in_target).collect();
+        let was_rotated = self.has_outdated_copies(listed, &copied).await?;
 
-        // A key rotation rewrites the last segment last, so it is enough to check the first and the
-        // last.
-        let mut was_rotated = false;
-        for segment in copied.first().into_iter().chain(copied.last()) {
-            was_rotated |= self.has_outdated_recipients(segment).await?;
-        }
-
-        // Replacing a segment leaves no gap. The last one waits, for the sake of the check above.
         let mut due = Vec::new();
         for segment in listed {
-            let is_new = !is_in_target(&segment);
-            if is_new || was_rotated {
-                let is_ordered = is_new || copied.last() == Some(&segment);
-                due.push(DueSegment { segment, substitutes: Vec::new(), is_ordered });
+            let is_replacement = is_in_target(&segment);
+            if was_rotated || !is_replacement {
+                let is_ordered = !is_replacement;
+                due.push(DueSegment {
+                    segment,
+                    substitutes: Vec::new(),
+                    is_replacement,
+                    is_ordered,
+                });
             }
         }
         Ok(due)
     }
 
-    /// Returns `true` if the destination's copy of a segment is still encrypted to the recipients
-    /// from before a key rotation.
-    async fn has_outdated_recipients(
+    /// Returns `true` if a key rotation has finished with the `listed` segments, and those that
+    /// were `copied` are not all replaced yet. Rotations and copies both handle the oldest segment
+    /// last, so that it stands for all of them.
+    async fn has_outdated_copies(
         &self,
-        segment: &ListedSegment,
+        listed: &[ListedSegment],
+        copied: &[&ListedSegment],
     ) -> Result<bool, TransferError> {
-        let source_header = match self.from.segment_header(segment).await {
-            Err(error) if error.is_permanent() => return Ok(false),
-            source_header => source_header.map_err(TransferError::Source)?,
+        let Some((segment, header)) = self.oldest_intact(copied.iter().copied()).await? else {
+            return Ok(false);
         };
         let target_header = self.to.segment_header(segment).await;
-        Ok(target_header
-            .is_ok_and(|target_header| self.from.is_rotated(&source_header, &target_header)))
+        if !target_header.is_ok_and(|copy| self.from.is_rotated(&header, &copy)) {
+            return Ok(false);
+        }
+        let oldest = self.oldest_intact(listed.iter()).await?;
+        Ok(oldest.is_none_or(|(_, oldest)| !self.from.is_rotated(&header, &oldest)))
+    }
+
+    /// Returns the first of `segments` that has a usable header in the source, with that header.
+    async fn oldest_intact<'s>(
+        &self,
+        segments: impl Iterator<Item = &'s ListedSegment> + Send,
+    ) -> Result<Option<(&'s ListedSegment, SegmentHeader)>, TransferError> {
+        for segment in segments {
+            match self.from.segment_header(segment).await {
+                Err(error) if error.is_permanent() => {}
+                header => return Ok(Some((segment, header.map_err(TransferError::Source)?))),
+            }
+        }
+        Ok(None)
     }
 
     fn map_transfer_error(&self, error: TransferError) -> Error {
@@ -439,6 +457,18 @@ fn without_merged<'s>(
         kept.push(next);
     }
     kept
+}
+
+/// Puts the replacements after the new segments, newest first. They leave no gap, so only the
+/// oldest waits for the others.
+fn in_order(due: Vec<DueSegment<'_>>) -> Vec<DueSegment<'_>> {
+    let (mut replacements, mut ordered): (Vec<_>, Vec<_>) =
+        due.into_iter().partition(|it| it.is_replacement);
+    if let Some(oldest) = replacements.first_mut() {
+        oldest.is_ordered = true;
+    }
+    ordered.extend(replacements.into_iter().rev());
+    ordered
 }
 
 fn add_to_totals(copied: &mut CopiedChanges, segment: &ListedSegment) {

@@ -193,10 +193,10 @@ impl RotateRequest<'_> {
         let mut due =
             changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
         while let Some(segments) = due.next().await? {
-            // A copy infers from the last segment that all of them have been re-encrypted.
-            let (earlier, last) = segments.split_at(segments.len().saturating_sub(1));
-            for group in [earlier, last] {
-                let jobs = group.iter().map(|it| (it.size, self.reencrypt_segment(it)));
+            // A copy infers from the oldest segment that all later ones have been re-encrypted.
+            let (oldest, later) = segments.split_at(segments.len().min(1));
+            for group in [later, oldest] {
+                let jobs = group.iter().rev().map(|it| (it.size, self.reencrypt_segment(it)));
                 let (parts, result) = self.overlap().complete_sized(jobs).await;
                 for part in parts {
                     total.segments += part.segments;

@@ -44,6 +44,50 @@ fn new_key_restores_from_a_replica_that_has_both_copies() {
 }
 
 #[test]
+fn copy_during_any_step_of_a_rotation_is_completed_by_the_next_one() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    for _ in 0..4 {
+        cluster.put("/a", "archived");
+        wait_for_archive(&cluster, &agents);
+    }
+    agents[0].kill();
+
+    let keys = segment_keys(&backup, "live");
+    let paths: Vec<_> = keys.iter().map(|key| backup.object_path(key)).collect();
+    let read_all = || paths.iter().map(|path| std::fs::read(path).unwrap()).collect::<Vec<_>>();
+    let old = read_all();
+    rotate_key(&mut backup);
+    let new = read_all();
+    // An agent has written the last segment with the new key, and the rotation does the others.
+    let mut order: Vec<_> = (0..paths.len() - 1).collect();
+    order.sort_by_key(|index| (paths[*index].metadata().unwrap().modified().unwrap(), !index));
+
+    for (done, was_copied) in (0..order.len()).flat_map(|done| [(done, false), (done, true)]) {
+        let replica = backup.path(&format!("replica-{done}-{was_copied}"));
+        let init = ["init", "--repository", &replica, "--recipient", "new/recipient.txt"];
+        backup.run(&init).assert_ok();
+        let copy_after = |done: usize| {
+            for (step, index) in order.iter().enumerate() {
+                let contents = if step < done { &new } else { &old };
+                std::fs::write(&paths[*index], &contents[*index]).unwrap();
+            }
+            backup.run(&["copy", "--all", "--to", &replica, "--warnings-ok"]).assert_ok();
+        };
+        if was_copied {
+            copy_after(0);
+        }
+        copy_after(done);
+        copy_after(order.len());
+
+        for (key, expected) in keys.iter().zip(&new) {
+            let copy = std::fs::read(format!("{replica}/{key}")).unwrap();
+            assert!(copy == *expected, "{key} is outdated in {replica}");
+        }
+    }
+}
+
+#[test]
 fn segment_that_is_merged_while_it_is_rotated_is_no_failure() {
     // The writes of each segment. The second is the rotation's, and a merge then deletes it.
     let writes = Mutex::new(Vec::new());
