@@ -24,7 +24,7 @@ use crate::sign::{
 use crate::store::retry::with_retries;
 
 /// The maximum number of reports of one kind that a listing returns.
-const MAX_LISTED_REPORTS: usize = 200_000;
+pub const MAX_LISTED_REPORTS: usize = 200_000;
 
 /// The periods before now that are searched in turn for the newest reports. Storage backends list
 /// only in ascending order, so the newest keys cannot be requested directly.

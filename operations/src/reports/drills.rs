@@ -1,10 +1,10 @@
 //! Stores drill reports in the repository, and reads them back for commands and status pages.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, newest};
+use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, Work, newest};
 use etcdr_schemas::report::{DoubtfulReport, DrillCheck, DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId, Notice, NoticeKind};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 
 use crate::Error;
 use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError, notify};
@@ -14,8 +14,6 @@ use crate::setup::settings::Settings;
 pub const MAX_REPORTS: usize = 60;
 /// The maximum number of reports that are read to find the last verdict sent to the webhook.
 const MAX_NOTIFICATION_LOOKBACK: usize = 5;
-/// The maximum number of reports that are read concurrently.
-pub(super) const MAX_CONCURRENT_READS: usize = 4;
 /// The maximum number of reports that are listed as doubtful because their ID is in the future.
 const MAX_FUTURE_DATED_REPORTS: usize = 10;
 /// The maximum combined size of a report's summary, tool version and author, which appear in lists.
@@ -205,7 +203,7 @@ pub async fn read(
         read_report(repository, cluster, (*drill, *stored_at), extra_keys, now)
     };
     let reads: Vec<_> = past_drills.into_iter().map(read_listed).collect();
-    let mut reads = stream::iter(reads).buffered(MAX_CONCURRENT_READS);
+    let mut reads = repository.overlap(Work::Request).run(reads);
 
     while let Some((drill, result)) = reads.next().await {
         match result {

@@ -2,16 +2,17 @@
 
 use chrono::{DateTime, NaiveDate, TimeDelta, Utc};
 use etcdr_repository::newest::SKEW;
-use etcdr_repository::{AuditReportName, Error as RepositoryError, PublicKey, Repository};
+use etcdr_repository::reports::MAX_LISTED_REPORTS;
+use etcdr_repository::{AuditReportName, Error as RepositoryError, PublicKey, Repository, Work};
 use etcdr_schemas::report::{
     AuditEvidence, AuditReport, AuditSummary, DrillEvidence, DrillPeriod, DrillReport,
     ReportSignature, SignatureState,
 };
 use etcdr_schemas::{ClusterName, Diagnose as _, DrillId};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 
 use crate::Error;
-use crate::reports::drills::{self, DATED_IN_FUTURE, ListedDrill, MAX_CONCURRENT_READS};
+use crate::reports::drills::{self, DATED_IN_FUTURE, ListedDrill};
 use crate::reports::{self, PersistedReport, ReportReadError, upkeep};
 use crate::setup::settings::Settings;
 
@@ -21,14 +22,17 @@ mod results;
 const DEFAULT_DAYS: i64 = 90;
 /// The maximum length of a period: ten years.
 const MAX_DAYS: i64 = 3653;
-/// The number of reports from which [`Repository::reports`] leaves out the oldest ones.
-const MAX_LISTED_REPORTS: usize = 200_000;
+
+/// The number of audit reports that are read at once. Each has a result for every snapshot.
+const MAX_AUDITS_IN_MEMORY: usize = 8;
 
 /// Consecutive days in UTC, none of which is in the future. A part of a day could omit a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Period {
     from: NaiveDate,
     to: NaiveDate,
+    /// Whether the user has chosen the first day.
+    has_chosen_start: bool,
 }
 
 /// The reason why two days do not form a [`Period`].
@@ -56,6 +60,7 @@ impl Period {
         to: Option<NaiveDate>,
         today: NaiveDate,
     ) -> Result<Self, InvalidPeriod> {
+        let has_chosen_start = from.is_some();
         let to = to.unwrap_or(today).min(today);
         let from = from.or(to.checked_sub_signed(TimeDelta::days(DEFAULT_DAYS - 1))).unwrap_or(to);
         if from > today {
@@ -65,8 +70,16 @@ impl Period {
         } else if (to - from).num_days() >= MAX_DAYS {
             Err(InvalidPeriod::TooLong)
         } else {
-            Ok(Self { from, to })
+            Ok(Self { from, to, has_chosen_start })
         }
+    }
+
+    /// Leaves out the days before `first`, unless the user has asked for them.
+    fn starting_by_default_at(self, first: NaiveDate) -> Self {
+        if self.has_chosen_start {
+            return self;
+        }
+        Self { from: first.clamp(self.from, self.to), ..self }
     }
 
     fn contains(self, time: DateTime<Utc>) -> bool {
@@ -101,6 +114,14 @@ pub async fn read(
         listed_audits.get(MAX_LISTED_REPORTS - 1).map(|(name, _)| name.audit.time()),
     ];
     let last_unlisted = last_unlisted.into_iter().flatten().max().map(|time| time.date_naive());
+
+    // Nothing could be drilled before the repository existed. A copy may have older reports.
+    let oldest = [
+        listed_drills.last().map(|(drill, _)| drill.time()),
+        listed_audits.last().map(|(name, _)| name.audit.time()),
+    ];
+    let first = oldest.into_iter().flatten().fold(repository.info().created_at, DateTime::min);
+    let period = period.starting_by_default_at(first.date_naive());
 
     let drills = drill_reader.read_drills(listed_drills, period).await?;
     let audits = audit_reader.read_audits(listed_audits, period).await?;
@@ -165,8 +186,8 @@ impl<'a> ReportReader<'a> {
         period: Period,
     ) -> Result<Vec<DrillEvidence>, RepositoryError> {
         listed.retain(|(drill, _)| period.contains(drill.time()));
-        let reads = stream::iter(listed.into_iter().rev()).map(|drill| self.read_drill(drill));
-        reads.buffered(MAX_CONCURRENT_READS).try_collect().await
+        let reads: Vec<_> = listed.into_iter().rev().map(|drill| self.read_drill(drill)).collect();
+        self.repository.overlap(Work::Request).run(reads).try_collect().await
     }
 
     async fn read_drill(
@@ -195,8 +216,10 @@ impl<'a> ReportReader<'a> {
         // The last report of an audit includes the results of the earlier ones.
         listed.dedup_by_key(|(name, _)| name.audit);
         listed.retain(|(name, stored_at)| period.overlaps(name.audit.time(), *stored_at));
-        let reads = stream::iter(listed.into_iter().rev()).map(|(name, _)| self.read_audit(name));
-        let mut audits: Vec<_> = reads.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+        let reads: Vec<_> =
+            listed.into_iter().rev().map(|(name, _)| self.read_audit(name)).collect();
+        let overlap = self.repository.overlap(Work::Request).at_most(MAX_AUDITS_IN_MEMORY);
+        let mut audits: Vec<_> = overlap.run(reads).try_collect().await?;
 
         // A report that was copied was stored later than it was written.
         audits.retain(|AuditEvidence { audit, report, .. }| {
@@ -258,10 +281,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_chosen_period_starts_before_the_repository() {
+        let date = |text: &str| text.parse::<NaiveDate>().unwrap();
+        // The chosen start, the first day of the repository, and the start of the period.
+        let cases = [
+            (None, "2027-01-03", "2027-01-03"),
+            (None, "2020-01-01", "2026-10-08"),
+            (None, "2028-01-01", "2027-01-05"),
+            (Some("2026-12-01"), "2027-01-03", "2026-12-01"),
+        ];
+        for (from, first, expected) in cases {
+            let period = Period::new(from.map(date), None, date("2027-01-05")).unwrap();
+            assert_eq!(period.starting_by_default_at(date(first)).from, date(expected), "{first}");
+        }
+    }
+
+    #[test]
     fn period_ends_today_at_the_latest_and_rejects_impossible_days() {
         let day = |text: &str| text.parse::<NaiveDate>().ok();
         let date = |text| day(text).unwrap();
-        let period = |from, to| Ok(Period { from: date(from), to: date(to) });
+        let period = |from, to| Ok((date(from), date(to)));
         let cases = [
             ("", "", period("2026-10-08", "2027-01-05")),
             ("", "2026-12-31", period("2026-10-03", "2026-12-31")),
@@ -277,7 +316,7 @@ mod tests {
         ];
         for (from, to, expected) in cases {
             assert_eq!(
-                Period::new(day(from), day(to), date("2027-01-05")),
+                Period::new(day(from), day(to), date("2027-01-05")).map(|it| (it.from, it.to)),
                 expected,
                 "{from} {to}"
             );

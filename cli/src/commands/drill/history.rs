@@ -36,7 +36,7 @@ const MAX_REPORT_WARNINGS: usize = 3;
   etcdr drill history
   etcdr drill history --from 2026-10-01 --to 2026-12-31 --html q4.html")]
 pub(super) struct Args {
-    /// First day of the period, such as 2026-10-01 or 30d (ago) [default: 90 days are shown]
+    /// First day of the period, such as 2026-10-01 or 30d (ago) [default: up to 90 days]
     #[arg(long, value_name = "DAY", value_parser = times::parse_utc_day)]
     from: Option<NaiveDate>,
 

@@ -111,7 +111,7 @@ mod tests {
         use PeriodResult::{NoDrill, Pending, Unknown};
 
         let date = |day| NaiveDate::from_ymd_opt(2027, 1, day).unwrap();
-        let period = Period { from: date(1), to: date(4) };
+        let period = Period { from: date(1), to: date(4), has_chosen_start: true };
         let days = group_by_day(Vec::new(), period, Some(date(2)), date(4));
 
         let results: Vec<_> = days.iter().map(|day| day.result).collect();
