@@ -129,9 +129,8 @@ impl Loss {
         let mut losses = Vec::new();
         for incident in find_incidents(removals, &|key| group.matches(key)).iter().rev() {
             if group.is_wide {
-                let loss = Self::of_incident(group, incident, incident.start, &incident.members);
-                let may_be_several = may_be_several_commands(&incident.members, removals);
-                losses.push(Self { may_be_several, ..loss });
+                let (start, members) = (incident.start, &incident.members);
+                losses.push(Self::of_incident(group, incident, start, members, removals));
                 continue;
             }
             // Each deletion of a named object stands alone.
@@ -142,9 +141,9 @@ impl Loss {
                         std::ptr::eq(member.root, own.root)
                             && member.removal.start.revision >= own.removal.start.revision
                     });
-                    let loss = Self::of_incident(group, incident, own.request(), &members);
-                    let may_be_several = may_be_several_commands(&members, removals);
-                    losses.push(Self { is_routine: false, is_cut: false, may_be_several, ..loss });
+                    let loss =
+                        Self::of_incident(group, incident, own.request(), &members, removals);
+                    losses.push(Self { is_routine: false, is_cut: false, ..loss });
                 }
             }
         }
@@ -157,6 +156,7 @@ impl Loss {
         incident: &Incident<'_>,
         start: ArchivedChange,
         members: &[Member<'_>],
+        removals: &Removals,
     ) -> Self {
         let mut loss = Self {
             point: point_before(start).to_string(),
@@ -166,6 +166,7 @@ impl Loss {
             whole: incident.whole.map(|removal| removal.key.clone()),
             is_routine: incident.is_routine(),
             is_cut: incident.is_cut,
+            may_be_several: may_be_several_commands(members, removals),
             ..Self::default()
         };
         let volumes = incident.reclaimed_volumes.iter().map(|it| Member { removal: it, root: it });
