@@ -240,7 +240,10 @@ pub(super) async fn check_host(context: &Context<'_>) -> Result<(), Error> {
     let (reason, next) = if !context.is_root {
         ("this command must run as root", "Run it again with sudo.")
     } else if context.ignores_systemd || !Path::new("/run/systemd/system").is_dir() {
-        ("this host does not run systemd", "Run `etcdr agent` under this host's service manager.")
+        (
+            "this host does not run systemd",
+            "Run `etcdr agent` under this host's service manager, and the upkeep from cron.",
+        )
     } else if context.agent.status().await.is_ok()
         && run_program("systemctl", &["is-active", AGENT_UNIT]).await.is_err()
     {
