@@ -169,9 +169,10 @@ fn audit_and_prune_timers_start_valid_commands() {
     }
 }
 
-/// Users copy this example first, so it may refer only to files that every kubeadm host has.
+/// Users copy this example first, so it may refer only to files that every kubeadm host has,
+/// and to the signing keys from `keygen`.
 #[test]
-fn minimal_example_refers_only_to_kubeadm_files() {
+fn minimal_example_refers_only_to_kubeadm_files_and_the_signing_keys() {
     fn collect_paths(value: &Value, paths: &mut Vec<String>) {
         match value {
             Value::String(text) if text.starts_with('/') => paths.push(text.clone()),
@@ -186,7 +187,8 @@ fn minimal_example_refers_only_to_kubeadm_files() {
         .iter()
         .for_each(|document| collect_paths(document, &mut paths));
     paths.retain(|file| !file.starts_with("/etc/kubernetes/pki/etcd/"));
-    assert_eq!(paths, Vec::<String>::new());
+    paths.sort();
+    assert_eq!(paths, ["/etc/etcdr/keys/signing.key", "/etc/etcdr/keys/signing.pub"]);
 }
 
 /// Returns the pod spec of every `Pod`, `StatefulSet`, `Job` and `CronJob` in an example file.
