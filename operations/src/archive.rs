@@ -29,7 +29,7 @@ pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
 pub use reading::builder::WrittenPoint;
-pub(crate) use reading::changes::{ChangeQuery, scan_changes};
+pub(crate) use reading::changes::{ChangeQuery, scan_timelines};
 pub use reading::fallback::{BuiltPoint, MakeFile};
 pub(crate) use reading::finder::Search;
 pub use reading::finder::{Finder, FoundPoint, LastChange, PointName};
@@ -49,6 +49,7 @@ pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,
 };
+pub(crate) use reading::survey::survey_since;
 pub use reading::survey::{SurveyedSegment, SurveyedTimeline, survey};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub(crate) use retention::expiration::delete_timelines;

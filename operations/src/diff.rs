@@ -14,7 +14,7 @@ use etcdr_schemas::escape::{key_text, shortened};
 use etcdr_schemas::report::{
     ChangeKind, KindChanges, ObjectDifference, OmittedDifferences, RevertState,
 };
-use tokio::task::spawn_blocking;
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
 use crate::Error;
 use crate::lookup::key_reader::KeySource;
@@ -32,6 +32,7 @@ use content::{Content, Digest};
 pub use revert::RevertGroup;
 pub use rules::{Detail, DiffRules};
 use summary::{Summarizer, Summary};
+pub use writers::ArchivedWrites;
 
 /// The maximum number of listed objects in a diff, and in a preview.
 const MAX_LISTED_OBJECTS: usize = 10_000;
@@ -88,11 +89,19 @@ pub async fn compare(
     let is_whole = restored.only_prefixes.is_empty() && restored.exclude_prefixes.is_empty();
     let same_until = if is_whole { after.continue_from(&before) } else { None };
     let (rules, restored) = (rules.clone(), restored.clone());
+
+    // The changes are scanned first, which leaves time to download the snapshot.
+    let mut downloads = JoinSet::new();
+    let download = same_until.map(|_| downloads.spawn(before.clone().download_ahead()));
     spawn_blocking(move || {
+        let open_before = || {
+            download.iter().for_each(AbortHandle::abort);
+            before.open_mvcc_records()
+        };
         let summarizer = Summarizer::new(&rules);
         let visit_keys = |includes: &KeyFilter<'_>, visit: &mut VisitDifference<'_, Summary>| {
             let before = ComparedState {
-                open: &|| before.open_mvcc_records(),
+                open: &open_before,
                 includes: &|key| includes(key) && is_restored(&restored, key),
                 same_until: None,
             };

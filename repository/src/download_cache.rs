@@ -18,6 +18,9 @@ pub trait DownloadCache: Send + Sync {
     /// Returns the bytes that were stored under `key`, if the cache still has them.
     fn get(&self, key: &str) -> Option<Bytes>;
 
+    /// Returns `true` if [`Self::get`] would find `key`. This must not block.
+    fn contains(&self, key: &str) -> bool;
+
     /// Stores `bytes` under `key`, which may already have an entry. The cache may discard them.
     fn put(&self, key: &str, bytes: &[u8]);
 
@@ -57,6 +60,11 @@ impl ObjectCache {
         let cache = Arc::clone(&self.cache);
         let key = self.entry_key(range);
         bridge::spawn_blocking(&Handle::current(), move || Ok(cache.get(&key))).join().await
+    }
+
+    /// Returns `true` if the cache has bytes for `range`.
+    pub(crate) fn has(&self, range: &Range<u64>) -> bool {
+        self.cache.contains(&self.entry_key(range))
     }
 
     /// Stores the verified bytes of `range`.

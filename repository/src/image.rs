@@ -406,6 +406,11 @@ impl SealedImage {
         output
     }
 
+    /// Fills the repository's download cache for a later read, if it has a cache with room.
+    pub async fn download_ahead(&self) {
+        Box::pin(self.opened_data.stored_object.fill_download_cache()).await;
+    }
+
     /// Returns a random-access reader for the uncompressed snapshot file.
     ///
     /// Each chunk is verified if the manifest has chunk checksums. The checksum of the whole file

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::diff::{self, Detail, DiffRules, Differences, RevertGroup};
+use etcdr_operations::diff::{self, ArchivedWrites, Detail, DiffRules, Differences, RevertGroup};
 use etcdr_operations::exit_code;
 use etcdr_operations::get::Keys;
 use etcdr_operations::lookup::key_reader::{self, find_saved_encryption_configs};
@@ -88,8 +88,9 @@ impl Args {
         let encryption = self.encryption_config.as_deref();
         let encryption = objects::read_encryption_config_or_default(encryption, host.as_ref())?;
 
-        let from = self.open(global, &self.from).await?;
-        let to = self.open(global, to_name).await?;
+        let [from, to] = self.open(global, [&self.from, to_name]).await?;
+        let positions = from.value.position.zip(to.value.position);
+        let writes = positions.map(|it| ArchivedWrites::between(&to.global.settings, it.into()));
         let selector = key_reader::resolve_kinds([&from.value.source, &to.value.source], selector);
         let mut rules = DiffRules {
             selector: selector.await.map_err(|error| flags.explain_ambiguous_name(error.into()))?,
@@ -104,7 +105,9 @@ impl Args {
             let text = format!("nothing at either point matches {}", rules.selector);
             notices.push(NoticeKind::DiffNoMatch.with(text));
         }
-        if let Err(error) = Box::pin(add_writes(&from.value, &to, &mut differences, &rules)).await {
+        if let Some(writes) = writes
+            && let Err(error) = Box::pin(differences.add_writes(writes, &rules)).await
+        {
             let text = format!("cannot read the times and writers of the changes: {error}");
             notices.push(NoticeKind::DiffWritersUnknown.with(text));
         }
@@ -141,12 +144,27 @@ impl Args {
         }
     }
 
-    async fn open(&self, global: &Global, name: &str) -> Result<ResolvedWithNotices<Keys>> {
-        let reference = resolve::parse_backup_reference(global, Path::new(name))?;
+    /// Opens both points at once, and prints their notices in order.
+    async fn open(
+        &self,
+        global: &Global,
+        names: [&str; 2],
+    ) -> Result<[ResolvedWithNotices<Keys>; 2]> {
         let lookup = RecoveryPointLookup::new(global, self.point);
-        lookup.require_repository(&reference)?;
-        let keys = lookup.resolver.keys_in_place(&reference, &scratch::create_file_in_temp_dir);
-        lookup.report_resolution(&reference, Box::pin(keys).await).await
+        let parse = |name: &str| -> Result<_> {
+            let reference = resolve::parse_backup_reference(global, Path::new(name))?;
+            lookup.require_repository(&reference)?;
+            Ok(reference)
+        };
+        let (from, to) = (parse(names[0])?, parse(names[1])?);
+
+        let new_file = &scratch::create_file_in_temp_dir;
+        let (from_keys, to_keys) = tokio::join!(
+            Box::pin(lookup.resolver.keys_in_place(&from, new_file)),
+            Box::pin(lookup.resolver.keys_in_place(&to, new_file)),
+        );
+        let from = lookup.report_resolution(&from, from_keys).await?;
+        Ok([from, lookup.report_resolution(&to, to_keys).await?])
     }
 
     /// Compares the points. Compares them again if the saved host files have a missing encryption
@@ -202,20 +220,6 @@ impl Args {
         }
         command.to_string()
     }
-}
-
-/// Adds the times and writers of the changes, if both points are in the repository.
-async fn add_writes(
-    from: &Keys,
-    to: &ResolvedWithNotices<Keys>,
-    differences: &mut Differences,
-    rules: &DiffRules,
-) -> Result<()> {
-    let (Some(first), Some(last)) = (from.position, to.value.position) else { return Ok(()) };
-    let (repository, identities) =
-        (to.global.open_repository().await?, to.global.load_identities()?);
-    let finder = resolve::new_recovery_point_finder(&to.global, &repository, &identities);
-    Ok(differences.add_writes(&finder, [first, last], rules).await?)
 }
 
 /// Takes the objects that have changed since `to` out of the revert. Returns a note if it cannot.

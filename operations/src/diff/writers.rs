@@ -4,14 +4,17 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use chrono::TimeDelta;
+use etcdr_repository::Repository;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::ObjectWrite;
+use tokio::task::JoinSet;
 
 use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
-use crate::archive::{ChangeQuery, Finder, scan_changes};
+use crate::archive::{ChangeQuery, SurveyedTimeline, scan_timelines, survey_since};
 use crate::get::KeysPosition;
+use crate::setup::settings::Settings;
 
 /// The maximum number of listed writes of one object.
 const MAX_LISTED_WRITES: usize = 10;
@@ -25,6 +28,32 @@ struct WriteLog {
     writes: Vec<ObjectWrite>,
 }
 
+/// The part of the change archive between two points. It is surveyed while they are compared.
+pub struct ArchivedWrites {
+    settings: Settings,
+    points: [KeysPosition; 2],
+    survey: JoinSet<Result<(Repository, Vec<SurveyedTimeline>), Error>>,
+}
+
+impl ArchivedWrites {
+    /// Starts the survey in the background. Dropping the result ends it.
+    #[must_use]
+    pub fn between(settings: &Settings, points: [KeysPosition; 2]) -> Self {
+        let [from, to] = points;
+        let mut survey = JoinSet::new();
+        if from.revision < to.revision {
+            let settings = settings.clone();
+            survey.spawn(async move {
+                let repository = settings.open().await?;
+                let since = from.at - TIME_MARGIN;
+                let timelines = survey_since(&repository, &settings.config.cluster, since).await?;
+                Ok((repository, timelines))
+            });
+        }
+        Self { settings: settings.clone(), points, survey }
+    }
+}
+
 impl Differences {
     /// Adds the writes between two points to the listed objects. Adds none unless every change
     /// between the points is archived, because an edit in a gap would be attributed to the next
@@ -34,13 +63,15 @@ impl Differences {
     /// Fails if the change archive cannot be read.
     pub async fn add_writes(
         &mut self,
-        finder: &Finder<'_>,
-        [from, to]: [KeysPosition; 2],
+        ArchivedWrites { settings, points: [from, to], mut survey }: ArchivedWrites,
         rules: &DiffRules,
     ) -> Result<(), Error> {
-        if self.listed.is_empty() || from.revision >= to.revision {
+        if self.listed.is_empty() {
             return Ok(());
         }
+        let Some(surveyed) = survey.join_next().await else { return Ok(()) };
+        let (repository, timelines) = surveyed??;
+        let identities = settings.identities()?;
 
         let keys: HashSet<_> = self.listed.keys().cloned().collect();
         let query = ChangeQuery {
@@ -53,7 +84,7 @@ impl Differences {
 
         // A rollback repeats revisions, so each uninterrupted range has logs of its own.
         let mut logs = HashMap::<(usize, Vec<u8>), WriteLog>::new();
-        let period = scan_changes(finder, query, |change| {
+        let period = scan_timelines(&repository, &identities, &timelines, query, |change| {
             let revision = change.id.revision;
             let Some(listed) = self.listed.get(&change.key) else { return };
             if revision <= from.revision || revision > to.revision {

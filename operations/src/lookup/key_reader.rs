@@ -534,6 +534,13 @@ impl KeySource {
         Some(revision)
     }
 
+    /// Downloads the snapshot data for a later scan, if the repository has a download cache.
+    pub(crate) async fn download_ahead(self) {
+        if let Some(image) = self.snapshot_data {
+            image.download_ahead().await;
+        }
+    }
+
     /// Looks up named keys in the key index of a stored snapshot, reading only the pages that lead
     /// to them. Returns `None` if that is not possible. This function blocks.
     pub(crate) fn search_index(

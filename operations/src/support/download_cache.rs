@@ -155,6 +155,12 @@ impl DownloadCache for FileCache {
         Some(bytes.into())
     }
 
+    fn contains(&self, key: &str) -> bool {
+        let files = Arc::clone(&self.files());
+        files.for_ciphertext.entries().contains_key(key)
+            || files.for_plaintext.entries().contains_key(key)
+    }
+
     fn put(&self, key: &str, bytes: &[u8]) {
         let files = Arc::clone(&self.files());
         self.append(&files.for_plaintext, key, bytes);

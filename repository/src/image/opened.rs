@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use age::stream::StreamReader;
 use bytes::Bytes;
 use etcdr_schemas::manifest::{Compression, Encryption, Image};
-use futures_util::stream::{BoxStream, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::runtime::Handle;
 
 use super::age_file::{
@@ -512,6 +512,19 @@ impl StoredSnapshotObject {
 
     fn lock_cache(&self) -> MutexGuard<'_, ChunkCache> {
         self.chunk_cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Downloads the chunks in order into the download cache, and keeps none in memory. Stops at an
+    /// error, which the reader of that chunk reports, or as soon as the cache discards a chunk.
+    pub(crate) async fn fill_download_cache(&self) {
+        let Some(fetcher) = &self.chunk_fetcher else { return };
+        let Some(cache) = &fetcher.download_cache else { return };
+        let store = |range: Range<u64>| async move {
+            cache.has(&range)
+                || fetcher.fetch(range.clone(), Urgency::Ahead).await.is_ok() && cache.has(&range)
+        };
+        let stored = stream::iter(fetcher.layout().fetch_ranges()).map(store);
+        stored.buffered(MIN_CONCURRENT_FETCHES + 1).all(|is_stored| async move { is_stored }).await;
     }
 
     /// Frees all cached chunks.

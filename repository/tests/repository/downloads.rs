@@ -108,6 +108,10 @@ impl DownloadCache for MemoryCache {
         self.0.lock().unwrap().get(key).cloned()
     }
 
+    fn contains(&self, key: &str) -> bool {
+        self.0.lock().unwrap().contains_key(key)
+    }
+
     fn put(&self, key: &str, bytes: &[u8]) {
         self.0.lock().unwrap().insert(key.to_owned(), Bytes::copy_from_slice(bytes));
     }
@@ -115,6 +119,42 @@ impl DownloadCache for MemoryCache {
     fn put_encrypted(&self, key: &str, bytes: &[u8]) {
         self.1.store(true, Relaxed);
         self.put(key, bytes);
+    }
+}
+
+/// A cache that has no room.
+struct FullCache;
+
+impl DownloadCache for FullCache {
+    fn get(&self, _: &str) -> Option<Bytes> {
+        None
+    }
+
+    fn contains(&self, _: &str) -> bool {
+        false
+    }
+
+    fn put(&self, _: &str, _: &[u8]) {}
+}
+
+#[tokio::test]
+async fn download_ahead_serves_the_next_read_or_stops_at_a_full_cache() {
+    let fixture = Fixture::new(12).await;
+    let repository = fixture.open_bucket().await;
+    let cached = repository.clone().with_download_cache(Arc::new(MemoryCache::default()));
+    let image = fixture.open_image(&cached).await;
+    image.download_ahead().await;
+    assert_eq!(fixture.store.take_traffic().bytes(), fixture.image.stored_size);
+    fixture.read_in_order(&image).await;
+    assert_eq!(fixture.store.take_traffic().bytes(), 0);
+
+    for (repository, most_chunks) in
+        [(repository.clone(), 0), (repository.with_download_cache(Arc::new(FullCache)), 4)]
+    {
+        let image = fixture.open_image(&repository).await;
+        fixture.store.take_traffic();
+        image.download_ahead().await;
+        assert!(fixture.store.take_traffic().ranges.len() <= most_chunks);
     }
 }
 

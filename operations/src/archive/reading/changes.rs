@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::OpenSegment;
 use etcdr_repository::lineages::ArchivedChange;
+use etcdr_repository::{Identities, OpenSegment, Repository, Work};
 use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use tokio::task::spawn_blocking;
 
 use super::finder::Finder;
@@ -23,8 +23,8 @@ use crate::archive::graph::timelines::shares_revision_history;
 use crate::backup_cache::ChangeReceiveTimes;
 use crate::support::at_rest::EncryptionConfig;
 
-/// The number of segments that are read concurrently.
-const SEGMENT_READ_CONCURRENCY: usize = 8;
+/// The usual size of a record block. A segment is decompressed one block at a time.
+const BLOCK_BYTES: u64 = 4 << 20;
 
 /// The maximum number of corrupt segments that a scan lists.
 const MAX_REPORTED_CORRUPT_SEGMENTS: usize = 20;
@@ -98,34 +98,48 @@ pub(crate) struct ScannedPeriod {
 pub(crate) async fn scan_changes(
     finder: &Finder<'_>,
     query: ChangeQuery,
-    mut visit: impl FnMut(ScannedChange),
+    visit: impl FnMut(ScannedChange),
 ) -> Result<ScannedPeriod, Error> {
     let Finder { repository, cluster, identities, .. } = *finder;
-    let query = Arc::new(query);
     let timelines = survey_since(repository, cluster, query.since).await?;
+    scan_timelines(repository, identities, &timelines, query, visit).await
+}
 
+/// Like [`scan_changes`], for `timelines` that have been surveyed since the start of the query.
+///
+/// # Errors
+/// Returns the same errors as [`scan_changes`].
+pub(crate) async fn scan_timelines(
+    repository: &Repository,
+    identities: &Identities,
+    timelines: &[SurveyedTimeline],
+    query: ChangeQuery,
+    mut visit: impl FnMut(ScannedChange),
+) -> Result<ScannedPeriod, Error> {
+    let query = Arc::new(query);
     let archive_start = timelines.iter().find_map(|timeline| Some(timeline.parts().first()?.from));
     let newest_part = timelines.last().and_then(|last| last.parts().pop());
     let mut period = ScannedPeriod {
         since: archive_start.unwrap_or(query.since).max(query.since),
         until: newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to)),
         damaged: Vec::new(),
-        gaps: Gaps::in_changes_since(&timelines, query.since),
-        stretches: find_stretches(&timelines),
+        gaps: Gaps::in_changes_since(timelines, query.since),
+        stretches: find_stretches(timelines),
         newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
     };
 
-    let mut reads = stream::iter(query.select_segments(&timelines))
-        .map(|(surveyed, after)| {
-            let query = Arc::clone(&query);
-            let read = async move {
-                let (header, segment) =
-                    repository.open_segment(&surveyed.listed, identities).await?;
-                spawn_blocking(move || query.read_changes(header.timeline, &segment, after)).await?
-            };
-            async move { (surveyed, read.await) }
-        })
-        .buffered(SEGMENT_READ_CONCURRENCY);
+    let mut reads = Vec::new();
+    for (surveyed, after) in query.select_segments(timelines) {
+        let query = Arc::clone(&query);
+        let read = async move {
+            let (header, segment) = repository.open_segment(&surveyed.listed, identities).await?;
+            spawn_blocking(move || query.read_changes(header.timeline, &segment, after)).await?
+        };
+        let record_bytes = surveyed.header.as_ref().map_or(0, |header| header.sum.bytes);
+        let bytes = surveyed.listed.size.max(record_bytes.min(BLOCK_BYTES));
+        reads.push((bytes, async move { (surveyed, read.await) }));
+    }
+    let mut reads = repository.overlap(Work::Request).run_sized(reads);
 
     let mut writers = WriterTracker::new(period.since);
     let mut stretch = 0;

@@ -72,7 +72,7 @@ pub async fn survey(
 
 /// Like [`survey`], but leaves out most of the segments that precede the time `since`, and treats
 /// unavailable ones as unusable.
-pub(super) async fn survey_since(
+pub(crate) async fn survey_since(
     repository: &Repository,
     cluster: &ClusterName,
     since: DateTime<Utc>,
@@ -131,8 +131,8 @@ impl BackupCacheLoader<'_> {
 
         sort_chronologically(&mut timelines, |timeline| &timeline.record);
         let (repository, cluster) = (self.source.repository, self.source.cluster);
-        let holds = repository.holds(cluster, DateTime::<Utc>::MIN_UTC).await?;
-        let deletion_log = repository.ledger(cluster).await?;
+        let holds = Box::pin(repository.holds(cluster, DateTime::<Utc>::MIN_UTC));
+        let (holds, deletion_log) = tokio::try_join!(holds, Box::pin(repository.ledger(cluster)))?;
         for (timeline, surveyed) in timelines_of(&timelines).into_iter().zip(&mut timelines) {
             surveyed.held = revisions_protected_by_holds(&holds, timeline.id);
             surveyed.pruned_until = deletion_log.changes_until(timeline.id);
