@@ -216,6 +216,23 @@ impl Command {
         )
     }
 
+    /// Returns `true` if the command decrypts backups, and compares them with their manifests.
+    const fn decrypts_data(&self) -> bool {
+        matches!(
+            self,
+            Self::Key(_)
+                | Self::Verify(_)
+                | Self::Audit(_)
+                | Self::Restore(_)
+                | Self::Recover(_)
+                | Self::Diff(_)
+                | Self::Undelete(_)
+                | Self::Open(_)
+                | Self::Drill(_)
+                | Self::Snapshot(snapshot::Command::Export(_) | snapshot::Command::Restore(_))
+        )
+    }
+
     /// Adds the command-specific flags that override settings in the configuration file.
     fn add_overrides(&self, overrides: &mut ConfigOverrides) {
         match self {
@@ -306,6 +323,7 @@ impl Cli {
                 let mut overrides = ConfigOverrides::default();
                 command.add_overrides(&mut overrides);
                 self.global.resolve_settings(overrides)?;
+                self.global.settings.may_run_key_plugins = command.decrypts_data();
                 // `stream run` is a daemon that runs next to a member, like an agent.
                 if !matches!(command, Command::Stream(stream::Command::Run(_))) {
                     self.global.settings.enable_fast_downloads();

@@ -484,18 +484,15 @@ pub enum Error {
         /// The error that revealed the corruption.
         source: Box<Self>,
     },
-    /// The HashKV of the rebuilt data differs from the HashKV that a member reported.
+    /// The HashKV of the rebuilt data differs from the HashKV that a member reported. Stored
+    /// reports repeat this message, so it has neither value.
     #[error(
-        "hash mismatch at revision {revision}: the HashKV of the rebuilt data is {found}, but a \
-         member reported {expected}"
+        "hash mismatch at revision {revision}: the rebuilt data has another HashKV than a member \
+         reported"
     )]
     Differs {
         /// The revision at which the hashes were compared.
         revision: Revision,
-        /// The HashKV of the rebuilt data.
-        found: u32,
-        /// The HashKV that the member reported.
-        expected: u32,
     },
 
     // Drills.

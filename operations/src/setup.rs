@@ -6,6 +6,7 @@
 
 pub mod agent_state;
 pub mod alias;
+mod checksum_secrets;
 pub mod found_keys;
 pub mod key_pairs;
 mod server_encryption;

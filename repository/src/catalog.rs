@@ -137,8 +137,9 @@ impl Repository {
             };
 
         let signature = self.check_manifest_signature(cluster, id, &bytes, stamps).await?;
-        let manifest = parse_manifest(cluster, id, &bytes)?;
+        let mut manifest = parse_manifest(cluster, id, &bytes)?;
         self.check_manifest_origin(cluster, id, &manifest).await?;
+        Box::pin(self.checksum_keys.unlock_manifest(&mut manifest)).await;
         Ok(LoadedManifest { manifest, signature, sha256: Sha256Digest::of(&bytes) })
     }
 

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
 use age::secrecy::{ExposeSecret, SecretString};
@@ -221,6 +221,9 @@ fn encrypt_error(error: EncryptError) -> Error {
 
 const PLUGIN_IDENTITY_PREFIX: &str = "AGE-PLUGIN-";
 
+/// Held while a plugin decrypts, because a hardware key serves one process at a time.
+static PLUGIN: Mutex<()> = Mutex::new(());
+
 /// A set of age identities (decryption keys). Clones share the same keys.
 #[derive(Clone, Default)]
 pub struct Identities {
@@ -283,6 +286,11 @@ impl Identities {
     #[must_use]
     pub const fn max_concurrent_uses(&self) -> usize {
         if self.has_plugin { 1 } else { usize::MAX }
+    }
+
+    /// Returns `true` if one of the identities needs a plugin.
+    pub(crate) const fn has_plugin(&self) -> bool {
+        self.has_plugin
     }
 
     /// Returns `true` if the set contains no identities.
@@ -420,10 +428,11 @@ impl Identities {
             },
             other => Error::damaged(key, format!("not a valid age file: {other}")),
         };
-        Decryptor::new_buffered(input)
-            .map_err(convert_error)?
-            .decrypt(identities)
-            .map_err(convert_error)
+        let decryptor = Decryptor::new_buffered(input).map_err(convert_error)?;
+        let turn = self.has_plugin.then(|| PLUGIN.lock().unwrap_or_else(PoisonError::into_inner));
+        let opened = decryptor.decrypt(identities);
+        drop(turn);
+        opened.map_err(convert_error)
     }
 }
 

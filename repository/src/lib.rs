@@ -134,6 +134,7 @@ pub mod ledger;
 pub mod retention;
 pub mod sweep;
 
+mod checksum_keys;
 mod found_keys;
 pub mod keys;
 pub mod sign;
@@ -148,6 +149,7 @@ pub use activity::Activity;
 pub use cache::Stamp;
 pub use catalog::{Listing, LoadedManifest, ManifestStamps, RecentSnapshots};
 pub use chain::Chain;
+pub use checksum_keys::{ChecksumKeys, RememberedSecret};
 pub use claims::{Claim, Slot};
 pub use download_cache::DownloadCache;
 pub use error::{BoxError, Error, Result, StoreFault};

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::SnapshotId;
+use etcdr_schemas::checksums::SecretId;
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, LineageId, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::BreakReport;
@@ -27,6 +28,7 @@ pub mod evidence;
 mod losses;
 mod predecessors;
 mod timelines;
+mod uncompared;
 
 pub use clusters::SplitBrain;
 pub(crate) use clusters::succession;
@@ -43,6 +45,8 @@ const MAX_SEARCHED_LINEAGES: usize = 64;
 pub struct SnapshotStates {
     /// Each snapshot's state, and whether the snapshot is suspect.
     snapshots: BTreeMap<SnapshotId, (State, bool)>,
+    /// The secret of each snapshot that has encrypted checksums.
+    secrets: BTreeMap<SnapshotId, SecretId>,
     timelines: Vec<ArchivedTimeline>,
 }
 
@@ -54,6 +58,14 @@ impl SnapshotStates {
             State::from_manifest(manifest),
             !manifest.suspect.is_empty(),
         );
+        if let Some(checksums) = manifest.encrypted_checksums() {
+            self.insert_secret(manifest.id, checksums.secret.id);
+        }
+    }
+
+    /// Adds the name of the secret with which the checksums of a snapshot are encrypted.
+    pub fn insert_secret(&mut self, id: SnapshotId, secret: SecretId) {
+        self.secrets.insert(id, secret);
     }
 
     /// Adds the state of a snapshot, given whether its manifest marks it as suspect.
@@ -68,6 +80,12 @@ impl SnapshotStates {
         self.snapshots.get(id).map(|(state, _)| state)
     }
 
+    /// Returns the name of a snapshot's secret, if its checksums are encrypted.
+    #[must_use]
+    pub fn secret_of(&self, id: &SnapshotId) -> Option<SecretId> {
+        self.secrets.get(id).copied()
+    }
+
     /// Replaces the timelines, which must be in chronological order.
     pub fn set_timelines(&mut self, timelines: Vec<ArchivedTimeline>) {
         self.timelines = timelines;
@@ -76,12 +94,14 @@ impl SnapshotStates {
     /// Adds the snapshots of `other`, and takes over its timelines.
     pub fn extend(&mut self, other: &Self) {
         self.snapshots.extend(other.snapshots.clone());
+        self.secrets.extend(&other.secrets);
         self.timelines.clone_from(&other.timelines);
     }
 
     /// Removes the snapshots for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(&SnapshotId) -> bool) {
         self.snapshots.retain(|id, _| keep(id));
+        self.secrets.retain(|id, _| keep(id));
     }
 }
 
@@ -150,6 +170,8 @@ struct Member {
     state: State,
     /// Whether the snapshot may be inconsistent or out of date, so that it proves nothing.
     is_suspect: bool,
+    /// The secret of its checksums, if they are encrypted.
+    secret: Option<SecretId>,
 }
 
 impl Lineages {
@@ -501,7 +523,7 @@ impl Member {
             });
         state.snapshot.get_or_insert((candidate.id, None));
         state.timeline_checks.retain(|_| !is_suspect);
-        Self { candidate: *candidate, state, is_suspect }
+        Self { candidate: *candidate, state, is_suspect, secret: states.secret_of(&candidate.id) }
     }
 
     fn name(&self) -> Option<LineageId> {

@@ -245,6 +245,10 @@ impl Repository {
         }
 
         manifest.repository_id = Some(self.id().to_owned());
+        if let Some(signing_key) = signing_key {
+            Box::pin(self.checksum_keys.encrypt_manifest(&mut manifest, self.id(), signing_key))
+                .await?;
+        }
         let manifest_key = layout::manifest(&cluster, &id);
         let json = manifest.to_json();
         let json = json.map_err(|error| Error::Worker(format!("cannot write JSON: {error}")))?;

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::cache::{ManifestCache, Stamp};
+use crate::checksum_keys::ChecksumKeys;
 use crate::download_cache::{DownloadCache, ObjectCache};
 use crate::error::{Error, Result, StoreFault};
 use crate::keys::Recipients;
@@ -69,6 +70,7 @@ pub struct Repository {
     pub(crate) found_keys: FoundKeys,
     /// The key that signs deletion log pages and timeline records.
     pub(crate) signer: Option<Arc<SigningKey>>,
+    pub(crate) checksum_keys: ChecksumKeys,
     pub(crate) retry_policy: RetryPolicy,
     /// Whether the storage backend was found to ignore conditional writes after `init`.
     ignores_write_condition: bool,
@@ -183,6 +185,7 @@ impl Repository {
             public_key: None,
             found_keys: FoundKeys::default(),
             signer: None,
+            checksum_keys: ChecksumKeys::default(),
             retry_policy,
             ignores_write_condition: false,
             manifest_cache: None,
@@ -348,6 +351,19 @@ impl Repository {
     pub fn with_public_key(mut self, key: PublicKey) -> Self {
         self.public_key = Some(key);
         self
+    }
+
+    /// Sets the keys with which the checksums in manifests and segment headers are decrypted.
+    #[must_use]
+    pub fn with_checksum_keys(mut self, keys: ChecksumKeys) -> Self {
+        self.checksum_keys = keys;
+        self
+    }
+
+    /// Returns the keys from [`Repository::with_checksum_keys`].
+    #[must_use]
+    pub const fn checksum_keys(&self) -> &ChecksumKeys {
+        &self.checksum_keys
     }
 
     /// Sets the key that signs deletion log pages and timeline records. `None` disables signing.

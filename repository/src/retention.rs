@@ -82,6 +82,10 @@ impl Policy {
             let reason = "last snapshot before a restore, rollback or reset";
             policy.last_copies.push((id, reason.to_owned()));
         }
+        for id in lineages.uncompared_snapshots() {
+            let reason = "last snapshot before the secret of the checksums changed";
+            policy.last_copies.push((id, reason.to_owned()));
+        }
         policy.sides = lineages.concurrent_sides();
         policy
     }

@@ -350,7 +350,7 @@ impl Repository {
     }
 
     /// Reads and decrypts a segment. The returned [`OpenSegment`] decompresses its blocks on
-    /// demand.
+    /// demand. The header's checksums can be decrypted, because the body contains their secret.
     ///
     /// # Errors
     /// Returns the same errors as [`Repository::segment_header`], and [`Error::NoIdentity`] or
@@ -360,7 +360,7 @@ impl Repository {
         segment: &ListedSegment,
         identities: &Identities,
     ) -> Result<(SegmentHeader, OpenSegment)> {
-        let (header, bytes, body_offset) =
+        let (mut header, bytes, body_offset) =
             Box::pin(self.read_segment_through_cache(segment)).await?;
 
         let identities = identities.clone();
@@ -372,7 +372,9 @@ impl Repository {
             drop(bytes);
             OpenSegment::new(body, &body_info, &identities, key)
         });
-        Ok((header, decrypting.join().await?))
+        let opened = decrypting.join().await?;
+        header.known_secret = opened.secret();
+        Ok((header, opened))
     }
 
     /// Verifies a segment's body against the size and checksum in its header. Needs no decryption
@@ -534,7 +536,7 @@ impl Repository {
         bytes: &[u8],
     ) -> Result<(SegmentHeader, usize)> {
         let corrupt = |reason: &str| Error::damaged(&segment.key, reason.to_owned());
-        let SegmentPreamble { header, signed_bytes, signature, body_offset } =
+        let SegmentPreamble { mut header, signed_bytes, signature, body_offset } =
             SegmentPreamble::read(&segment.key, bytes)?;
         if let Some(public) = &self.public_key {
             let text = STANDARD.decode(signature).map_err(|_| corrupt("it is not signed"))?;
@@ -558,6 +560,7 @@ impl Repository {
             return Err(corrupt("its header belongs to another segment"));
         }
         self.check_segment_origin(segment, &header).await?;
+        self.checksum_keys.unlock(&mut header);
         Ok((header, body_offset))
     }
 

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
+use etcdr_schemas::checksums::ChecksumSecret;
 use etcdr_schemas::stream::TimelineRecord;
 use etcdr_schemas::{ClusterName, SnapshotId, key_text};
 use minisign::{KeyPair, SecretKeyBox, SignatureBox};
@@ -200,6 +201,11 @@ impl SigningKey {
     pub fn public_key_file(&self) -> Result<String> {
         let key = minisign::PublicKey::from_secret_key(&self.0).and_then(|key| key.to_box());
         Ok(key.map_err(|error| bad_key_error("the signing key", error.to_string()))?.into_string())
+    }
+
+    /// Derives the key from which the secrets of checksums are derived, and that encrypts them.
+    pub(crate) fn wrapping_key(&self) -> ChecksumSecret {
+        ChecksumSecret::derive(&self.0.to_bytes(), "etcdr checksums")
     }
 
     /// Signs `bytes`, and returns the contents of the `.minisig` file.
@@ -523,6 +529,7 @@ mod tests {
             base: id(),
             after: None,
             by: "a1".to_owned(),
+            secret: None,
         };
         let subjects = [
             SignatureSubject::manifest(&id()),

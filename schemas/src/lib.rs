@@ -11,6 +11,7 @@
 //!   text form.
 //! - [`manifest`], [`claim`], [`pause`], [`hold`], [`ledger`], [`repository`]: the stored formats.
 //!   `docs/format.md` specifies all of them for other programs.
+//! - [`checksums`]: the encryption of the checksums of plaintext that those formats publish.
 //! - [`config`]: the configuration file of the agent and the command line, and its validation.
 //! - [`report`]: the JSON result of every command, and the [`report::Finding`]s of checks.
 //! - [`mod@message`]: user-facing text that contains structured commands.
@@ -66,6 +67,7 @@ pub mod ids;
 pub mod revision;
 pub mod version;
 
+pub mod checksums;
 pub mod claim;
 pub mod config;
 pub mod hold;

@@ -14,6 +14,10 @@ use crate::ids::{ClusterId, ClusterName, MemberId, RaftIndex, SnapshotId, Term};
 use crate::revision::Revision;
 use crate::{Message, Notice, NoticeKind, Subcommand, message};
 
+mod checksums;
+
+pub use checksums::EncryptedChecksums;
+
 /// The manifest format version that this build writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
 
@@ -250,11 +254,11 @@ pub struct HashKv {
 
 /// A member whose HashKV differs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Dissent {
+pub struct Dissent<H = u32> {
     /// The member ID.
     pub member_id: MemberId,
     /// The hash that the member returned.
-    pub hash: u32,
+    pub hash: H,
 }
 
 /// A member whose HashKV is unknown.
@@ -328,13 +332,18 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// Serializes the manifest to its stored form: JSON followed by a newline.
+    /// Serializes the manifest to its stored form: JSON followed by a newline. Checksums that are
+    /// stored encrypted are left out.
     ///
     /// # Errors
     /// Returns any error from serde_json. This does not happen for a manifest that etcdr built or
     /// parsed.
     pub fn to_json(&self) -> Result<Vec<u8>, serde_json::Error> {
-        let mut json = serde_json::to_vec_pretty(self)?;
+        let mut stored = self.clone();
+        if self.encrypted_checksums().is_some() {
+            stored.take_plain_checksums();
+        }
+        let mut json = serde_json::to_vec_pretty(&stored)?;
         json.push(b'\n');
         Ok(json)
     }

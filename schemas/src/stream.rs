@@ -10,17 +10,21 @@ use std::str::FromStr;
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
+use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
+use crate::checksums::{Checksum, ChecksumSecret, WrappedSecret};
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Dissent;
 use crate::revision::Revision;
 
+mod answers;
 mod position;
 
-pub use position::{MAX_TIMELINE_CHECKS, Position, TimelineAnswer, TimelineCheck};
+pub use answers::{MAX_TIMELINE_CHECKS, TimelineAnswer, TimelineCheck};
+pub use position::{Position, StoredPosition, StoredSum};
 
 /// The format version of segments and timeline records.
 pub const STREAM_FORMAT: u32 = 1;
@@ -111,7 +115,7 @@ impl JsonSchema for TimelineId {
 }
 
 /// The record of a timeline, stored as `<cluster>/deltas/histories/<history>.json`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct TimelineRecord {
     /// The format version. Always 1.
     pub format: u32,
@@ -123,12 +127,36 @@ pub struct TimelineRecord {
     /// When the timeline started, by the writer's clock.
     pub begun_at: DateTime<Utc>,
     /// The base snapshot. The timeline continues from its revision.
+    #[serde(alias = "base_snapshot")]
     pub base: SnapshotId,
     /// The previous timeline, and why it ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<TimelineAfter>,
     /// The agent that started the timeline.
     pub by: String,
+    /// The secret with which the timeline's checksums are encrypted, if they are.
+    pub secret: Option<WrappedSecret>,
+}
+
+impl Serialize for TimelineRecord {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("format", &self.format)?;
+        map.serialize_entry("cluster", &self.cluster)?;
+        map.serialize_entry("history", &self.timeline)?;
+        map.serialize_entry("begun_at", &self.begun_at)?;
+        // A reader that knows only plain checksums must refuse the whole timeline. If it accepted
+        // the record, it would take the segments for corrupt, and might prune them.
+        let base = if self.secret.is_some() { "base_snapshot" } else { "base" };
+        map.serialize_entry(base, &self.base)?;
+        if let Some(after) = &self.after {
+            map.serialize_entry("after", after)?;
+        }
+        map.serialize_entry("by", &self.by)?;
+        if let Some(secret) = &self.secret {
+            map.serialize_entry("secret", secret)?;
+        }
+        map.end()
+    }
 }
 
 /// The timeline that precedes another.
@@ -163,7 +191,7 @@ pub enum SegmentKind {
 
 /// The segment header, stored as the second line of a segment. It is not encrypted and contains no
 /// etcd keys or values.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHeader {
     /// The format version. Always 1.
     pub format: u32,
@@ -185,7 +213,7 @@ pub struct SegmentHeader {
     /// The number of records.
     pub rows: u64,
     /// The checksum of all records.
-    pub sum: RowSum,
+    pub sum: StoredSum,
     /// When the first revision was received, by the writer's clock.
     pub from: DateTime<Utc>,
     /// When the last revision was received.
@@ -203,7 +231,7 @@ pub struct SegmentHeader {
     pub body: SegmentBody,
     /// The latest HashKV that a member reported for an archived revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hash_kv: Option<StreamHash>,
+    pub hash_kv: Option<StreamHash<Checksum>>,
     /// The auth state in the last snapshot; absent if the member does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accounts: Option<AccountsState>,
@@ -213,6 +241,12 @@ pub struct SegmentHeader {
     /// A copy of the timeline record's fields, in case that record is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begun: Option<TimelineBeginning>,
+    /// The secret with which the timeline's checksums are encrypted, if they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<WrappedSecret>,
+    /// That secret, if this process knows it. It is not part of the stored header.
+    #[serde(skip)]
+    pub known_secret: Option<ChecksumSecret>,
     /// Fields added by newer versions, preserved unchanged.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
@@ -275,20 +309,50 @@ pub struct SegmentBody {
 }
 
 /// A HashKV that members reported.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct StreamHash {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamHash<H = u32> {
     /// The revision of the hash.
     pub revision: Revision,
     /// The compact revision of the hash; -1 if the cluster was never compacted.
     pub compact_revision: i64,
     /// The hash.
-    pub hash: u32,
+    pub hash: H,
     /// The members that reported this hash.
     #[serde(default)]
     pub agreed: Vec<MemberId>,
     /// The members that reported a different hash.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dissented: Vec<Dissent>,
+    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
+    pub dissented: Vec<Dissent<H>>,
+}
+
+impl<H: Copy> StreamHash<H> {
+    /// Converts each hash. `convert` also receives the context in which a hash is encrypted.
+    fn try_map<T>(&self, convert: impl Fn(H, &str) -> Option<T>) -> Option<StreamHash<T>> {
+        let Self { revision, compact_revision, .. } = *self;
+        let context = format!("hash {revision} {compact_revision}");
+        let mut dissented = Vec::new();
+        for Dissent { member_id, hash } in &self.dissented {
+            dissented.push(Dissent { member_id: *member_id, hash: convert(*hash, &context)? });
+        }
+        let (hash, agreed) = (convert(self.hash, &context)?, self.agreed.clone());
+        Some(StreamHash { revision, compact_revision, hash, agreed, dissented })
+    }
+}
+
+impl StreamHash {
+    /// Returns the hashes in the form that a segment header has until it is encrypted.
+    #[must_use]
+    pub fn to_stored(&self) -> Option<StreamHash<Checksum>> {
+        self.try_map(|hash, _| Some(Checksum::Plain(hash)))
+    }
+}
+
+impl StreamHash<Checksum> {
+    /// Returns the values, or `None` if they are encrypted and `secret` does not decrypt them.
+    #[must_use]
+    pub fn plain(&self, secret: Option<&ChecksumSecret>) -> Option<StreamHash> {
+        self.try_map(|hash, context| hash.plain(secret, context))
+    }
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod agent;
 mod etcd;
 mod facts;
 mod invariants;
+mod keys;
 mod restore;
 mod save;
 mod spool;
@@ -36,7 +37,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::invariants::{Fault, Trial};
-    use super::steps::{Step, generate, generate_with_stalls};
+    use super::steps::{Step, generate, generate_with_key_changes, generate_with_stalls};
 
     const DEFAULT_HISTORIES: u64 = 1000;
     const DEFAULT_LATE_HISTORIES: u64 = 150;
@@ -44,12 +45,14 @@ mod tests {
     /// The number of failures of one rule that are shortened and shown.
     const MAX_SHOWN_FAILURES: usize = 5;
 
-    /// The storage backend of a history. `known-failures.txt` has a section for each.
+    /// The storage backend of a history, or what else sets it apart.
+    /// `known-failures.txt` has a section for each.
     #[derive(Debug, Clone, Copy)]
     enum Backend {
         Prompt,
         LateConditional,
         LateUnconditional,
+        KeyChanges,
     }
 
     impl Backend {
@@ -58,6 +61,7 @@ mod tests {
                 Self::Prompt => generate(seed),
                 Self::LateConditional => generate_with_stalls(seed, false),
                 Self::LateUnconditional => generate_with_stalls(seed, true),
+                Self::KeyChanges => generate_with_key_changes(seed),
             }
         }
     }
@@ -157,6 +161,17 @@ mod tests {
     #[test]
     fn late_uploads_without_conditional_writes_keep_the_invariants() {
         check_requested_histories(Backend::LateUnconditional, DEFAULT_LATE_HISTORIES);
+    }
+
+    #[test]
+    fn rotated_keys_and_lost_secrets_keep_the_invariants() {
+        check_requested_histories(Backend::KeyChanges, DEFAULT_LATE_HISTORIES);
+    }
+
+    #[test]
+    #[ignore = "extended: randomized loop"]
+    fn long_run_key_changes() {
+        check_histories(Backend::KeyChanges, 1, 5000);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use etcdr_schemas::Revision;
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 
 use super::abort::ScenarioAbort;
@@ -21,6 +22,13 @@ impl DrillCheckResults {
         let expected = expected.to_string();
         let found = found.to_string();
         self.record(name, expected == found, expected, found);
+    }
+
+    /// Records a comparison of HashKVs. The report is stored unencrypted, so it has no hash.
+    pub(super) fn record_hashes(&mut self, name: &str, revision: Revision, are_equal: bool) {
+        let expected = format!("the same HashKV at revision {revision}");
+        let found = if are_equal { expected.clone() } else { "another HashKV".to_owned() };
+        self.record(name, are_equal, expected, found);
     }
 
     /// Records a check as passed or failed.

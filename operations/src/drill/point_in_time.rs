@@ -128,9 +128,8 @@ impl ScenarioRunner<'_> {
             EXPECTED_INTACT_ARCHIVE,
             EXPECTED_INTACT_ARCHIVE,
         );
-        if let Some(StreamHash { revision, hash, .. }) = &written.proven {
-            let text = format!("{hash} at revision {revision}");
-            self.checks.record_comparison(names::HASH_SAVED, &text, &text);
+        if let Some(StreamHash { revision, .. }) = &written.proven {
+            self.checks.record_hashes(names::HASH_SAVED, *revision, true);
         }
 
         // The restore drops older revisions, so compute the hash as if etcd had compacted up to

@@ -386,13 +386,11 @@ impl ScenarioRunner<'_> {
             return Ok(());
         };
 
-        let describe = |hash: u32| format!("{hash} at revision {}", saved.revision);
-        let expected = describe(saved.hash);
         let recorded = saved.clone();
         let first_member = self.member_names().first().copied().unwrap_or_default();
         let db = database_path(&self.data_dir(first_member));
         let computed = self.run_blocking(move || expected::compute_hash_kv(&db, &recorded)).await?;
-        self.checks.record_comparison(names::HASH_SAVED, expected, describe(computed.hash));
+        self.checks.record_hashes(names::HASH_SAVED, saved.revision, computed.hash == saved.hash);
         Ok(())
     }
 

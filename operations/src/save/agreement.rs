@@ -110,8 +110,8 @@ impl HashVerdict {
         };
 
         if has_majority && largest.members.contains(&source) {
-            let dissents = others.iter().flat_map(SameHashGroup::mismatch_entries);
-            return dissents.map(|dissent| describe_hash_mismatch(revision, &dissent)).collect();
+            let members = others.iter().flat_map(|group| &group.members);
+            return members.map(|member| describe_hash_mismatch(revision, *member)).collect();
         }
 
         let opponents = if has_majority {
@@ -121,10 +121,9 @@ impl HashVerdict {
         };
         let describe_group = |group: &SameHashGroup| {
             let member_ids: Vec<_> = group.members.iter().map(ToString::to_string).collect();
-            let member_ids = member_ids.join(", ");
-            format!("{member_ids}: {}", group.hash.hash)
+            member_ids.join(", ")
         };
-        let groups = self.groups.iter().map(describe_group).collect::<Vec<_>>().join("; ");
+        let groups = self.groups.iter().map(describe_group).collect::<Vec<_>>().join(" against ");
         vec![format!(
             "HashKV mismatch at revision {revision}: member {source}, the source of this snapshot, \
              disagrees with {opponents} ({groups})"
@@ -194,11 +193,10 @@ pub(crate) fn compare_hashes(
 }
 
 /// Describes a member whose hash differs from the saved majority's hash.
-fn describe_hash_mismatch(revision: Revision, dissent: &Dissent) -> String {
+fn describe_hash_mismatch(revision: Revision, member: MemberId) -> String {
     format!(
-        "HashKV mismatch at revision {revision}: member {} reports {} and disagrees with the \
-         majority. This snapshot contains the majority's data",
-        dissent.member_id, dissent.hash
+        "HashKV mismatch at revision {revision}: member {member} disagrees with the majority. This \
+         snapshot contains the majority's data"
     )
 }
 

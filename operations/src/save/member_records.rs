@@ -1,7 +1,7 @@
 //! Compares the last segments of a timeline with the records that an etcd member has.
 //!
-//! A segment header has the checksum of its records, so the comparison needs no decryption key.
-//! Saving a snapshot and joining a timeline both use it.
+//! A segment header has the checksum of its records, so the comparison needs only the secret of
+//! that checksum, and no decryption key. Saving a snapshot and joining a timeline both use it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -138,6 +138,7 @@ pub(crate) async fn compare_with_member(
         return Ok(RecordComparison::Impossible);
     };
 
+    heads.retain(|head| head.plain_sum().is_some());
     heads.sort_by_key(|head| Reverse(head.first));
     let max_probed = gate.probed_revisions().saturating_add(MAX_PROBED_COMPARISON_REVISIONS);
     let mut earliest = None;
@@ -277,7 +278,8 @@ impl<'a> MemberRecords<'a> {
 
     fn compare(self) -> RecordComparison {
         let compared = self.segments.into_iter().rev();
-        let compared = compared.map(|(head, it)| (head, it.finish(&[], b"").sum == head.sum));
+        let compared =
+            compared.map(|(head, it)| (head, Some(it.finish(&[], b"").sum) == head.plain_sum()));
         if let Some(head) = first_difference(&compared.collect::<Vec<_>>()) {
             let archived_from = head.writer.member;
             return RecordComparison::Different { first: head.first, archived_from };

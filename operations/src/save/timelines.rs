@@ -159,7 +159,7 @@ async fn observe_timeline(
     let compacted = client.compact_revision(None).await?.unwrap_or_default();
     let floor = compacted.max(Revision(cluster_revision.0.saturating_sub(MAX_CATCH_UP_REVISIONS)));
 
-    let position = last.as_ref().and_then(SegmentHeader::end_position);
+    let position = last.as_ref().and_then(SegmentHeader::plain_end);
     let end = last.as_ref().map(|header| header.last).or(base.map(|base| base.revision()));
     let Some(end) = end else { return Ok(None) };
 

@@ -11,16 +11,18 @@ use std::{fmt, io};
 use chrono::DateTime;
 use etcdr_node::{ConnectOptions, SrvDiscovery};
 use etcdr_repository::{
-    DownloadCache, Error as RepositoryError, FoundKeys, Identities, Location, PublicKey,
-    Recipients, Repository, SealOptions, SigningKey, Spool, StoreOptions, StoreWatch,
-    read_secret_file,
+    ChecksumKeys, DownloadCache, Error as RepositoryError, FoundKeys, Identities, Location,
+    PublicKey, Recipients, RememberedSecret, Repository, SealOptions, SigningKey, Spool,
+    StoreOptions, StoreWatch, read_secret_file,
 };
+use etcdr_schemas::checksums::ChecksumSecret;
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{Sha256Digest, key_text};
 
 use crate::Error;
-use crate::setup::state::{self, StateFolder, StateLookup, UsedRecipients};
+use crate::setup::checksum_secrets;
+use crate::setup::state::{self, STATE_DIR, StateFolder, StateLookup, UsedRecipients};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 mod credentials;
@@ -65,6 +67,8 @@ pub struct Settings {
     pub used_recipients: UsedRecipients,
     /// Whether this process runs in a pod of the Helm chart, so that advice may name its values.
     pub is_in_helm_chart: bool,
+    /// Whether the command decrypts data, so that reading a manifest may start a key's plugin too.
+    pub may_run_key_plugins: bool,
 }
 
 /// Prints only the configuration, because the other fields may contain secrets.
@@ -255,6 +259,32 @@ impl Settings {
         Ok(self.state_lookup()?.map(|lookup| lookup.folder()))
     }
 
+    /// Returns the local state directories of this process and of an agent on this host. A command
+    /// on the host does not have the configuration of an agent in a pod.
+    pub(crate) fn host_state(&self) -> Vec<StateFolder> {
+        let Ok(Some(own)) = self.state() else { return Vec::new() };
+        let user_state = self.user_state.as_ref().filter(|_| self.config.agent.state_dir.is_none());
+        let installed = user_state.and_then(|dir| own.moved(dir, Path::new(STATE_DIR)));
+        installed.filter(|folder| *folder != own).into_iter().chain([own]).collect()
+    }
+
+    /// Returns the keys with which this host decrypts checksums. A signing key that cannot be read
+    /// is reported by the commands that sign.
+    pub(crate) fn checksum_keys(&self) -> ChecksumKeys {
+        let remembered: Vec<_> =
+            self.host_state().iter().flat_map(checksum_secrets::read).collect();
+        ChecksumKeys::new(self.signing_key().ok().flatten().as_ref(), &remembered)
+            .with_identities(self.config.restore.identities.clone(), self.may_run_key_plugins)
+    }
+
+    /// Records a secret with which this host encrypts checksums.
+    pub(crate) fn remember_secret(&self, repository: &Repository, secret: ChecksumSecret) {
+        if let Ok(Some(folder)) = self.state() {
+            let repository_id = repository.id().to_owned();
+            checksum_secrets::remember(&folder, RememberedSecret { repository_id, secret });
+        }
+    }
+
     /// Returns the directories that may contain the repository's local state.
     pub(crate) fn state_lookup(&self) -> Result<Option<StateLookup>, Error> {
         let configured = self.config.agent.state_dir.as_ref().map(PathBuf::from);
@@ -387,6 +417,7 @@ impl Settings {
         if ignores_condition {
             repository = repository.without_write_condition();
         }
+        repository = repository.with_checksum_keys(self.checksum_keys());
         if self.downloads.is_fast {
             repository = repository.with_fast_downloads();
         }

@@ -190,7 +190,7 @@ impl SeenSnapshots {
 }
 
 /// The directory that contains this host's local state for one repository.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateFolder(PathBuf);
 
 impl StateFolder {
@@ -205,6 +205,11 @@ impl StateFolder {
 
         let name = Sha256Digest::of(identifier.as_bytes()).to_string();
         Self(dir.join("repositories").join(name.get(..32).unwrap_or(&name)))
+    }
+
+    /// Returns the same repository's directory under `to`, given that this one is under `from`.
+    pub(crate) fn moved(&self, from: &Path, to: &Path) -> Option<Self> {
+        Some(Self(to.join(self.0.strip_prefix(from).ok()?)))
     }
 
     /// Returns the path of a file or subdirectory in this directory.

@@ -73,6 +73,12 @@ pub async fn recipients(
     assessment.check_configured_recipients(settings, repository).await?;
 
     let Decision { recipients, repository_id, anchor, .. } = assessment.decision.clone();
+    if let Ok(Some(key)) = settings.signing_key()
+        && !recipients.is_empty()
+    {
+        let secret = settings.checksum_keys().secret_for_writing(repository.id(), &key);
+        settings.remember_secret(repository, secret);
+    }
     if anchor != Anchor::Configuration && !recipients.is_empty() {
         let (url, earlier) = (assessment.listed.url.clone(), Vec::new());
         let pin = Pin { url, repository_id, recipients, pinned_at: now, signed_at: None, earlier };

@@ -84,7 +84,7 @@ fn header(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> S
         first: Revision(9),
         last: Revision(last),
         rows: encoded.rows,
-        sum: encoded.sum,
+        sum: encoded.sum.into(),
         from: time_at_hour(1),
         to: time_at_hour(1),
         until: None,
@@ -104,6 +104,8 @@ fn header(repository_id: Option<&str>, last: i64, encoded: &EncodedSegment) -> S
         hash_kv: None,
         accounts: None,
         changed_accounts: None,
+        secret: None,
+        known_secret: None,
         begun: None,
         extra: serde_json::Map::new(),
     }
@@ -186,7 +188,7 @@ async fn largest_changes_round_trip_through_a_segment() {
         assert!(decoded_rows == rows && lines == side, "{name}");
         assert_eq!(
             decoder.finish(),
-            (Some(stored_header.last), stored_header.rows, stored_header.sum),
+            (Some(stored_header.last), stored_header.rows, stored_header.plain_sum().unwrap()),
             "{name}"
         );
     }

@@ -6,6 +6,7 @@ use etcdr_schemas::{ClusterId, RaftIndex, Revision};
 
 use super::*;
 use crate::newest::SnapshotTime;
+use crate::{ChecksumKeys, SigningKey, sign};
 
 mod archive;
 
@@ -378,4 +379,35 @@ fn restore_over_another_kubernetes_cluster_is_a_restore() {
     };
     let (empty, restored) = (state(1, 200, "new"), state(2, 1_000_000_900, "old"));
     assert_eq!(relate(&empty, &restored).break_kind(&empty, &restored), Some(BreakKind::Restore));
+}
+
+#[test]
+fn snapshot_before_another_secret_is_kept() {
+    // The secret of each snapshot, where 0 is none, and the indexes of those that must be kept.
+    let alternating = [1, 2].repeat(6);
+    let cases: [(&[u8], &[usize]); 6] = [
+        (&[1, 1, 1], &[]),
+        (&[0, 0, 1, 1], &[]),
+        (&[1, 1, 2, 2], &[1]),
+        (&[1, 0, 0], &[0]),
+        (&[1, 2, 2, 1], &[0, 2]),
+        (&alternating, &[3, 4, 5, 6, 7, 8, 9, 10]),
+    ];
+    let signing_keys = [(); 2]
+        .map(|()| SigningKey::parse(&sign::generate().unwrap().secret_file, "a key").unwrap());
+    let secrets =
+        signing_keys.map(|key| ChecksumKeys::new(Some(&key), &[]).secret_for_writing("", &key));
+    for (used, expected) in cases {
+        let mut snapshots = Snapshots::default();
+        for (step, secret) in (1_u8..).zip(used) {
+            snapshots.save((step.into(), 1, step.into(), step.into()));
+            if let Some(index) = usize::from(*secret).checked_sub(1) {
+                let id = snapshots.candidates.last().unwrap().id;
+                snapshots.states.insert_secret(id, secrets[index].id());
+            }
+        }
+
+        let expected: Vec<_> = expected.iter().map(|it| snapshots.candidates[*it].id).collect();
+        assert_eq!(snapshots.lineages().uncompared_snapshots(), expected, "{used:?}");
+    }
 }

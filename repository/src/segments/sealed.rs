@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_schemas::Sha256Digest;
+use etcdr_schemas::checksums::ChecksumSecret;
 use etcdr_schemas::manifest::Encryption;
 use etcdr_schemas::stream::{
     MAX_BLOCK_BYTES, MAX_HEADER_BYTES, MAX_SEGMENT_BYTES, SegmentBody, SegmentHeader, SegmentKind,
@@ -40,6 +41,8 @@ const UNSIGNED_PLACEHOLDER: &str = "-";
 const COMPRESSION_LEVEL: i32 = 3;
 /// The file name suffix of an encrypted segment.
 const ENCRYPTED_SUFFIX: &str = ".age";
+/// The magic number and the size of the zstd skippable frame with the secret of the checksums.
+const SECRET_FRAME_HEADER: [u8; 8] = [0x52, 0x2a, 0x4d, 0x18, 32, 0, 0, 0];
 
 /// A compressed, encrypted and signed segment that is ready to be stored.
 #[derive(Debug, Clone)]
@@ -50,18 +53,25 @@ pub struct SealedSegment {
 }
 
 impl SealedSegment {
-    /// Encrypts and signs a segment, and fills in the `body` field of its header.
+    /// Encrypts and signs a segment, and fills in the `body` field of its header. If the header
+    /// names a secret, its checksums are encrypted too.
     ///
     /// # Errors
     /// Returns [`Error::Encrypt`] or [`Error::BadKey`], or [`Error::Worker`] if the segment exceeds
-    /// a limit that readers enforce.
+    /// a limit that readers enforce or its secret is not known.
     pub async fn seal(
         mut header: SegmentHeader,
-        blocks: PackedBlocks,
+        mut blocks: PackedBlocks,
         recipients: Option<Recipients>,
         signing_key: Option<&SigningKey>,
     ) -> Result<Self> {
         blocks.check_limits()?;
+        if header.secret.is_some() {
+            let unknown = || unreadable_segment_error("the secret of its checksums is not known");
+            let secret = header.known_secret.ok_or_else(unknown)?;
+            header.encrypt_checksums(secret);
+            blocks.bytes.extend(SECRET_FRAME_HEADER.iter().chain(secret.as_bytes()));
+        }
 
         let encrypted = recipients.is_some();
         header.body.recipients = recipients.as_ref().map(header_recipients).unwrap_or_default();
@@ -388,6 +398,7 @@ pub struct OpenSegment {
     blocks: Vec<CompressedBlockInfo>,
     /// The index of the block that [`OpenSegment::next_block`] returns next.
     next_block_index: usize,
+    secret: Option<ChecksumSecret>,
 }
 
 /// The location and size of one compressed block.
@@ -437,13 +448,22 @@ impl OpenSegment {
             CompressedBlockInfo { range: start..offset, plain_size: read_u32(4) }
         });
         let frames: Vec<_> = frames.collect();
-        if offset != table_offset {
+        let after_blocks = compressed_body.get(offset..table_offset).unwrap_or_default();
+        let secret = after_blocks.strip_prefix(&SECRET_FRAME_HEADER);
+        let secret = secret.and_then(|it| it.try_into().ok()).map(ChecksumSecret::from_bytes);
+        if offset != table_offset && secret.is_none() {
             return Err(corrupt("the sizes of its frames do not add up to its total size"));
         }
 
         let sizes: Vec<_> = frames.iter().map(|frame| frame.plain_size).collect();
         check_block_sizes(&sizes).map_err(corrupt)?;
-        Ok(Self { key, compressed_body, blocks: frames, next_block_index: 0 })
+        Ok(Self { key, compressed_body, blocks: frames, next_block_index: 0, secret })
+    }
+
+    /// Returns the secret of the checksums in the segment's header, if they are encrypted.
+    #[must_use]
+    pub const fn secret(&self) -> Option<ChecksumSecret> {
+        self.secret
     }
 
     /// Returns the number of blocks in the segment.

@@ -426,6 +426,7 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
             base: id_at_hour(0),
             after: None,
             by: "a".to_owned(),
+            secret: None,
         };
         assert!(repository.begin_timeline(&record).await.unwrap());
     }

@@ -347,10 +347,11 @@ impl<'a, R: ReadAt> SemanticCheck<'a, R> {
         contents.hash_kv = Some(hash);
         contents.hash_kv_matches = self.expected_hash_kv.map(|expected| expected == hash);
 
-        if let Some(expected) = self.expected_hash_kv.filter(|expected| *expected != hash) {
+        if contents.hash_kv_matches == Some(false) {
+            // An audit stores this message unencrypted, so it has neither value.
             let message = format!(
-                "HashKV at revision {} is {}, but the live members reported {}",
-                hash.revision, hash.hash, expected.hash
+                "HashKV at revision {} differs from the one that the live members reported",
+                hash.revision
             );
             self.findings.push(kinds::HASH_DIFFERS.at("bucket key", message));
         }

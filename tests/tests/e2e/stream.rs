@@ -4,6 +4,7 @@ mod accounts;
 mod aged;
 mod backlog;
 mod bases;
+mod checksums;
 mod deletion;
 pub(crate) mod etcd_load;
 mod faults;

@@ -179,7 +179,10 @@ const fn describe_signature(state: SignatureState) -> &'static str {
 }
 
 fn describe_hash_kv(manifest: &Manifest) -> String {
-    let Some(hash) = &manifest.hash_kv else { return "-".to_owned() };
+    let Some(hash) = &manifest.hash_kv else {
+        let is_locked = manifest.encrypted_checksums().is_some() && !manifest.has_plain_checksums();
+        return if is_locked { "encrypted (pass --identity)" } else { "-" }.to_owned();
+    };
     format!(
         "{} at revision {} (members: {} matched, {} differed, {} not compared)",
         hash.hash,

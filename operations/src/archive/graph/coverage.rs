@@ -7,7 +7,7 @@ use std::ops::Range;
 use etcdr_repository::ListedSegment;
 use etcdr_repository::precedence::outranks;
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, StoredPosition};
 
 /// Returns the index range of the segments in `listed` that may contain revisions after `base` and
 /// up to `to`.
@@ -138,7 +138,11 @@ pub(in crate::archive) fn select_chain(edges: &[Edge<'_>], base: Revision, to: R
 }
 
 /// Returns the positions to which the edges that begin by revision `to` lead from `start`.
-fn reachable_positions(edges: &[Edge<'_>], start: Option<Position>, to: Revision) -> Positions {
+fn reachable_positions(
+    edges: &[Edge<'_>],
+    start: Option<StoredPosition>,
+    to: Revision,
+) -> Positions {
     let earlier = edges.partition_point(|edge| start.is_none_or(|it| edge.first <= it.revision));
     let following = edges.iter().skip(earlier).take_while(|edge| edge.first <= to);
 
@@ -154,17 +158,17 @@ fn reachable_positions(edges: &[Edge<'_>], start: Option<Position>, to: Revision
 
 /// Positions by revision. One revision can have several, with different anchors or histories.
 #[derive(Default)]
-struct Positions(BTreeMap<Revision, Vec<Position>>);
+struct Positions(BTreeMap<Revision, Vec<StoredPosition>>);
 
 impl Positions {
-    fn extend(&mut self, positions: impl IntoIterator<Item = Position>) {
+    fn extend(&mut self, positions: impl IntoIterator<Item = StoredPosition>) {
         for position in positions {
             self.0.entry(position.revision).or_default().push(position);
         }
     }
 
     /// Returns whether `position` is one of these, or `None` if none of them is comparable.
-    fn contains(&self, position: &Position) -> Option<bool> {
+    fn contains(&self, position: &StoredPosition) -> Option<bool> {
         self.0.get(&position.revision)?.iter().filter_map(|other| other.matches(position)).max()
     }
 

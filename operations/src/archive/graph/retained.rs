@@ -80,8 +80,9 @@ struct TimelineBases {
     bases: Vec<BaseSnapshot>,
     /// The last snapshot that was taken during the timeline and lacks some of its changes, or may.
     contradicted_by: Option<SnapshotId>,
-    /// Whether the next timeline starts before the end, which no snapshot is proved to have.
-    is_overlapped: bool,
+    /// Whether no snapshot is proved to have the end, and the next timeline starts before it, or a
+    /// later writer had another secret and so could not compare it.
+    is_end_in_doubt: bool,
     /// The snapshot that is kept with all changes after it, if no later timeline has the end.
     end_base: Option<SnapshotId>,
     /// The revision after which no change expires.
@@ -223,6 +224,7 @@ impl<'a> RetainedPlans<'a> {
         forks: &[TimelineId],
     ) -> Result<BTreeSet<SnapshotId>, UncachedObjects> {
         let mut snapshots = self.lineages.last_snapshots();
+        snapshots.extend(self.lineages.uncompared_snapshots());
         let forks =
             UncachedObjects::collect_all(forks.iter().map(|id| Fork::load(self.cache, *id)))?;
         for Fork { timeline, shared_until, .. } in forks.into_iter().flatten() {
@@ -264,7 +266,7 @@ impl<'a> RetainedPlans<'a> {
             let is_lost = end.as_ref().is_some_and(|(end, _)| end.is_lost);
             let [_, later] = self.neighbors(index);
             let is_disputed = own.contradicted_by.is_some()
-                || own.is_overlapped
+                || own.is_end_in_doubt
                 || rules::precedes_divergence(&later);
 
             let end_base = match EndBase::choose(is_last, is_lost, is_disputed) {
@@ -419,8 +421,13 @@ impl TimelineBases {
         let states = || saved.values().map(|(_, state)| *state);
         let has_end = states().any(|state| archived.answer(state, Contains) >= Some(end));
         let is_end_unproved = archived.last_change.is_some() && !has_end;
-        let is_overlapped = is_end_unproved
-            && timeline.continuation_snapshot.is_some_and(|next| next.revision() < end);
+        let is_overlapped =
+            timeline.continuation_snapshot.is_some_and(|next| next.revision() < end);
+        let has_other_secret =
+            |id| timeline.is_in_window(id) && inventory.states.secret_of(id) != timeline.secret;
+        let is_uncompared = timeline.secret.is_some()
+            && (timeline.next_has_other_secret || saved.keys().any(has_other_secret));
+        let is_end_in_doubt = is_end_unproved && (is_overlapped || is_uncompared);
         let unproved_until = watched_until.filter(|_| is_end_unproved);
         let contradicted_by = find_contradiction(&timeline, archived, states(), unproved_until);
 
@@ -467,7 +474,7 @@ impl TimelineBases {
         };
         let bases = placed.into_iter().filter_map(to_base).collect();
         let (end_base, kept_after) = (None, LAST_REVISION);
-        Self { timeline, end, bases, contradicted_by, is_overlapped, end_base, kept_after }
+        Self { timeline, end, bases, contradicted_by, is_end_in_doubt, end_base, kept_after }
     }
 }
 

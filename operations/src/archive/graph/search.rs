@@ -586,6 +586,7 @@ mod tests {
                         agreed_until: None,
                     }),
                     by: String::new(),
+                    secret: None,
                 };
                 ObjectContent::TimelineRecord(*id, Ok((record, true)))
             }

@@ -72,6 +72,7 @@ pub(crate) fn read_or_rebuild_record(
                 (&beginning.base, &beginning.after) == (&record.base, &record.after)
             };
             header.begun.as_ref().is_none_or(is_same_beginning)
+                && header.secret.map(|it| it.id) == record.secret.map(|it| it.id)
         };
         if let Some(record) = unsigned.take_if(|record| matches_header(record)) {
             return resolved(record.clone(), None, header.begun.is_none());
@@ -92,6 +93,7 @@ pub(crate) fn read_or_rebuild_record(
             base: beginning.base,
             after: beginning.after,
             by: header.writer.agent.clone(),
+            secret: header.secret,
         };
         return resolved(record, Some(problem), false);
     }

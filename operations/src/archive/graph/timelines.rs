@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
+use etcdr_schemas::checksums::SecretId;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
 
@@ -35,6 +36,10 @@ pub(crate) struct Timeline {
     /// Whether etcd had different records than the previous timeline, or a lower revision, when
     /// this timeline started.
     pub(crate) diverged_from_previous: bool,
+    /// The secret of the checksums, if they are encrypted.
+    pub(super) secret: Option<SecretId>,
+    /// Whether there is a next timeline that does not have the same secret.
+    pub(super) next_has_other_secret: bool,
 }
 
 impl Timeline {
@@ -64,6 +69,7 @@ impl Timeline {
 
     /// Creates the timelines for `records`, which must be in chronological order.
     pub(crate) fn from_records(records: &[&TimelineRecord]) -> Vec<Self> {
+        let secret_of = |record: &TimelineRecord| record.secret.map(|secret| secret.id);
         let to_timeline = |(index, record): (usize, &&TimelineRecord)| {
             let later = records.get(index + 1..).unwrap_or_default();
             let previous = index.checked_sub(1).and_then(|previous| records.get(previous));
@@ -87,6 +93,10 @@ impl Timeline {
                     .map(|next| next.base.time()),
                 last_valid_revision: last_agreed_revision(record.timeline, later),
                 diverged_from_previous: diverged_from_previous(record),
+                secret: secret_of(record),
+                next_has_other_secret: later
+                    .first()
+                    .is_some_and(|next| secret_of(next) != secret_of(record)),
             }
         };
         records.iter().enumerate().map(to_timeline).collect()
@@ -205,6 +215,7 @@ mod tests {
                 agreed_until: None,
             }),
             by: String::new(),
+            secret: None,
         };
         let delayed = |mut record: TimelineRecord| {
             record.begun_at += TimeDelta::milliseconds(300);
@@ -270,6 +281,8 @@ mod tests {
             replaced_at: None,
             last_valid_revision: Revision(i64::MAX),
             diverged_from_previous: false,
+            secret: None,
+            next_has_other_secret: false,
         };
         assert!(
             window(5, 9).is_in_window(&snapshot(8)) && !window(5, 9).is_in_window(&snapshot(9))

@@ -4,6 +4,7 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::evidence::Findings;
 use etcdr_restore_engine::segment::{Encoder, ReceiveTime};
+use etcdr_schemas::checksums::ChecksumSecret;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::{
     Position, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind, SegmentWriter, TimelineAfter,
@@ -12,6 +13,7 @@ use etcdr_schemas::stream::{
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Revision, Sha256Digest};
 
 use super::etcd::{Change, Data, Etcd};
+use super::keys::{HostKeys, read_header};
 use super::save::{compare, save};
 use super::spool::{Spool, headers_around, revision_sums};
 use super::store::{Host, Object, Segment, Snapshot, Stalled, Store};
@@ -27,6 +29,7 @@ use crate::save::member_records::RecordComparison;
 pub(super) struct Agent {
     name: &'static str,
     pub(super) host: Host,
+    pub(super) keys: HostKeys,
     pub(super) is_cut_off: bool,
     watch: Option<Watch>,
     /// The run and the revision from which the agent watches while it waits for a segment.
@@ -39,6 +42,7 @@ pub(super) struct Agent {
 struct Watch {
     timeline: TimelineId,
     beginning: TimelineBeginning,
+    secret: Option<ChecksumSecret>,
     run: usize,
     /// The true time at which the watch started. Earlier changes are received late.
     since: DateTime<Utc>,
@@ -67,8 +71,8 @@ impl From<Stalled> for Obstacle {
 
 impl Agent {
     pub(super) fn new(name: &'static str) -> Self {
-        let (host, spool) = Default::default();
-        Self { name, host, is_cut_off: false, watch: None, waits_from: None, spool }
+        let (host, keys, spool) = Default::default();
+        Self { name, host, keys, is_cut_off: false, watch: None, waits_from: None, spool }
     }
 
     /// Ends the process. The spool remains.
@@ -96,12 +100,15 @@ impl Agent {
         let waits_from = self.waits_from.take().filter(|(run, _)| *run == etcd.run);
         let opened = watch.ok_or(()).or_else(|()| {
             let later = self.continue_spool(store, etcd).map(|_| &etcd.data);
-            if self.spool.upload(store, self.host, later)?.has_gap {
+            if self.spool.upload(store, (self.host, &self.keys.open()), later)?.has_gap {
                 return Err(Obstacle::Gap);
             }
             join(store, etcd, self, waits_from.map(|(_, revision)| revision))
         });
-        let flushed = opened.and_then(|watch| self.flush(store, etcd, watch));
+        let flushed = opened.and_then(|watch| {
+            self.keys.remember(watch.secret);
+            self.flush(store, etcd, watch)
+        });
         self.watch = match flushed {
             Ok(watch) => Some(watch),
             Err(Obstacle::Undecided) => {
@@ -116,7 +123,7 @@ impl Agent {
     pub(super) fn upload_spool(&mut self, store: &mut Store) {
         self.stop();
         if !self.is_cut_off {
-            let _ = self.spool.upload(store, self.host, None);
+            let _ = self.spool.upload(store, (self.host, &self.keys.open()), None);
         }
     }
 
@@ -161,13 +168,10 @@ impl Agent {
                 && etcd.compacted <= last.before()
                 && etcd.data.includes(&last.end)
         })?;
-        let beginning = last.header.begun.clone()?;
-        Some(Watch::new(
-            store,
-            etcd,
-            (last.header.timeline, beginning),
-            position_after(&last.header),
-        ))
+        let header = read_header(&last.header, &self.keys.open());
+        header.plain_sum()?;
+        let start = (header.timeline, header.begun.clone()?, header.known_secret);
+        Some(Watch::new(store, etcd, start, position_after(&header)))
     }
 
     fn spool_pending(&mut self, store: &Store, etcd: &Etcd, watch: &mut Watch) {
@@ -184,7 +188,9 @@ impl Agent {
         etcd: &Etcd,
         mut watch: Watch,
     ) -> Result<Watch, Obstacle> {
-        let Ok(uploaded) = self.spool.upload(store, self.host, Some(&etcd.data)) else {
+        let Ok(uploaded) =
+            self.spool.upload(store, (self.host, &self.keys.open()), Some(&etcd.data))
+        else {
             self.spool_pending(store, etcd, &mut watch);
             return Ok(watch);
         };
@@ -223,7 +229,7 @@ impl Agent {
         if !self.host.is_old {
             self.spool_pending(store, etcd, &mut watch);
             // A real agent repeats this upload before it starts a timeline.
-            while self.spool.upload(store, self.host, None).is_err() {}
+            while self.spool.upload(store, (self.host, &self.keys.open()), None).is_err() {}
         }
         Err(Obstacle::Diverged)
     }
@@ -233,7 +239,10 @@ impl Agent {
         if !self.host.is_old {
             let mut own = Trail::new(written);
             own.extend(revision_sums(&etcd.data, written.revision));
-            return decide_append(&own, &headers_around(store, watch.timeline, &own));
+            return decide_append(
+                &own,
+                &headers_around(store, watch.timeline, own.span(), &self.keys.open()),
+            );
         }
 
         // An older version compares only a short segment that takes its key.
@@ -247,13 +256,18 @@ impl Agent {
         }
     }
 
-    fn start_timeline(&self, store: &mut Store, etcd: &Etcd, obstacle: Obstacle) -> Option<Watch> {
+    fn start_timeline(
+        &mut self,
+        store: &mut Store,
+        etcd: &Etcd,
+        obstacle: Obstacle,
+    ) -> Option<Watch> {
         let newest = store.timelines().rfind(|id| id.cluster_id == etcd.id);
         let previous = newest.or_else(|| Some(last_timeline(store)?.id));
         let archived = newest.into_iter().flat_map(|id| store.segments_of(id));
         let is_behind = archived.map(|it| it.header.last).max() > Some(etcd.revision());
 
-        let base = save(store, etcd, self.host);
+        let base = save(store, etcd, self.host, &mut self.keys);
         let starts_lineage =
             newest.is_none_or(|it| store.decide(|cache| follows_break(cache, it, &base)));
         let apart = obstacle == Obstacle::Diverged || is_behind || starts_lineage;
@@ -266,7 +280,8 @@ impl Agent {
             apart,
             agreed_until: None,
         });
-        let record = Object::Record(TimelineRecord {
+        let secret = self.keys.secret_for_writing();
+        let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: ClusterName::default(),
             timeline,
@@ -274,11 +289,12 @@ impl Agent {
             base,
             after: after.clone(),
             by: self.name.to_owned(),
-        });
+            secret: self.keys.signing_key().zip(secret).map(|(key, secret)| key.wrap(&secret)),
+        };
         let start = Position::anchored_at(base.revision());
-        let is_first = store.upload(record).ok()?;
-        is_first
-            .then(|| Watch::new(store, etcd, (timeline, TimelineBeginning { base, after }), start))
+        let is_first = store.upload(Object::Record(Box::new(record))).ok()?;
+        let beginning = TimelineBeginning { base, after };
+        is_first.then(|| Watch::new(store, etcd, (timeline, beginning, secret), start))
     }
 
     /// Builds the segment from `start` to `end`, unless it would be empty.
@@ -312,7 +328,7 @@ impl Agent {
             first: first.revision,
             last: last.revision,
             rows: encoded.rows,
-            sum: encoded.sum,
+            sum: encoded.sum.into(),
             from: received_at(first),
             to: received_at(last),
             until: (kind == SegmentKind::Live).then_some(store.now + self.host.clock_error),
@@ -323,10 +339,16 @@ impl Agent {
             accounts: None,
             changed_accounts: None,
             begun: Some(watch.beginning.clone()),
+            secret: None,
+            known_secret: None,
             extra: serde_json::Map::new(),
         };
         if !self.host.is_old {
             header.set_start_position(start);
+        }
+        if let Some((key, secret)) = self.keys.signing_key().zip(watch.secret) {
+            header.secret = Some(key.wrap(&secret));
+            header.encrypt_checksums(secret);
         }
 
         let times = encoded.blocks.into_iter().find(|block| block.first() == Some(&b'T'))?;
@@ -338,14 +360,15 @@ impl Watch {
     fn new(
         store: &Store,
         etcd: &Etcd,
-        start: (TimelineId, TimelineBeginning),
+        start: (TimelineId, TimelineBeginning, Option<ChecksumSecret>),
         written: Position,
     ) -> Self {
-        let (timeline, beginning) = start;
+        let (timeline, beginning, secret) = start;
         let (run, since) = (etcd.run, store.now);
         Self {
             timeline,
             beginning,
+            secret,
             run,
             since,
             written,
@@ -377,7 +400,11 @@ fn join(
     let live = State::new(Some(etcd.id), etcd.revision(), Some(RaftIndex(etcd.raft_index)));
     let mut findings = Findings { earlier: Some(&base.state), ..Findings::default() };
     let readable_after = etcd.compacted.min(waits_from.unwrap_or(etcd.compacted));
-    segments.retain(|it| it.header.first > readable_after);
+    let keys = agent.keys.open();
+    let wrapped = newest.and_then(|it| it.header.secret).into_iter().chain(record.secret);
+    let secret = wrapped.filter_map(|wrapped| keys.find(&wrapped)).next();
+    let is_decryptable = record.secret.is_none() || secret.is_some();
+    segments.retain(|it| is_decryptable && it.header.first > readable_after);
     let to_obstacle = |error| match error {
         Error::Parted { .. } => Obstacle::Diverged,
         _ => Obstacle::Gap,
@@ -389,7 +416,7 @@ fn join(
     }
     decide_join((&timeline, last), &live, findings, true).map_err(to_obstacle)?;
 
-    if newest.is_none() {
+    if newest.is_none() && is_decryptable {
         let first = store.snapshot(&record.base);
         let compared = Some(base).filter(|it| has_start(&timeline, &it.state)).or(first);
         let Snapshot { etcd: saved, state, .. } = compared.ok_or(Obstacle::Gap)?;
@@ -404,7 +431,11 @@ fn join(
         findings.same_records = findings.same_records.or(agent.host.is_old.then_some(true));
     }
     let can_watch = readable_after <= newest.map_or(last, Segment::before);
-    if decide_join((&timeline, last), &live, findings, can_watch).map_err(to_obstacle)?.is_some() {
+    if !is_decryptable
+        || decide_join((&timeline, last), &live, findings, can_watch)
+            .map_err(to_obstacle)?
+            .is_some()
+    {
         // No other agent acts during a step, so a revision that is not stored ends the wait.
         let author = newest.map_or(&record.by, |it| &it.header.writer.agent);
         let waits = !agent.host.is_old && author != agent.name && etcd.revision() == last;
@@ -413,7 +444,7 @@ fn join(
 
     let written = newest.map_or(Position::anchored_at(last), |it| position_after(&it.header));
     let beginning = TimelineBeginning { base: record.base, after: record.after.clone() };
-    Ok(Watch::new(store, etcd, (timeline_id, beginning), written))
+    Ok(Watch::new(store, etcd, (timeline_id, beginning, secret), written))
 }
 
 fn last_timeline(store: &Store) -> Option<Timeline> {

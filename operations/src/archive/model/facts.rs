@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::SnapshotId;
+use etcdr_schemas::checksums::WrappedSecret;
 use etcdr_schemas::stream::TimelineId;
 
 use super::etcd::{Data, Etcd};
@@ -22,6 +23,8 @@ pub(super) struct Facts {
     has_survivor: bool,
     pub(super) has_wrong_clock: bool,
     pub(super) has_old_writer: bool,
+    /// Whether a host has saved a snapshot without the secret of an object that was stored then.
+    pub(super) has_unknown_secret: bool,
     /// The timelines that have had a segment without a position.
     pub(super) timelines_by_revision: BTreeSet<TimelineId>,
     /// The stored states that a later save could see the cluster lack.
@@ -45,6 +48,7 @@ impl Facts {
         for snapshot in store.snapshots() {
             if self.seen_snapshots.insert(snapshot.manifest.id) {
                 self.last_saved_run = snapshot.etcd.run;
+                self.has_unknown_secret |= !snapshot.unknown_secrets.is_empty();
                 self.note_lacked(store, snapshot);
                 self.note_contained(store, snapshot);
             }
@@ -83,12 +87,16 @@ impl Facts {
     /// save could see that. If not, the snapshot seems to continue them from then on.
     fn note_lacked(&mut self, store: &Store, snapshot: &Snapshot) {
         let Etcd { id, data, compacted, .. } = &snapshot.etcd;
-        let saved = store.snapshots().map(|it| &it.etcd).map(|other| {
-            let has_records = compacted.0 == 0 && other.compacted.0 == 0;
+        let is_known = |secret: Option<WrappedSecret>| {
+            secret.is_none_or(|secret| !snapshot.unknown_secrets.contains(&secret.id))
+        };
+        let saved = store.snapshots().map(|Snapshot { etcd: other, secret, .. }| {
+            let has_records = compacted.0 == 0 && other.compacted.0 == 0 && is_known(*secret);
             (&other.data, other.id != *id || data.revision() < other.revision() || has_records)
         });
         let archived = store.segments().map(|Segment { header, end, .. }| {
-            let is_visible = data.revision() < header.last || *compacted < header.first;
+            let is_visible = data.revision() < header.last
+                || *compacted < header.first && is_known(header.secret);
             (end, header.timeline.cluster_id != *id || !snapshot.host.is_old && is_visible)
         });
 
@@ -102,7 +110,7 @@ impl Facts {
     /// Notes the stored states that the save of `snapshot` could prove the cluster to have.
     fn note_contained(&mut self, store: &Store, snapshot: &Snapshot) {
         let Etcd { id, run, data, compacted, .. } = &snapshot.etcd;
-        if compacted.0 > 0 || snapshot.host.is_old {
+        if compacted.0 > 0 || snapshot.host.is_old || !snapshot.unknown_secrets.is_empty() {
             return;
         }
         let earlier = store.snapshots().filter(|it| it.manifest.id != snapshot.manifest.id);

@@ -31,6 +31,7 @@ const NO_POSITION: &str = "undecidable: a segment of an older version has no pos
 const OLD_WRITER: &str = "undecidable: an older version did not record what it saw";
 const RETURNED_ID: &str = "undecidable: cluster IDs alternate, as if two clusters were running";
 const UNCOMPARED_BASE: &str = "undecidable: a listing cannot compare the base of expired changes";
+const UNKNOWN_SECRET: &str = "undecidable: a save could not decrypt the checksums to compare";
 const UNSEEN_BREAK: &str = "undecidable: no save could see a break, or none followed it";
 
 // The cases that the product decides without evidence that may exist.
@@ -114,7 +115,8 @@ impl Trial {
             self.check_kept(&before, step)?;
         }
         if let Step::Prune(keep_last) = step {
-            self.check_freed(keep_last)?;
+            let verdict = self.check_freed(keep_last);
+            self.excuse(verdict, &[(self.facts.has_unknown_secret, UNKNOWN_SECRET)])?;
         }
         self.check_alarms(now.as_ref())?;
         self.check_alarm_is_raised()
@@ -432,7 +434,7 @@ impl Trial {
         let Some(expired) = own.clone().find(has_expired) else { return Ok(()) };
         let is_useless = |revision| revision < expired.etcd.revision();
         let has_no_other_run = |timeline| {
-            let first = store.snapshot(&store.records()[&timeline].base);
+            let first = store.records().get(&timeline).and_then(|it| store.snapshot(&it.base));
             first.is_none_or(|it| it.etcd.run == run)
                 && store.segments_of(timeline).iter().all(|it| it.run == run)
         };
@@ -461,8 +463,16 @@ impl Trial {
                 || store.timelines().any(|it| store.first_revision(it) == revision)
                 || facts.furthest.range(..run).any(|(_, end)| end.includes(&snapshot.etcd.data))
         };
+        let precedes_other_secret = |snapshot: &Snapshot| {
+            let later = store.snapshots().filter(|it| it.manifest.id > snapshot.manifest.id);
+            let next = later.min_by_key(|it| it.manifest.id);
+            let secret = snapshot.secret.map(|it| it.id);
+            secret.is_some() && next.is_some_and(|next| next.secret.map(|it| it.id) != secret)
+        };
         own.by_ref().take(keep_last as usize).for_each(drop);
-        let left = own.find(|it| is_useless(it.etcd.revision()) && !is_base(it));
+        let left = own.find(|it| {
+            is_useless(it.etcd.revision()) && !is_base(it) && !precedes_other_secret(it)
+        });
         require(left.is_none(), rule, || format!("{:?} is left", left.map(|it| it.manifest.id)))
     }
 
@@ -487,7 +497,11 @@ impl Trial {
         let verdict =
             require(is_raised, "4: a loss raises an alarm", || format!("{end:?} is lost"));
         let is_ambiguous = store.latest(&SnapshotName::latest()).is_err();
-        let excuses = [(self.has_old_objects(), OLD_WRITER), (is_ambiguous, RETURNED_ID)];
+        let excuses = [
+            (self.has_old_objects(), OLD_WRITER),
+            (is_ambiguous, RETURNED_ID),
+            (!first.unknown_secrets.is_empty(), UNKNOWN_SECRET),
+        ];
         self.excuse(verdict, &excuses)
     }
 
@@ -542,6 +556,7 @@ impl Trial {
                 (is_old, OLD_WRITER),
                 (has_misdated_snapshot(store), MISDATED_SNAPSHOT),
                 (timeline.is_some_and(|it| self.has_unranked_rivals(it)), NO_POSITION),
+                (self.facts.has_unknown_secret, UNKNOWN_SECRET),
             ];
             self.excuse(verdict, &excuses)?;
         }

@@ -91,6 +91,7 @@ fn replay(store: &Store, plan: FoundPoint) -> Result<Result<Restored, Failure>, 
     let mut check = JoinCheck::new(plan.base_position);
     for (index, (listed, header)) in plan.segments.iter().enumerate() {
         let segment = store.segment(&(header.timeline, header.first, header.kind)).unwrap();
+        let header = &segment.header;
         let mut join = check.begin(header, plan.segments.get(index + 1).map(|(_, next)| next));
         let mut changes = segment.changes();
         changes.retain(|change| join.record(change.row_key(), &change.message));

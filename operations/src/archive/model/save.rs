@@ -1,12 +1,13 @@
 //! Saves a snapshot of a simulated cluster. The product decides what its manifest records.
 
-use etcdr_repository::{Predecessors, newest};
+use etcdr_repository::{ChecksumKeys, Predecessors, newest};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Codec, FORMAT, Image, ImageKind, Manifest, Member, Source};
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, MemberId, RaftIndex, Sha256Digest, SnapshotId};
 
 use super::etcd::Etcd;
+use super::keys::{HostKeys, read_header};
 use super::store::{Host, Segment, Snapshot, Store};
 use crate::save::member_records::{RecordComparison, first_difference};
 use crate::save::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
@@ -14,14 +15,18 @@ use crate::save::timeline_answers::{TimelineObservation, decide_answers, select_
 /// The number of matching records that a save takes for proof.
 pub(super) const CONCLUSIVE_RECORDS: i64 = 16;
 
-pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
+pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host, own: &mut HostKeys) -> SnapshotId {
+    let own_secret = own.secret_for_writing();
+    let keys = &own.open();
     let nonce = u32::try_from(store.version).unwrap();
     let id = SnapshotId::new(store.now + host.clock_error, etcd.revision(), nonce);
     let mut candidates = store.candidates();
     newest::sort_by_date(&mut candidates);
     let recent: Vec<_> = candidates.iter().filter_map(|it| store.snapshot(&it.id)).collect();
 
-    let predecessors = Predecessors::select(recent.iter().map(|it| &it.manifest), Some(etcd.id));
+    let can_decrypt = |it: &Snapshot| it.secret.is_none_or(|secret| keys.find(&secret).is_some());
+    let manifests = recent.iter().map(|it| if can_decrypt(it) { &it.manifest } else { &it.stored });
+    let predecessors = Predecessors::select(manifests, Some(etcd.id));
     let measured = etcd.measure(&predecessors.ranges());
     let mut state = measured.comparable().current();
     state.cluster_id = Some(etcd.id);
@@ -34,7 +39,7 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
         let previous = recent.iter().find(|it| it.etcd.id == etcd.id);
         let previous = previous.map_or(&[][..], |it| &it.state.timeline_checks);
         let selected = select_timelines(&timelines, previous);
-        let observe = |timeline| observe(store, etcd, timeline);
+        let observe = |timeline| observe(store, etcd, timeline, keys);
         let mut observed: Vec<_> = selected.into_iter().map(observe).collect();
         let differs = |it: &TimelineObservation| {
             it.cluster_revision < it.end || matches!(it.records, RecordComparison::Different { .. })
@@ -43,26 +48,53 @@ pub(super) fn save(store: &mut Store, etcd: &Etcd, host: Host) -> SnapshotId {
             observed.extend(store.forks().filter(|fork| fork.cluster_id == etcd.id).map(observe));
         }
 
-        let recent: Vec<_> = recent.iter().map(|it| it.state.clone()).collect();
+        let read_state = |it: &&Snapshot| {
+            if can_decrypt(it) { it.state.clone() } else { State::from_manifest(&it.stored) }
+        };
+        let recent: Vec<_> = recent.iter().map(read_state).collect();
         let mut checks = decide_answers(&state, &recent, &observed);
         checks.retain(|check| check.timeline.is_fork() || timelines.contains(&check.timeline));
         manifest.set_timeline_checks(&checks);
         state.timeline_checks = manifest.timeline_checks();
     }
 
-    let etcd = etcd.clone();
-    store.put_snapshot(Snapshot { manifest, state, stored_at: store.now, etcd, host });
+    let mut stored = manifest.clone();
+    let mut secret = None;
+    if let Some((key, plain)) = own.signing_key().zip(own_secret) {
+        stored.encrypt_checksums(&plain, *secret.insert(key.wrap(&plain)), Vec::new()).unwrap();
+        stored = serde_json::from_slice(&stored.to_json().unwrap()).unwrap();
+    }
+    // A secret that a later segment reveals also decrypts the earlier ones.
+    store.segments().for_each(|it| drop(read_header(&it.header, keys)));
+    let secrets = store.snapshots().map(|it| it.secret);
+    let secrets = secrets.chain(store.segments().map(|it| it.header.secret)).flatten();
+    let unknown_secrets = secrets.filter(|it| keys.find(it).is_none()).map(|it| it.id).collect();
+
+    let (etcd, stored_at) = (etcd.clone(), store.now);
+    let snapshot =
+        Snapshot { manifest, stored, secret, unknown_secrets, state, stored_at, etcd, host };
+    store.put_snapshot(snapshot);
     id
 }
 
 /// Returns what a save sees of a timeline and of the cluster.
-fn observe(store: &Store, etcd: &Etcd, timeline: TimelineId) -> TimelineObservation {
+fn observe(
+    store: &Store,
+    etcd: &Etcd,
+    timeline: TimelineId,
+    keys: &ChecksumKeys,
+) -> TimelineObservation {
     let base = store.records()[&timeline].base;
     let segments = store.segments_of(timeline);
     let last = segments.iter().map(|it| &it.header).max_by_key(|header| header.last);
     let end = last.map_or(base.revision(), |header| header.last);
+    let last = last.map(|header| read_header(header, keys));
 
-    let is_comparable = |it: &&Segment| it.header.first > etcd.compacted && end <= etcd.revision();
+    let is_comparable = |it: &&Segment| {
+        it.header.first > etcd.compacted
+            && end <= etcd.revision()
+            && it.header.secret.is_none_or(|secret| keys.find(&secret).is_some())
+    };
     let comparable: Vec<_> = segments.iter().copied().filter(is_comparable).collect();
     let has_end = comparable.iter().any(|it| it.header.last == end);
     let mut records =
@@ -74,7 +106,7 @@ fn observe(store: &Store, etcd: &Etcd, timeline: TimelineId) -> TimelineObservat
         timeline,
         base: Some(base),
         end,
-        position: last.and_then(SegmentHeader::end_position),
+        position: last.as_ref().and_then(SegmentHeader::plain_end),
         cluster_revision: etcd.revision(),
         records,
     }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use etcdr_repository::ChecksumKeys;
 use etcdr_repository::precedence::sent_header;
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{
@@ -9,13 +10,15 @@ use etcdr_schemas::stream::{
 };
 
 use super::etcd::Data;
+use super::keys::read_header;
 use super::store::{HeldPoint, Host, Segment, Stalled, Store};
 use crate::archive::PointName;
+use crate::archive::graph::coverage::RevisionSpan;
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::reading::joins::add_record;
 use crate::archive::writing::fork_writer::new_record;
-use crate::archive::writing::placement::{RevisionSums, SpoolDecision, Trail, decide_spooled};
+use crate::archive::writing::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
 use crate::backup_cache::UncachedObjects;
 
 #[derive(Default)]
@@ -42,7 +45,7 @@ impl Spool {
     pub(super) fn upload(
         &mut self,
         store: &mut Store,
-        host: Host,
+        (host, keys): (Host, &ChecksumKeys),
         later: Option<&Data>,
     ) -> Result<Uploaded, Stalled> {
         if host.is_old {
@@ -52,13 +55,20 @@ impl Spool {
 
         let mut uploaded = Uploaded::default();
         let mut taken_keys = Vec::new();
-        while let Some(own) = self.trail(later) {
-            let file = self.0[0].clone();
-            let stored = headers_around(store, file.header.timeline, &own);
+        while let Some(file) = self.0.front().cloned() {
+            let files = self.oldest_run(keys);
+            let own = self.trail(&files, later);
+            let span =
+                own.as_ref().map_or((files[0].first, files.last().unwrap().last), Trail::span);
+            let stored = headers_around(store, file.header.timeline, span, keys);
+            let comparison = match &own {
+                Some(own) => Comparison::new(own, &stored),
+                None => Comparison::without_secret(&files, &stored),
+            };
             let fork = find_fork(store, &file.header);
             let follows_conflict = fork.as_ref().is_some_and(|fork| fork.differs);
 
-            let decision = decide_spooled(&file.header, &own, &stored, follows_conflict);
+            let decision = comparison.decide_spooled(&file.header, &stored, follows_conflict);
             let free_kind = match decision {
                 SpoolDecision::Upload(kind) => [kind, SegmentKind::Pack, SegmentKind::Live]
                     .into_iter()
@@ -85,22 +95,32 @@ impl Spool {
         Ok(uploaded)
     }
 
-    /// Returns the positions of the oldest file, and of the changes that continue it.
-    fn trail(&self, later: Option<&Data>) -> Option<Trail> {
-        let oldest = self.0.front()?;
-        let start = oldest.header.start_position();
-        let mut trail = Trail::new(start.unwrap_or(Position::anchored_at(oldest.before())));
+    /// Returns the headers of the oldest file and of those that continue it.
+    fn oldest_run(&self, keys: &ChecksumKeys) -> Vec<SegmentHeader> {
+        let mut headers: Vec<SegmentHeader> = Vec::new();
         for file in &self.0 {
-            if (file.header.timeline, file.before())
-                != (oldest.header.timeline, trail.end().revision)
-            {
-                return Some(trail);
+            let start = (file.header.timeline, file.before());
+            if headers.last().is_some_and(|previous| (previous.timeline, previous.last) != start) {
+                break;
             }
-            let has_sums = file.header.start_position().is_some();
-            let end = vec![(file.header.last, file.header.sum)];
+            headers.push(read_header(&file.header, keys));
+        }
+        headers
+    }
+
+    /// Returns the positions of those `files` and of the changes that continue them, or `None`
+    /// without their secret.
+    fn trail(&self, files: &[SegmentHeader], later: Option<&Data>) -> Option<Trail> {
+        let start = files[0].plain_start();
+        let mut trail = Trail::new(start.unwrap_or(Position::anchored_at(self.0[0].before())));
+        for (header, file) in files.iter().zip(&self.0) {
+            let end = vec![(header.last, header.plain_sum()?)];
+            let has_sums = header.start_position().is_some();
             trail.extend(if has_sums { revision_sums(&file.end, file.before()) } else { end });
         }
-        trail.extend(later.map_or(Vec::new(), |later| revision_sums(later, trail.end().revision)));
+        if let Some(later) = later.filter(|_| files.len() == self.0.len()) {
+            trail.extend(revision_sums(later, trail.end().revision));
+        }
         Some(trail)
     }
 }
@@ -117,15 +137,16 @@ pub(super) fn revision_sums(data: &Data, after: Revision) -> RevisionSums {
         .collect()
 }
 
-/// Returns the headers of a timeline that overlap or touch `own`.
+/// Returns the headers of a timeline that overlap or touch the revisions `first` to `last`.
 pub(super) fn headers_around(
     store: &Store,
     timeline: TimelineId,
-    own: &Trail,
+    (first, last): RevisionSpan,
+    keys: &ChecksumKeys,
 ) -> Vec<SegmentHeader> {
-    let touches =
-        |it: &&Segment| it.header.last >= own.start().revision && it.before() <= own.end().revision;
-    store.segments_of(timeline).into_iter().filter(touches).map(|it| it.header.clone()).collect()
+    let touches = |it: &&Segment| it.header.last.0 + 1 >= first.0 && it.before() <= last;
+    let segments = store.segments_of(timeline).into_iter().filter(touches);
+    segments.map(|it| read_header(&it.header, keys)).collect()
 }
 
 /// Uploads a segment as older versions do, unless the timeline has all of its revisions.

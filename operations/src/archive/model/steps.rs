@@ -31,6 +31,12 @@ pub(super) enum Step {
     Reconnect(usize),
     /// An agent restarts as an older version, or as the current one if it was older.
     SwitchVersion(usize),
+    /// All hosts get the first signing key, and remember the secret that comes from it.
+    Sign,
+    /// A host gets the newest signing key, or a new one if it has that. Its agent keeps running.
+    RotateKey(usize),
+    /// An agent restarts without the secrets in its local state.
+    LoseSecrets(usize),
     /// An agent restarts with a clock that is this many minutes ahead.
     SetClock(usize, i64),
     /// The host of an agent saves a snapshot.
@@ -118,6 +124,7 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
     let mut steps = Vec::from_iter(rng.one_in(3).then_some(Step::HotKeys));
     steps.extend(rng.one_in(2).then_some(Step::NoHashes));
     let (has_old_writers, has_wrong_clocks) = (rng.one_in(5), rng.one_in(5));
+    steps.extend((!has_old_writers).then_some(Step::Sign));
     steps.extend([rng.write(0), Step::Run(0), Step::CopyDisk]);
 
     for _ in 0..EPISODES {
@@ -145,6 +152,10 @@ pub(super) fn generate_with_stalls(seed: u64, ignores_conditions: bool) -> Vec<S
 
     for step in generate(seed) {
         match step {
+            Sign => {
+                steps.push(step);
+                continue;
+            }
             // Older versions allow only one writer on such a storage backend.
             SwitchVersion(_) if ignores_conditions => {}
             Run(writer) | Merge(writer) | Upload(writer) if rng.one_in(3) => {
@@ -164,6 +175,28 @@ pub(super) fn generate_with_stalls(seed: u64, ignores_conditions: bool) -> Vec<S
         steps.extend(rng.one_in(4).then_some(delivery));
     }
     steps.extend([Deliver(0); 3]);
+    steps
+}
+
+/// Returns a signed history in which hosts rotate their keys one by one, and lose their secrets in
+/// every second one. Every third one has uploads that stall.
+pub(super) fn generate_with_key_changes(seed: u64) -> Vec<Step> {
+    use Step::*;
+    let mut rng = Rng(seed.rotate_left(32));
+    let mut steps = vec![Sign];
+    let loses_secrets = rng.one_in(2);
+    for step in if rng.one_in(3) { generate_with_stalls(seed, false) } else { generate(seed) } {
+        match step {
+            Sign | SwitchVersion(_) => continue,
+            Run(host) | Save(host) | Upload(host) if rng.one_in(6) => {
+                steps.push(RotateKey(host));
+                steps.extend(rng.one_in(2).then_some(Stop(host)));
+                steps.extend((loses_secrets && rng.one_in(2)).then_some(LoseSecrets(host)));
+            }
+            _ => {}
+        }
+        steps.push(step);
+    }
     steps
 }
 

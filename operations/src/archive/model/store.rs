@@ -2,7 +2,7 @@
 //! truth about each object.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use etcdr_repository::{
     Candidate, Error as RepositoryError, Lineages, ListedSegment, Listing, LoadedManifest,
     SnapshotName, newest,
 };
+use etcdr_schemas::checksums::{SecretId, WrappedSecret};
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
@@ -45,6 +46,11 @@ pub(super) struct Host {
 #[derive(Clone)]
 pub(super) struct Snapshot {
     pub(super) manifest: Manifest,
+    /// The manifest as a reader without its secret sees it.
+    pub(super) stored: Manifest,
+    pub(super) secret: Option<WrappedSecret>,
+    /// The secrets of the stored objects that the save could not decrypt.
+    pub(super) unknown_secrets: BTreeSet<SecretId>,
     /// What the manifest records, which is slow to parse.
     pub(super) state: State,
     pub(super) stored_at: DateTime<Utc>,
@@ -55,6 +61,7 @@ pub(super) struct Snapshot {
 
 #[derive(Clone)]
 pub(super) struct Segment {
+    /// The header, with the secret that the body contains.
     pub(super) header: SegmentHeader,
     /// The block with the receive times.
     pub(super) times: Vec<u8>,
@@ -72,6 +79,11 @@ impl Segment {
     /// Returns the revision that the segment continues.
     pub(super) const fn before(&self) -> Revision {
         Revision(self.header.first.0 - 1)
+    }
+
+    /// Returns the header as a reader without a signing key sees it.
+    fn stored_header(&self) -> SegmentHeader {
+        SegmentHeader { known_secret: None, ..self.header.clone() }
     }
 
     pub(super) const fn key(&self) -> SegmentKey {
@@ -101,16 +113,30 @@ pub(super) struct Store {
     pub(super) uploads: Uploads,
     /// The number of changes to the repository.
     pub(super) version: u64,
+    /// A reader without any key, and one with a decryption key.
+    readers: [Reader; 2],
+}
+
+struct Reader {
     cache: RefCell<ClusterBackupCache>,
     /// The version and the time for which the cache has the listings.
     listed_at: Cell<Option<(u64, DateTime<Utc>)>>,
 }
 
+impl Reader {
+    fn new(now: DateTime<Utc>, has_key: bool) -> Self {
+        let cache = ClusterBackupCache::new(ClusterName::default(), String::new(), now, has_key);
+        Self { cache: RefCell::new(cache), listed_at: Cell::new(None) }
+    }
+
+    fn both(now: DateTime<Utc>) -> [Self; 2] {
+        [false, true].map(|has_key| Self::new(now, has_key))
+    }
+}
+
 impl Store {
     pub(super) fn new(now: DateTime<Utc>) -> Self {
-        let cache = ClusterBackupCache::new(ClusterName::default(), String::new(), now, true);
         let (snapshots, records, segments, pruned_until, holds) = Default::default();
-        let (cache, listed_at) = (RefCell::new(cache), Cell::new(None));
         Self {
             now,
             snapshots,
@@ -120,8 +146,7 @@ impl Store {
             holds,
             uploads: Uploads::default(),
             version: 0,
-            cache,
-            listed_at,
+            readers: Reader::both(now),
         }
     }
 
@@ -185,8 +210,12 @@ impl Store {
 
     pub(super) fn states(&self) -> SnapshotStates {
         let mut states = SnapshotStates::default();
-        self.snapshots()
-            .for_each(|it| states.insert_state(it.manifest.id, it.state.clone(), false));
+        for snapshot in self.snapshots() {
+            states.insert_state(snapshot.manifest.id, snapshot.state.clone(), false);
+            if let Some(secret) = snapshot.secret {
+                states.insert_secret(snapshot.manifest.id, secret.id);
+            }
+        }
         states
     }
 
@@ -200,9 +229,8 @@ impl Store {
     pub(super) fn delete_snapshot(&mut self, id: &SnapshotId) {
         self.version += 1;
         self.snapshots.remove(id);
-        // The cache may have the manifest.
-        let cache = self.cache.get_mut();
-        *cache = ClusterBackupCache::new(cache.name.clone(), String::new(), self.now, true);
+        // The caches may have the manifest.
+        self.readers = Reader::both(self.now);
     }
 
     pub(super) fn put_record(&mut self, record: TimelineRecord) {
@@ -224,13 +252,18 @@ impl Store {
 
         // The key may have been used before.
         let listed = ListedSegment::new(&ClusterName::default(), timeline, kind, first, self.now);
-        let cache = self.cache.get_mut();
-        if cache.segment_header(&listed).is_ok() {
-            let (name, id) = (cache.name.clone(), cache.repository_id.clone());
-            *cache = ClusterBackupCache::new(name, id, self.now, true);
+        if self.readers[0].cache.get_mut().segment_header(&listed).is_ok()
+            || self.readers[1].cache.get_mut().segment_header(&listed).is_ok()
+        {
+            self.readers = Reader::both(self.now);
         }
-        let header = Box::new(Ok(segment.header.clone()));
-        cache.add(ObjectContent::SegmentHeader(listed.key().to_owned(), header));
+        for reader in &mut self.readers {
+            let header = Box::new(Ok(segment.stored_header()));
+            reader
+                .cache
+                .get_mut()
+                .add(ObjectContent::SegmentHeader(listed.key().to_owned(), header));
+        }
 
         self.version += 1;
         self.segments.insert(key, (listed, segment));
@@ -250,12 +283,12 @@ impl Store {
 
     // Reads.
 
-    /// Evaluates a decision without a decryption key, as an agent or a listing does.
+    /// Evaluates a decision of an agent or a listing. It gets no key, not even for the checksums.
     pub(super) fn decide<T>(
         &self,
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> T {
-        self.decide_with(|cache| cache.has_decryption_key = false, decide)
+        self.decide_with(&self.readers[0], &[], decide)
     }
 
     /// Evaluates a search as a restore does, which has found the `damaged` segments unusable.
@@ -264,33 +297,31 @@ impl Store {
         damaged: &[String],
         search: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
-        let prepare = |cache: &mut ClusterBackupCache| {
-            cache.has_decryption_key = true;
-            cache.damaged_segments.extend(damaged.iter().cloned());
-        };
-        self.decide_with(prepare, |cache| separate_cache_misses(search(cache)))
+        self.decide_with(&self.readers[1], damaged, |cache| separate_cache_misses(search(cache)))
     }
 
     fn decide_with<T>(
         &self,
-        prepare: impl FnOnce(&mut ClusterBackupCache),
+        Reader { cache, listed_at }: &Reader,
+        damaged: &[String],
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> T {
-        let cache = &mut *self.cache.borrow_mut();
-        if self.listed_at.replace(Some((self.version, self.now))) != Some((self.version, self.now))
-        {
+        let cache = &mut *cache.borrow_mut();
+        let has_key = cache.has_decryption_key;
+        let read = |request| self.read(request, has_key);
+        if listed_at.replace(Some((self.version, self.now))) != Some((self.version, self.now)) {
             cache.now = self.now;
             cache.forget_listings();
-            self.common_requests().into_iter().for_each(|request| cache.add(self.read(request)));
+            self.common_requests().into_iter().for_each(|request| cache.add(read(request)));
         }
         cache.damaged_segments.clear();
-        prepare(cache);
+        cache.damaged_segments.extend(damaged.iter().cloned());
 
         for _ in 0..MAX_READ_ROUNDS {
             match decide(cache) {
                 Ok(decision) => return decision,
                 Err(missing) => {
-                    missing.into_requests().into_iter().for_each(|it| cache.add(self.read(it)));
+                    missing.into_requests().into_iter().for_each(|it| cache.add(read(it)));
                 }
             }
         }
@@ -310,7 +341,7 @@ impl Store {
         requests
     }
 
-    fn read(&self, request: ObjectRequest) -> ObjectContent {
+    fn read(&self, request: ObjectRequest, has_key: bool) -> ObjectContent {
         match request {
             ObjectRequest::SnapshotListing => ObjectContent::SnapshotListing(Arc::new(Listing {
                 ids: self.snapshots.keys().rev().copied().collect(),
@@ -344,7 +375,7 @@ impl Store {
             }
             ObjectRequest::Manifest(id) => {
                 let loaded = self.snapshots.get(&id).map(|snapshot| LoadedManifest {
-                    manifest: snapshot.manifest.clone(),
+                    manifest: if has_key { &snapshot.manifest } else { &snapshot.stored }.clone(),
                     signature: SignatureState::Unsigned,
                     sha256: Sha256Digest::of(b""),
                 });
@@ -365,7 +396,7 @@ impl Store {
         match request {
             ObjectRequest::SegmentHeader(listed) => {
                 let (key, segment) = find(&listed);
-                ObjectContent::SegmentHeader(key, Box::new(Ok(segment.header.clone())))
+                ObjectContent::SegmentHeader(key, Box::new(Ok(segment.stored_header())))
             }
             ObjectRequest::ReceiveTimes(listed) => {
                 let (key, segment) = find(&listed);

@@ -42,7 +42,9 @@ impl World {
         sides.iter_mut().for_each(|side| side.permits_hashes = self.permits_hashes);
         let last_side = sides.len() - 1;
         let side = |number: usize| number.min(last_side);
-        store.now += TimeDelta::seconds(20);
+        if step != Step::Sign {
+            store.now += TimeDelta::seconds(20);
+        }
 
         match step {
             Step::Write(number, count) => {
@@ -70,11 +72,29 @@ impl World {
                 agents[agent].stop();
                 agents[agent].host.is_old ^= true;
             }
+            Step::Sign => {
+                for Agent { keys, .. } in agents {
+                    keys.generation = Some(0);
+                    keys.secret_for_writing();
+                }
+            }
+            Step::RotateKey(agent) => {
+                let newest = agents.iter().filter_map(|agent| agent.keys.generation).max();
+                let own = &mut agents[agent].keys.generation;
+                *own = if *own == newest { newest.map(|it| it + 1) } else { newest };
+            }
+            Step::LoseSecrets(agent) => {
+                agents[agent].stop();
+                agents[agent].keys.forget();
+            }
             Step::SetClock(agent, minutes) => {
                 agents[agent].stop();
                 agents[agent].host.clock_error = TimeDelta::minutes(minutes);
             }
-            Step::Save(agent) => drop(save(store, &sides[side(agent)], agents[agent].host)),
+            Step::Save(agent) => {
+                let Agent { host, keys, .. } = &mut agents[agent];
+                save(store, &sides[side(agent)], *host, keys);
+            }
             Step::CopyDisk => self.disk_copy = sides[0].clone(),
             Step::Break(kind) => self.cause_break(kind),
             Step::Split => {

@@ -18,6 +18,7 @@ use etcdr_restore_engine::replay::{
 use etcdr_restore_engine::restore::WrittenRecords;
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_restore_engine::{Error as EngineError, write_in_background};
+use etcdr_schemas::checksums::{Checksum, ChecksumSecret};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::{Position, SegmentHeader, StreamHash};
@@ -57,7 +58,7 @@ struct ArchiveReplayInput {
 struct ArchivedChanges {
     segments: SegmentRecordSource,
     /// The HashKV values that the members reported, from the base snapshot and the segments.
-    reported_kv_hashes: Vec<StreamHash>,
+    reported_kv_hashes: Vec<StreamHash<Checksum>>,
     revision: Revision,
 }
 
@@ -111,14 +112,14 @@ impl Finder<'_> {
             let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
             let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
             let first = FirstPass::read(&db, &mut changes.segments, changes.revision, &*progress)?;
-            let (target, proven) = changes.choose_target(&first.facts()?, history)?;
+            let (target, reported) = changes.choose_target(&first.facts()?, history)?;
             let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
                 let (segments, progress) = (&mut changes.segments, progress.as_ref());
                 let (replayed, records) =
                     complete_replay(&first, segments, target, needs_summary, out, progress)?;
                 Ok((replayed.hash, replayed.guessed_ttls, records))
             })?;
-            require_reported_hash(hash, proven.as_ref())?;
+            let proven = changes.require_reported_hash(hash, reported)?;
 
             let content = format!("{source_identity} {} {:?}", target.at, target.compacted);
             file.end_write_behind()?;
@@ -161,9 +162,9 @@ impl Finder<'_> {
             self.open_replay_input(point, failed_segment).await?;
         let work = move || {
             let db = Db::open(&*base_snapshot)?;
-            let (target, proven) = changes.choose_target(&facts(&db)?, History::All)?;
+            let (target, reported) = changes.choose_target(&facts(&db)?, History::All)?;
             let hash = replay_hash(&db, &mut changes.segments, target, progress.as_ref())?;
-            require_reported_hash(hash, proven.as_ref()).map(|()| proven)
+            changes.require_reported_hash(hash, reported)
         };
         spawn_blocking(work).await?
     }
@@ -178,6 +179,7 @@ impl Finder<'_> {
             },
             segments: point.segments.clone(),
             base_position: point.base_position,
+            secret: None,
             base_snapshot: None,
             metadata: SegmentMetadata::default(),
             unreadable_segment_key: Arc::default(),
@@ -224,14 +226,14 @@ impl ArchivedChanges {
         &self,
         facts: &ImageFacts,
         history: History,
-    ) -> Result<(ReplayTarget, Option<StreamHash>), Error> {
+    ) -> Result<(ReplayTarget, Option<StreamHash<Checksum>>), Error> {
         let at = self.revision;
 
         // A hash from before the snapshot's last compaction includes records that the snapshot
         // lacks.
         let snapshot_compacted = facts.compact_revision.map_or(-1, |compacted| compacted.0);
         // If the members disagreed, the correct hash is unknown.
-        let is_usable = |hash: &&StreamHash| {
+        let is_usable = |hash: &&StreamHash<Checksum>| {
             hash.revision <= at
                 && hash.compact_revision >= snapshot_compacted
                 && hash.dissented.is_empty()
@@ -259,6 +261,22 @@ impl ArchivedChanges {
         };
         Ok((target, reference_hash))
     }
+
+    /// Fails if the hash of a finished replay differs from the one that the members reported.
+    /// Returns the reported hash, which the replayed segments allow to be decrypted.
+    fn require_reported_hash(
+        &self,
+        found: Option<u32>,
+        reported: Option<StreamHash<Checksum>>,
+    ) -> Result<Option<StreamHash>, Error> {
+        let reported = reported.and_then(|hash| hash.plain(self.segments.secret.as_ref()));
+        match found.zip(reported.as_ref()) {
+            Some((found, reported)) if found != reported.hash => {
+                Err(Error::Differs { revision: reported.revision })
+            }
+            _ => Ok(reported),
+        }
+    }
 }
 
 /// Attributes corruption to `failed_segment`, or else to the base snapshot.
@@ -275,16 +293,6 @@ pub(super) fn name_corrupt_object(
     match failed_segment.get().cloned() {
         Some(key) => Error::DamagedSegment { key, before: None, source },
         None => Error::Damaged { revision: point.revision, base: point.base, source },
-    }
-}
-
-/// Fails if the hash of a replay differs from the one that the members reported.
-fn require_reported_hash(found: Option<u32>, reported: Option<&StreamHash>) -> Result<(), Error> {
-    match found.zip(reported) {
-        Some((found, &StreamHash { revision, hash: expected, .. })) if found != expected => {
-            Err(Error::Differs { revision, found, expected })
-        }
-        _ => Ok(()),
     }
 }
 
@@ -371,12 +379,12 @@ fn guessed_lease_ttl_notice(GuessedTtl { reason, ttl, leases }: &GuessedTtl) -> 
 }
 
 /// Returns the HashKV recorded in a snapshot manifest, unless the members disagreed.
-fn snapshot_hash_kv(manifest: &Manifest) -> Option<StreamHash> {
+fn snapshot_hash_kv(manifest: &Manifest) -> Option<StreamHash<Checksum>> {
     let recorded = manifest.hash_kv.as_ref().filter(|recorded| recorded.dissented.is_empty())?;
     Some(StreamHash {
         revision: recorded.revision,
         compact_revision: recorded.compact_revision,
-        hash: recorded.hash,
+        hash: Checksum::Plain(recorded.hash),
         agreed: recorded.agreed.clone(),
         dissented: Vec::new(),
     })
@@ -405,6 +413,8 @@ pub(crate) struct SegmentRecordSource {
     reader: SegmentReader,
     segments: Vec<SegmentWithHeader>,
     base_position: Option<Position>,
+    /// The secret of the timeline's checksums, once a segment has been read.
+    secret: Option<ChecksumSecret>,
     /// The snapshot that a replay reads. If they take turns, the segments reuse its memory.
     base_snapshot: Option<Arc<RandomImage>>,
     metadata: SegmentMetadata,
@@ -524,6 +534,8 @@ impl SegmentRecordSource {
         };
 
         while let Some(((listed, header), opened)) = prefetcher.next() {
+            self.secret = opened.as_ref().ok().and_then(OpenSegment::secret);
+            let header = &SegmentHeader { known_secret: self.secret, ..header.clone() };
             let mut join = joins.begin(header, following.next());
             let is_unreadable = opened.is_err();
             let read = || {
@@ -536,7 +548,8 @@ impl SegmentRecordSource {
                     decoder.block(&block, &mut visit_new)?;
                     self.metadata.read_block(&block);
                 }
-                if decoder.finish() != (Some(header.last), header.rows, header.sum) {
+                let (last, rows, sum) = decoder.finish();
+                if (last, rows, Some(sum)) != (Some(header.last), header.rows, header.plain_sum()) {
                     return Err(EngineError::Stream {
                         problem: "the records of a segment do not match its header",
                     });

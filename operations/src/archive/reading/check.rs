@@ -12,7 +12,7 @@ use std::sync::Arc;
 use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
-use etcdr_schemas::stream::{Position, SegmentKind, TimelineId};
+use etcdr_schemas::stream::{SegmentKind, StoredPosition, TimelineId};
 use etcdr_schemas::{
     Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
 };
@@ -307,7 +307,7 @@ pub(crate) fn find_splices(timeline: &SurveyedTimeline) -> Vec<&ListedSegment> {
         let positions = header.start_position().into_iter().chain(header.end_position());
         let mut differs = false;
         for position in positions.filter(|it| it.revision <= timeline.agreed_until) {
-            let earlier: &mut Vec<Position> = known.entry(position.revision).or_default();
+            let earlier: &mut Vec<StoredPosition> = known.entry(position.revision).or_default();
             let matches = earlier.iter().filter_map(|other| other.matches(&position)).max();
             differs |= matches == Some(false);
             // Both sides are kept, so that the segments that continue either one are not reported.

@@ -58,7 +58,7 @@ impl JoinCheck {
         Self { previous: None, in_base }
     }
 
-    /// Starts reading the segment `header`, which is followed by `next`.
+    /// Starts reading the segment `header`, whose secret must be known. It is followed by `next`.
     pub(crate) fn begin<'a>(
         &'a mut self,
         header: &'a SegmentHeader,
@@ -117,7 +117,7 @@ impl SegmentJoin<'_> {
         let Self {
             check, header, last, skipped, repeated, repeated_by_next, kept, in_base, ..
         } = self;
-        let start = header.start_position();
+        let start = header.plain_start();
         if let Some((start, base)) = start.zip(check.in_base.take())
             && (start.revision..=header.last).contains(&base.revision)
             && start.advance(base.revision, in_base).matches(&base) == Some(false)
@@ -126,7 +126,11 @@ impl SegmentJoin<'_> {
                 problem: "a segment belongs to another history than the snapshot before it",
             });
         }
-        let sum = if last < header.last { kept } else { header.sum };
+        let Some(sum) = (if last < header.last { Some(kept) } else { header.plain_sum() }) else {
+            return Err(EngineError::Stream {
+                problem: "a segment lacks the secret of its header",
+            });
+        };
         let mut end = start.map(|start| start.advance(last, sum));
 
         if let Some(previous) = check.previous {

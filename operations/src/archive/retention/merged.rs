@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, Work, precedence};
-use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind, TimelineId};
+use etcdr_schemas::stream::{SegmentHeader, SegmentKind, StoredPosition, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
 use futures_util::TryStreamExt as _;
 
@@ -118,7 +118,7 @@ async fn read_merged_ranges(
     packs: &[ListedSegment],
     short: &[&ListedSegment],
     check: MergedSegmentCheck,
-) -> Result<(Vec<MergedRange>, BTreeMap<Revision, Position>), RepositoryError> {
+) -> Result<(Vec<MergedRange>, BTreeMap<Revision, StoredPosition>), RepositoryError> {
     let following =
         short.iter().map(|segment| packs.partition_point(|pack| pack.first <= segment.first));
     let indexes: BTreeSet<_> =
@@ -139,7 +139,7 @@ async fn read_range(
     repository: &Repository,
     pack: &ListedSegment,
     check: MergedSegmentCheck,
-) -> Result<Option<(MergedRange, [Option<Position>; 2])>, RepositoryError> {
+) -> Result<Option<(MergedRange, [Option<StoredPosition>; 2])>, RepositoryError> {
     let header = match check {
         MergedSegmentCheck::Header => Box::pin(repository.segment_header(pack)).await,
         MergedSegmentCheck::Body => Box::pin(repository.checked_segment_header(pack)).await,
@@ -152,7 +152,7 @@ async fn read_range(
     }
 }
 
-fn positions_of(header: &SegmentHeader) -> [Option<Position>; 2] {
+fn positions_of(header: &SegmentHeader) -> [Option<StoredPosition>; 2] {
     [header.start_position(), header.end_position()]
 }
 
@@ -162,10 +162,11 @@ async fn read_if_contained(
     repository: &Repository,
     segment: &ListedSegment,
     last: Revision,
-    merged: &BTreeMap<Revision, Position>,
+    merged: &BTreeMap<Revision, StoredPosition>,
 ) -> Result<Option<Revision>, RepositoryError> {
-    let agrees =
-        |own: &Position| merged.get(&own.revision).and_then(|it| it.matches(own)) != Some(false);
+    let agrees = |own: &StoredPosition| {
+        merged.get(&own.revision).and_then(|it| it.matches(own)) != Some(false)
+    };
     let is_contained = match Box::pin(repository.segment_header(segment)).await {
         Err(error) if error.is_permanent() => is_corruption(&error),
         header => header.map(|header| {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Status, Watch};
 use etcdr_repository::{Error as RepositoryError, Repository};
+use etcdr_schemas::checksums::WrappedSecret;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentWriter, StreamHash, TimelineId};
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
@@ -253,6 +254,19 @@ pub(super) struct ResumePosition {
     /// The header of the newest stored segment, which follows `start_after`. The writer compares
     /// this segment with the member's records.
     pub(super) newest_segment_header: Option<SegmentHeader>,
+    /// The secret of the timeline's checksums, as its record or its newest segment names it.
+    pub(super) secret: Option<WrappedSecret>,
+}
+
+/// The reason why an agent cannot compare its member with a timeline whose secret it lacks.
+pub(super) const UNKNOWN_SECRET: &str =
+    "the checksums of the timeline were encrypted with another signing key";
+
+impl ResumePosition {
+    /// Returns `true` unless the timeline's checksums have a secret that this agent lacks.
+    pub(super) fn is_decryptable(&self, repository: &Repository) -> bool {
+        self.secret.is_none_or(|secret| repository.checksum_keys().find(&secret).is_some())
+    }
 }
 
 /// Returns the newest of `histories`, which must be sorted, that belongs to an etcd cluster.

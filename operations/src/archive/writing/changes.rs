@@ -275,7 +275,7 @@ impl MvccRecordBuffer {
             first: first.unwrap_or(header.first),
             last: last.unwrap_or(header.last),
             rows: encoded.rows,
-            sum: encoded.sum,
+            sum: encoded.sum.into(),
             from,
             to,
             late,

@@ -160,5 +160,6 @@ pub(in crate::archive) fn new_record(
             agreed_until: Some(shared_until),
         }),
         by: header.writer.agent.clone(),
+        secret: header.secret,
     }
 }

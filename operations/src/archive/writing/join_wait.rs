@@ -56,7 +56,8 @@ impl<'a> Archiver<'a> {
             if reader.has_failed() {
                 reader = self.open_watch(client).await?;
             }
-            if header.is_some() && position.start_after >= reader.start_after {
+            let is_watched = header.is_some() && position.start_after >= reader.start_after;
+            if is_watched && position.is_decryptable(repository) {
                 return Ok(Some(ActiveTimeline { position, reader }));
             }
             if unstored.observe(stored, current, Instant::now()) >= max_wait {
@@ -80,6 +81,8 @@ impl<'a> Archiver<'a> {
                     reader.read_during_deferring_error(Box::pin(read)).await?
                 {
                     position.start_after = Revision(header.first.0.saturating_sub(1));
+                    // Its writer may have wrapped the secret with this agent's signing key by now.
+                    position.secret = header.secret.or(position.secret);
                     position.newest_segment_header = Some(header);
                 }
             }

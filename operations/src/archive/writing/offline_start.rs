@@ -11,7 +11,7 @@ use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind};
 use etcdr_schemas::{Diagnose as _, Revision};
 use tokio::time::{sleep, timeout};
 
-use super::archiver::Archiver;
+use super::archiver::{Archiver, UNKNOWN_SECRET};
 use super::attempts::is_storage_outage;
 use super::changes::WatchReader;
 use super::checkpoint::{Checkpoint, CheckpointMatch, CheckpointWriter};
@@ -56,7 +56,7 @@ impl StorageOutageReader<'_> {
         if !*is_proved {
             let member_rows = self.reader.records().clone_until(header.last);
             *is_proved = member_rows.last_revision() == Some(header.last)
-                && member_rows.checksum().await? == header.sum;
+                && Some(member_rows.checksum().await?) == header.plain_sum();
         }
         Ok(*is_proved)
     }
@@ -110,12 +110,22 @@ impl<'a> Archiver<'a> {
         &self,
         member: (&Client, &Status),
         spool: &SegmentSpool,
-        checkpoint: Option<Checkpoint>,
+        mut checkpoint: Option<Checkpoint>,
     ) -> Result<Option<StorageOutageReader<'a>>, Error> {
         let (client, status) = member;
         let is_same_cluster =
             |header: &SegmentHeader| header.timeline.cluster_id == status.cluster_id;
-        let spooled = spool.newest_segment_header().filter(is_same_cluster);
+        let keys = self.settings.checksum_keys();
+        let mut spooled = spool.newest_segment_header().filter(is_same_cluster);
+        let next_header = checkpoint.as_mut().map(|it| &mut it.next_header);
+        for header in spooled.iter_mut().chain(next_header) {
+            keys.unlock(header);
+            if header.secret.is_some() && header.known_secret.is_none() {
+                tracing::warn!(why = UNKNOWN_SECRET, "cannot spool changes");
+                return Ok(None);
+            }
+        }
+
         let spool_end = spooled.as_ref().map(|header| (header.timeline, position_after(header)));
         let checkpoint = checkpoint
             .filter(|it| spool_end.is_none_or(|(timeline, _)| timeline == it.next_header.timeline));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use etcdr_repository::precedence::{outranks, overlap};
 use etcdr_schemas::Revision;
-use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind};
+use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind, StoredPosition};
 
 use crate::archive::graph::coverage::{RevisionSpan, contiguous_ranges};
 
@@ -37,10 +37,12 @@ impl Trail {
         }
     }
 
-    pub(crate) const fn start(&self) -> Position {
-        self.start
+    /// Returns the first and the last revision of the trail's records.
+    pub(crate) const fn span(&self) -> RevisionSpan {
+        (Revision(self.start.revision.0.saturating_add(1)), self.end.revision)
     }
 
+    #[cfg(test)]
     pub(crate) const fn end(&self) -> Position {
         self.end
     }
@@ -59,7 +61,7 @@ impl Trail {
 /// Returns the position that a writer continues from after a segment with its own records. A
 /// segment without a position starts a new anchor.
 pub(crate) fn position_after(header: &SegmentHeader) -> Position {
-    header.end_position().unwrap_or_else(|| Position::anchored_at(header.last))
+    header.plain_end().unwrap_or_else(|| Position::anchored_at(header.last))
 }
 
 /// What a writer does with the records that it has not written yet.
@@ -78,7 +80,7 @@ pub(crate) enum AppendDecision {
 /// Decides whether a writer may continue the timeline. `own` is its position, followed by its
 /// unwritten records.
 pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHeader]) -> AppendDecision {
-    let Comparison { equal, conflict, stored_ranges } = Comparison::new(own, stored);
+    let Comparison { equal, conflict, stored_ranges, .. } = Comparison::new(own, stored);
     let next = Revision(own.start.revision.0.saturating_add(1));
     if let Some(revision) = conflict {
         return AppendDecision::Conflict { revision };
@@ -86,7 +88,7 @@ pub(crate) fn decide_append(own: &Trail, stored: &[SegmentHeader]) -> AppendDeci
 
     if let Some(last) = reach(&equal, next) {
         let ending = stored.iter().filter(|header| header.last == last);
-        let adopted = ending.filter_map(SegmentHeader::end_position).min_by_key(|end| end.anchor);
+        let adopted = ending.filter_map(SegmentHeader::plain_end).min_by_key(|end| end.anchor);
         return AppendDecision::Adopt(adopted.unwrap_or_else(|| Position::anchored_at(last)));
     }
     match reach(&stored_ranges, next) {
@@ -106,36 +108,29 @@ pub(crate) enum SpoolDecision {
     Upload(SegmentKind),
     /// The segment belongs to another history.
     Conflict,
-    /// The timeline has all of its revisions, but no position shows that the records are the same.
+    /// The timeline has its revisions, but no position shows that the records are the same.
     Unproved {
         /// Whether the timeline extends beyond the trail, so that later changes may prove it.
         needs_more: bool,
     },
 }
 
-/// Like [`Comparison::decide_spooled`], for a single file.
-#[cfg(test)]
-pub(crate) fn decide_spooled(
-    file: &SegmentHeader,
-    own: &Trail,
-    stored: &[SegmentHeader],
-    follows_conflict: bool,
-) -> SpoolDecision {
-    Comparison::new(own, stored).decide_spooled(file, own, stored, follows_conflict)
-}
-
 /// What the stored headers show about a trail.
 #[derive(Debug)]
-pub(super) struct Comparison {
+pub(in crate::archive) struct Comparison {
     /// The ranges in which the timeline provably has the trail's records.
     equal: Vec<RevisionSpan>,
     /// The first revision at which the positions are known to differ.
     conflict: Option<Revision>,
     stored_ranges: Vec<RevisionSpan>,
+    /// The last revision of the trail.
+    own_end: Revision,
+    /// Whether a stored segment overlaps the trail, and only their secret could compare the two.
+    has_uncompared_overlap: bool,
 }
 
 impl Comparison {
-    pub(super) fn new(own: &Trail, stored: &[SegmentHeader]) -> Self {
+    pub(in crate::archive) fn new(own: &Trail, stored: &[SegmentHeader]) -> Self {
         let mut headers: Vec<_> = stored.iter().collect();
         headers.sort_by_key(|header| header.first);
 
@@ -147,7 +142,7 @@ impl Comparison {
         for header in &headers {
             let before = Revision(header.first.0.saturating_sub(1));
             let own_start = own.at(before);
-            let stored_start = header.start_position().filter(|it| it.anchor == own.start.anchor);
+            let stored_start = header.plain_start().filter(|it| it.anchor == own.start.anchor);
             if own_start.zip(stored_start).is_some_and(|(own, stored)| own != stored) {
                 conflicts.push(before);
                 continue;
@@ -158,7 +153,8 @@ impl Comparison {
             let chained = unmatched.get(&before).copied();
             let chained = chained.filter(|(_, end)| stored_start.is_none_or(|start| start == *end));
             let Some((first, start)) = chained.or(start) else { continue };
-            let end = start.advance(header.last, header.sum);
+            let Some(sum) = header.plain_sum() else { continue };
+            let end = start.advance(header.last, sum);
             match own.at(header.last) {
                 Some(own_end) if own_end == end => matching.push((first, *header)),
                 Some(_) => conflicts.push(header.last),
@@ -166,31 +162,78 @@ impl Comparison {
             }
         }
 
+        Self::from_findings(&matching, conflicts, own.end.revision, stored)
+    }
+
+    /// Compares consecutive spooled `files` whose secret is not known. Their positions cannot be
+    /// extended, so only those at which a stored segment starts or ends too show anything.
+    pub(in crate::archive) fn without_secret(
+        files: &[SegmentHeader],
+        stored: &[SegmentHeader],
+    ) -> Self {
+        let positions = files.iter().flat_map(|file| [file.start_position(), file.end_position()]);
+        let own: BTreeMap<_, _> = positions.flatten().map(|it| (it.revision, it)).collect();
+        let compare = |stored: &StoredPosition| own.get(&stored.revision)?.matches(stored);
+
+        let mut matching = Vec::new();
+        let mut conflicts = Vec::new();
+        for header in stored {
+            let (start, end) = (header.start_position(), header.end_position());
+            for position in start.iter().chain(&end) {
+                if compare(position) == Some(false) {
+                    conflicts.push(position.revision);
+                }
+            }
+            if end.as_ref().and_then(compare) == Some(true) {
+                matching.push((header.first, header));
+            }
+        }
+
+        let equal_until = matching.iter().map(|(_, header)| header.last).max();
+        let mut uncompared = stored.iter().filter(|header| Some(header.last) > equal_until);
+        let has_uncompared_overlap =
+            uncompared.any(|header| files.iter().any(|file| overlap(header, file)));
+        let own_end = files.last().map(|file| file.last).unwrap_or_default();
+        Self {
+            has_uncompared_overlap,
+            ..Self::from_findings(&matching, conflicts, own_end, stored)
+        }
+    }
+
+    /// `matching` has the segments that end on the trail, each with the first revision from which
+    /// that proves the records equal.
+    fn from_findings(
+        matching: &[(Revision, &SegmentHeader)],
+        conflicts: Vec<Revision>,
+        own_end: Revision,
+        stored: &[SegmentHeader],
+    ) -> Self {
         // The writer's own upload may have arrived late, next to the segments that readers use.
         let is_outranked = |header: &SegmentHeader| {
             let is_matching = |other: &SegmentHeader| {
                 matching.iter().any(|(first, it)| *first <= other.first && it.last == other.last)
             };
-            headers.iter().any(|other| outranks(other, header) && !is_matching(other))
+            stored.iter().any(|other| outranks(other, header) && !is_matching(other))
         };
         let proving = matching.iter().filter(|(_, header)| !is_outranked(header));
         let mut equal: Vec<_> = proving.map(|(first, header)| (*first, header.last)).collect();
         equal.sort_unstable();
+        let mut stored_ranges: Vec<_> = stored.iter().map(|it| (it.first, it.last)).collect();
+        stored_ranges.sort_unstable();
         Self {
             equal: contiguous_ranges(equal),
             conflict: conflicts.into_iter().min(),
-            stored_ranges: contiguous_ranges(
-                headers.iter().map(|header| (header.first, header.last)),
-            ),
+            stored_ranges: contiguous_ranges(stored_ranges),
+            own_end,
+            has_uncompared_overlap: false,
         }
     }
 
-    /// Decides what becomes of a spooled segment on the trail `own`. `follows_conflict` is `true`
-    /// if `file` continues a conflicting segment.
-    pub(super) fn decide_spooled(
+    /// Decides what becomes of a spooled segment on the trail. `follows_conflict` is `true` if
+    /// `file` continues a conflicting segment.
+    pub(in crate::archive) fn decide_spooled(
         &self,
         file: &SegmentHeader,
-        own: &Trail,
         stored: &[SegmentHeader],
         follows_conflict: bool,
     ) -> SpoolDecision {
@@ -201,7 +244,10 @@ impl Comparison {
             return SpoolDecision::Conflict;
         }
         if let Some(last) = reach(&self.stored_ranges, file.first).filter(|it| *it >= file.last) {
-            return SpoolDecision::Unproved { needs_more: last > own.end.revision };
+            return SpoolDecision::Unproved { needs_more: last > self.own_end };
+        }
+        if self.has_uncompared_overlap {
+            return SpoolDecision::Unproved { needs_more: false };
         }
 
         // Readers list short segments only from the start of the last merged one, and expect them
@@ -313,7 +359,7 @@ mod tests {
             let file = header(new(East, 8, 12));
             let decide = |is_old, follows_conflict| {
                 let own = trail(East, &[(8, 12), (13, 17)], is_old);
-                decide_spooled(&file, &own, &stored, follows_conflict)
+                Comparison::new(&own, &stored).decide_spooled(&file, &stored, follows_conflict)
             };
             assert_eq!(decide(false, false), expected, "{name}");
             assert_eq!(decide(true, false), expected_if_old, "{name}, older spool");
@@ -332,7 +378,8 @@ mod tests {
         ];
         for (side, last, expected) in cases {
             let merged = SegmentHeader { kind: Pack, ..header((side, Some(1), 8, last)) };
-            let actual = decide_spooled(&file, &own, &[merged, file.clone()], false);
+            let stored = [merged, file.clone()];
+            let actual = Comparison::new(&own, &stored).decide_spooled(&file, &stored, false);
             assert_eq!(actual, expected, "{side:?} {last}");
         }
     }
@@ -342,7 +389,8 @@ mod tests {
         let stored = [header((West, Some(1), 2, 7)), header((West, Some(1), 8, 15))];
         let own = trail(East, &[(4, 6), (7, 9), (10, 20)], false);
         let decide = |first, last| {
-            decide_spooled(&header((East, Some(1), first, last)), &own, &stored, false)
+            let file = header((East, Some(1), first, last));
+            Comparison::new(&own, &stored).decide_spooled(&file, &stored, false)
         };
         assert_eq!((decide(4, 6), decide(7, 9)), (SpoolDecision::Delete, SpoolDecision::Conflict));
     }

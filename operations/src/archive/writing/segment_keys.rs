@@ -71,6 +71,12 @@ impl SegmentKeys {
         Ok(Self { recipients: chosen.recipients, signing_key, loaded_at: Instant::now(), inputs })
     }
 
+    /// Returns the key from which a new timeline gets the secret of its checksums. They stay plain
+    /// if the changes are not encrypted, or if there is no signing key that the agents share.
+    pub(super) fn key_for_checksums(&self) -> Option<&SigningKey> {
+        self.signing_key.as_ref().filter(|_| self.recipients.is_some())
+    }
+
     /// Reloads the keys if the reload interval has elapsed or the local inputs have changed, and
     /// returns the repository as it opens now. While the storage backend is unavailable, only this
     /// host's files can replace the recipients.

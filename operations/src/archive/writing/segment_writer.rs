@@ -3,9 +3,10 @@
 //! If another agent has already written the changes, its segments are compared with the records
 //! from this agent's member. While the storage backend is unavailable, segments go to the spool.
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_node::{Client, Status};
 use etcdr_repository::{Error as RepositoryError, Repository, SealedSegment};
+use etcdr_schemas::checksums::{ChecksumSecret, WrappedSecret};
 use etcdr_schemas::stream::{
     AccountsState, Position, RowSum, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind,
     StreamHash, TimelineBeginning, TimelineId,
@@ -15,7 +16,9 @@ use serde_json::Map;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::archiver::{ArchiveProgress, ArchiveSession, Archiver, ResumePosition, newest_timeline};
+use super::archiver::{
+    ArchiveProgress, ArchiveSession, Archiver, ResumePosition, UNKNOWN_SECRET, newest_timeline,
+};
 use super::attempts::StorageAttempts;
 use super::changes::MvccRecordBuffer;
 use super::housekeeping::Merge;
@@ -46,6 +49,10 @@ const MAX_SEGMENT_RECORD_BYTES: usize = 64 << 20;
 const MAX_WRITE_ATTEMPTS: usize = 8;
 /// A standby writes without delay once its records exceed `stream.memory` divided by this value.
 const STANDBY_FLUSH_MEMORY_DIVISOR: u64 = 2;
+/// The time for which a writer continues a timeline with plain checksums although it could encrypt
+/// them. The other agents get their upgrade or their signing key meanwhile. Without either, they
+/// would answer with yet another timeline.
+const MAX_TIME_WITH_PLAIN_CHECKSUMS: TimeDelta = TimeDelta::hours(1);
 
 /// Writes the changes of one watch. It outlives the watch until all of them are stored.
 pub(super) struct ArchiveWriter {
@@ -57,6 +64,9 @@ pub(super) struct ArchiveWriter {
     timeline: TimelineId,
     /// The base snapshot and predecessor from the timeline record, copied into each segment header.
     timeline_beginning: Option<TimelineBeginning>,
+    /// The secret of the timeline's checksums, with the form in which this agent found it.
+    secret: Option<(ChecksumSecret, WrappedSecret)>,
+    opened_at: DateTime<Utc>,
     /// The records that have not been written yet.
     pending_records: MvccRecordBuffer,
     /// The time since which no agent has written any of the pending records.
@@ -112,8 +122,20 @@ impl ArchiveWriter {
             timeline,
             base_snapshot: base,
             start_after,
-            newest_segment_header: newest_header,
+            newest_segment_header: mut newest_header,
+            secret: wrapped_secret,
         } = position;
+        let mut secret = None;
+        if let Some(wrapped) = wrapped_secret {
+            let found = repository.checksum_keys().find(&wrapped);
+            let found = found.ok_or_else(|| Error::NoBase { why: UNKNOWN_SECRET.to_owned() })?;
+            archiver.settings.remember_secret(&repository, found);
+            secret = Some((found, wrapped));
+        }
+        if let Some(header) = &mut newest_header {
+            repository.checksum_keys().unlock(header);
+        }
+
         let cluster = archiver.settings.config.cluster.clone();
         let keys = SegmentKeys::load(archiver, &repository).await?;
         let resolved = read_timeline_record(&repository, &cluster, timeline).await?;
@@ -145,6 +167,8 @@ impl ArchiveWriter {
             timeline_beginning: resolved.map(|ResolvedTimelineRecord { record, .. }| {
                 TimelineBeginning { base: record.base, after: record.after }
             }),
+            secret,
+            opened_at: (archiver.clock)(),
             pending_records: MvccRecordBuffer::default(),
             pending_since: None,
             spool: SegmentSpool::open(archiver.settings)?,
@@ -203,7 +227,7 @@ impl ArchiveWriter {
         if let Some(opened) = self.keys.reload_if_due(archiver).await?
             && is_same_repository(&opened, &self.repository)
         {
-            self.repository = opened;
+            self.use_repository(opened);
         }
 
         let is_following = std::mem::take(&mut self.standby.is_following);
@@ -243,7 +267,26 @@ impl ArchiveWriter {
                 why: "uploads to the storage backend cannot keep up with the changes".to_owned(),
             });
         }
+        self.end_timeline_with_plain_checksums(archiver)
+    }
+
+    /// Fails if it is time to replace a timeline whose checksums could be encrypted, but are not.
+    fn end_timeline_with_plain_checksums(&self, archiver: &Archiver<'_>) -> Result<(), Error> {
+        let could_encrypt = self.secret.is_none() && self.keys.key_for_checksums().is_some();
+        let is_due = (archiver.clock)() - self.opened_at >= MAX_TIME_WITH_PLAIN_CHECKSUMS;
+        if could_encrypt && is_due && self.wrote_last_segment && !self.skips_store() {
+            let why = "the checksums of the timeline are not encrypted".to_owned();
+            return Err(Error::NoBase { why });
+        }
         Ok(())
+    }
+
+    /// Continues with a newly opened repository, whose signing key may not open the secret.
+    fn use_repository(&mut self, repository: Repository) {
+        if let Some((secret, _)) = self.secret {
+            repository.checksum_keys().add(secret);
+        }
+        self.repository = repository;
     }
 
     /// Saves the last stored revision in the local state. Otherwise the local state would contain
@@ -303,7 +346,7 @@ impl ArchiveWriter {
         match timeout(REPOSITORY_REOPEN_TIMEOUT, archiver.settings.open()).await {
             Ok(Ok(opened)) if is_same_repository(&opened, &self.repository) => {
                 if let Ok(key) = archiver.settings.signing_key() {
-                    self.repository = opened.with_signer(key);
+                    self.use_repository(opened.with_signer(key));
                 }
                 self.presence_check.mark_repository_available();
             }
@@ -452,7 +495,7 @@ impl ArchiveWriter {
             match self.attempts().request(0, repository.has_history(cluster, *timeline)).await? {
                 Some(_) => {
                     self.attempts()
-                        .step(0, read_headers_around(repository, cluster, *timeline, &own))
+                        .step(0, read_headers_around(repository, cluster, *timeline, own.span()))
                         .await?
                 }
                 None => None,
@@ -677,9 +720,11 @@ impl ArchiveWriter {
                 return Ok(PeerSegmentStatus::Ahead);
             }
 
-            let start = header.start_position().unwrap_or(self.written);
+            let unknown = || Error::NoBase { why: UNKNOWN_SECRET.to_owned() };
+            let sum = header.plain_sum().ok_or_else(unknown)?;
+            let start = header.plain_start().unwrap_or(self.written);
             if start.matches(&self.written) == Some(false)
-                || self.pending_records.clone_until(header.last).checksum().await? != header.sum
+                || self.pending_records.clone_until(header.last).checksum().await? != sum
             {
                 let our_member = self.member_status.member_id;
                 let their_member = header.writer.member;
@@ -697,7 +742,7 @@ impl ArchiveWriter {
             // the time up to which the archive is complete.
             self.complete_until = self.complete_until.max(header.until.or(Some(header.to)));
             self.written = start;
-            self.mark_written(archiver, position_after(&header), header.hash_kv.clone());
+            self.mark_written(archiver, position_after(&header), header.plain_hash_kv());
             self.record_stored_segment(archiver, &header);
         }
         Ok(PeerSegmentStatus::Absent)
@@ -829,6 +874,7 @@ impl ArchiveWriter {
             metadata.push_str(&self.compactions.metadata_lines(first, last));
         }
 
+        let hash_kv = hash_kv.as_ref().and_then(StreamHash::to_stored);
         let mut header = SegmentHeader { kind, until, hash_kv, ..self.next_header(archiver) };
         header.set_start_position(start);
         let recipients = self.keys.recipients.clone();
@@ -837,6 +883,9 @@ impl ArchiveWriter {
 
     /// Returns the header of the next segment, without its position and its records.
     pub(super) fn next_header(&self, archiver: &Archiver<'_>) -> SegmentHeader {
+        // An agent that has only the current signing key learns the secret from these headers.
+        let wrap =
+            |(secret, found)| self.keys.signing_key.as_ref().map_or(found, |key| key.wrap(&secret));
         SegmentHeader {
             format: STREAM_FORMAT,
             kind: SegmentKind::Live,
@@ -846,7 +895,7 @@ impl ArchiveWriter {
             first: self.written.revision,
             last: self.written.revision,
             rows: 0,
-            sum: RowSum::default(),
+            sum: RowSum::default().into(),
             from: DateTime::UNIX_EPOCH,
             to: DateTime::UNIX_EPOCH,
             until: None,
@@ -862,6 +911,8 @@ impl ArchiveWriter {
             accounts: (archiver.accounts)().saved,
             changed_accounts: self.changed_auth_state,
             begun: self.timeline_beginning.clone(),
+            secret: self.secret.map(wrap),
+            known_secret: self.secret.map(|(secret, _)| secret),
             extra: Map::new(),
         }
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Repository, SealedSegment};
+use etcdr_repository::{ChecksumKeys, Repository, SealedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind, TimelineId};
@@ -202,12 +202,12 @@ impl SegmentSpool {
     }
 
     /// Returns the checksums of a file up to each revision. Without a valid file of checksums, only
-    /// the last one is known, from the header.
-    fn read_sums(&self, name: &str, header: &SegmentHeader) -> RevisionSums {
+    /// the last one is known, from the header. Without the header's secret, none is.
+    fn read_sums(&self, name: &str, header: &SegmentHeader) -> Option<RevisionSums> {
         let path = sums_path(self.dir.as_deref().unwrap_or_else(|| "".as_ref()), name);
         let bytes = state::access_file(Access::Read, &path, read_limited);
         let sums = bytes.ok().and_then(|bytes| decode_sums(&bytes, header));
-        sums.unwrap_or_else(|| vec![(header.last, header.sum)])
+        sums.or_else(|| Some(vec![(header.last, header.plain_sum()?)]))
     }
 
     /// Writes a segment and its checksums to the spool. Returns `false` if the spool is full,
@@ -318,25 +318,31 @@ impl SegmentSpool {
             return Ok(NextStep::Pause);
         };
 
-        let (mut own, count) = self.read_trail(oldest).await;
-        let is_whole_spool = count == self.files.len();
-        let later =
-            later.filter(|it| (it.timeline, it.after) == (oldest.timeline, own.end().revision));
-        own.extend(later.map(|later| later.sums.clone()).unwrap_or_default());
+        let (files, mut own) = self.read_run(oldest, repository.checksum_keys()).await;
+        let is_whole_spool = files.len() == self.files.len();
+        let mut span = (oldest.first, files.last().unwrap_or(oldest).last);
+        let later = later.filter(|it| (it.timeline, it.after) == (oldest.timeline, span.1));
+        if let Some((own, later)) = own.as_mut().zip(later) {
+            own.extend(later.sums.clone());
+            span = own.span();
+        }
         let read = async {
-            let stored = read_headers_around(repository, &oldest.cluster, oldest.timeline, &own);
+            let stored = read_headers_around(repository, &oldest.cluster, oldest.timeline, span);
             Ok((stored.await?, ForkWriter::load(repository, oldest, ids).await?))
         };
         let Some((stored, mut forks)) = self.attempts.step(0, read).await? else {
             return Ok(NextStep::Pause);
         };
 
-        let comparison = Comparison::new(&own, &stored);
-        for index in 0..count {
+        let comparison = match &own {
+            Some(own) => Comparison::new(own, &stored),
+            None => Comparison::without_secret(&files, &stored),
+        };
+        for index in 0..files.len() {
             let Some(segment) = self.read_oldest()? else { return Ok(NextStep::Pause) };
             let header = segment.header();
             let mut decision =
-                comparison.decide_spooled(header, &own, &stored, forks.follows_conflict(header));
+                comparison.decide_spooled(header, &stored, forks.follows_conflict(header));
             if segment.would_lose_signature(repository.signer()) {
                 decision = decision.keeping_header(header, &stored);
             }
@@ -378,38 +384,49 @@ impl SegmentSpool {
         }
     }
 
-    /// Returns the positions of the oldest file and of those that continue it, and their number.
-    async fn read_trail(&mut self, oldest: &SegmentHeader) -> (Trail, usize) {
-        let before = Revision(oldest.first.0.saturating_sub(1));
-        let mut trail =
-            Trail::new(oldest.start_position().unwrap_or(Position::anchored_at(before)));
-        let mut count = 0;
-        while let Some(mut file) = self.files.get(count).cloned()
-            && count < MAX_COMPARED_FILES
-            && trail.end().revision.0.saturating_sub(before.0) < MAX_COMPARED_REVISIONS
+    /// Returns the headers of the oldest file and of those that continue it. Also returns their
+    /// positions, if `keys` has their secret.
+    async fn read_run(
+        &mut self,
+        oldest: &SegmentHeader,
+        keys: &ChecksumKeys,
+    ) -> (Vec<SegmentHeader>, Option<Trail>) {
+        let mut headers: Vec<SegmentHeader> = Vec::new();
+        let mut sums = Vec::new();
+        while let Some(mut file) = self.files.get(headers.len()).cloned()
+            && headers.len() < MAX_COMPARED_FILES
+            && headers.last().is_none_or(|it| it.last.0 - oldest.first.0 < MAX_COMPARED_REVISIONS)
         {
             let read = || Some(Box::new(self.read_segment(&file).ok()?.header().clone()));
-            let known =
-                if count == 0 { Some(Box::new(oldest.clone())) } else { file.header.clone() };
-            let Some(header) = known.or_else(read) else { break };
-            let end = trail.end();
-            let is_next = (header.timeline, header.first.0.saturating_sub(1))
-                == (oldest.timeline, end.revision.0)
-                && header.start_position().and_then(|start| start.matches(&end)) != Some(false);
-            if !is_next {
+            let known = if headers.is_empty() {
+                Some(Box::new(oldest.clone()))
+            } else {
+                file.header.clone()
+            };
+            let Some(mut header) = known.or_else(read) else { break };
+            if headers.last().is_some_and(|previous| !continues(&header, previous)) {
                 break;
             }
 
-            trail.extend(self.read_sums(&file.name, &header));
-            file.header = Some(header);
-            if let Some(slot) = self.files.get_mut(count) {
+            keys.unlock(&mut header);
+            sums.push(self.read_sums(&file.name, &header));
+            file.header = Some(header.clone());
+            if let Some(slot) = self.files.get_mut(headers.len()) {
                 *slot = file;
             }
-            count += 1;
+            headers.push(*header);
             // The watch must be read in the meantime.
             tokio::task::yield_now().await;
         }
-        (trail, count)
+
+        let before = Position::anchored_at(Revision(oldest.first.0.saturating_sub(1)));
+        let start = headers.first().and_then(SegmentHeader::plain_start);
+        let mut trail = Trail::new(start.unwrap_or(before));
+        for sums in sums {
+            let Some(sums) = sums else { return (headers, None) };
+            trail.extend(sums);
+        }
+        (headers, Some(trail))
     }
 
     /// Carries out the decision about the oldest file, and deletes the file once the repository has
@@ -522,6 +539,13 @@ pub(super) fn foreign_repository_id<'a>(
     header.repository_id.as_deref().filter(|id| !own_ids.contains(id))
 }
 
+/// Returns `true` if the spooled segment `header` directly follows `previous` in one history.
+fn continues(header: &SegmentHeader, previous: &SegmentHeader) -> bool {
+    let positions = header.start_position().zip(previous.end_position());
+    (header.timeline, header.first.0.saturating_sub(1)) == (previous.timeline, previous.last.0)
+        && positions.and_then(|(start, end)| start.matches(&end)) != Some(false)
+}
+
 fn sums_path(dir: &Path, segment: &str) -> PathBuf {
     dir.join(format!("{SUMS_PREFIX}{segment}"))
 }
@@ -548,7 +572,7 @@ fn decode_sums(bytes: &[u8], header: &SegmentHeader) -> Option<RevisionSums> {
     let sums = (header.first.0..=header.last.0).zip(entries.chunks(SUM_BYTES)).map(decode);
     let sums: RevisionSums = sums.collect::<Option<_>>()?;
     let is_valid = crc32c::crc32c(entries).to_le_bytes() == *checksum
-        && sums.last() == Some(&(header.last, header.sum));
+        && sums.last() == Some(&(header.last, header.plain_sum()?));
     is_valid.then_some(sums)
 }
 
@@ -559,6 +583,7 @@ mod tests {
 
     use SegmentKind::{Live, Pack};
     use etcdr_repository::{Location, SigningKey, StoreOptions, sign};
+    use etcdr_schemas::checksums::ChecksumSecret;
 
     use super::*;
     use crate::archive::reading::joins::fixtures::{Side, header};
@@ -576,14 +601,23 @@ mod tests {
     }
 
     async fn seal_with(
+        segment: Segment,
+        key: Option<&SigningKey>,
+    ) -> (SealedSegment, RevisionSums) {
+        seal_encrypted(segment, key, None).await
+    }
+
+    async fn seal_encrypted(
         (side, kind, revisions): Segment,
         key: Option<&SigningKey>,
+        secret: Option<ChecksumSecret>,
     ) -> (SealedSegment, RevisionSums) {
         let mut start = Trail::new(Position::anchored_at(Revision(9)));
         let earlier = MvccRecordBuffer::from_leased_puts(10..=*revisions.start() - 1, side);
         start.extend(earlier.revision_sums());
         let mut header = SegmentHeader { kind, ..header((Side::East, None, 1, 1)) };
         header.set_start_position(start.end());
+        (header.secret, header.known_secret) = (secret.map(|it| it.wrap(&it)), secret);
 
         let rows = MvccRecordBuffer::from_leased_puts(revisions, side);
         let sums = rows.revision_sums();
@@ -655,9 +689,13 @@ mod tests {
                 vec![(false, vec![10])],
             ),
         ];
-        for (name, stored, timeline, forks) in cases {
+        let secrets = [None, Some(ChecksumSecret::derive(b"a key", "a timeline"))];
+        let cases = secrets.into_iter().flat_map(|secret| cases.clone().map(|case| (secret, case)));
+        for (secret, (name, stored, timeline, forks)) in cases {
+            let seal = |segment| seal_encrypted(segment, None, secret);
             let dir = tempfile::tempdir().unwrap();
             let repository = empty_repository().await;
+            secret.inspect(|secret| repository.checksum_keys().add(*secret));
             for segment in stored {
                 repository.write_segment(&seal(segment).await.0).await.unwrap();
             }
@@ -673,6 +711,38 @@ mod tests {
 
             assert_eq!(list(&repository).await, (timeline, forks), "{name}");
             assert_eq!(dir.path().read_dir().unwrap().count(), 0, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn without_its_secret_a_file_is_deleted_or_forked_only_where_positions_meet() {
+        let secret = Some(ChecksumSecret::derive(b"a key", "a timeline"));
+        let other_secret = Some(ChecksumSecret::derive(b"another key", "a timeline"));
+        let both = |differs| vec![(differs, vec![10, 14])];
+        // The stored segment with its secret, and the timeline and the forks after 10 to 13 and 14
+        // to 17 have been uploaded.
+        let cases = [
+            ((OWN, Live, 10..=13), secret, vec![10, 14], vec![]),
+            ((OWN, Pack, 10..=17), secret, vec![10], vec![]),
+            ((OWN, Pack, 10..=20), secret, vec![10], both(false)),
+            ((OTHER, Live, 10..=11), secret, vec![10], both(false)),
+            ((OTHER, Live, 10..=13), secret, vec![10], both(true)),
+            ((OTHER, Pack, 10..=17), secret, vec![10], both(true)),
+            ((OTHER, Live, 18..=20), secret, vec![18], both(true)),
+            ((OWN, Pack, 10..=17), other_secret, vec![10], both(false)),
+        ];
+        for (stored, stored_secret, timeline, forks) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let repository = empty_repository().await;
+            let (segment, _) = seal_encrypted(stored.clone(), None, stored_secret).await;
+            repository.write_segment(&segment).await.unwrap();
+            for revisions in [10..=13, 14..=17] {
+                let (segment, sums) = seal_encrypted((OWN, Live, revisions), None, secret).await;
+                assert!(open(dir.path()).push(&segment, &sums));
+            }
+
+            open(dir.path()).upload(&repository, None, DateTime::UNIX_EPOCH).await.unwrap();
+            assert_eq!(list(&repository).await, (timeline, forks), "{stored:?}");
         }
     }
 

@@ -12,8 +12,8 @@ use etcdr_schemas::config::StreamConfig;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 
-use super::placement::Trail;
 use crate::archive::graph::chains::competing_segments;
+use crate::archive::graph::coverage::RevisionSpan;
 use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The number of intervals that a standby may need to notice or write a segment.
@@ -60,15 +60,15 @@ impl StoredEnd {
     }
 }
 
-/// Reads the intact headers of a timeline that overlap or touch `own`.
+/// Reads the intact headers of a timeline that overlap or touch the revisions `first` to `last`.
 pub(super) async fn read_headers_around(
     repository: &Repository,
     cluster: &ClusterName,
     timeline: TimelineId,
-    own: &Trail,
+    (first, last): RevisionSpan,
 ) -> Result<Vec<SegmentHeader>, RepositoryError> {
-    let before = own.start().revision;
-    let after = Revision(own.end().revision.0.saturating_add(1));
+    let before = Revision(first.0.saturating_sub(1));
+    let after = Revision(last.0.saturating_add(1));
     let headers = BackupCacheLoader::decide(repository, cluster, |cache| {
         let listed = cache.segments_around(timeline, before..=after)?;
         let candidates = listed.get(competing_segments(cache, &listed, before, after)?);

@@ -6,12 +6,13 @@ use etcdr_node::Client;
 use etcdr_repository::ListedSegment;
 use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
 use etcdr_schemas::Revision;
+use etcdr_schemas::checksums::WrappedSecret;
 use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use tokio::time::timeout;
 
-use super::archiver::{ArchiveSession, Archiver, ResumePosition};
+use super::archiver::{ArchiveSession, Archiver, ResumePosition, UNKNOWN_SECRET};
 use super::offline_start::StorageOutageReader;
 use super::timeline_start::ActiveTimeline;
 use crate::Error;
@@ -197,6 +198,12 @@ impl<'a> Archiver<'a> {
         // The counters can refute the member before anything is compared.
         decide_join((&timeline, last), &live, findings, true)?;
 
+        let stored_secrets = [
+            header.as_ref().and_then(|it| it.secret),
+            record.as_ref().and_then(|it| it.record.secret),
+        ];
+        let is_known = |secret: &WrappedSecret| repository.checksum_keys().find(secret).is_some();
+        let secret = stored_secrets.into_iter().flatten().max_by_key(is_known);
         let author = header
             .as_ref()
             .map(|header| header.writer.agent.clone())
@@ -206,6 +213,7 @@ impl<'a> Archiver<'a> {
             base_snapshot: end.base,
             start_after: header.as_ref().map_or(first, |header| Revision(header.first.0 - 1)),
             newest_segment_header: header,
+            secret,
         };
         let stored = StoredTimeline { timeline, segments, last, base };
         let attempt = self.join_from_end(session, &stored, (&position, &live), offline, joins);
@@ -246,6 +254,9 @@ impl<'a> Archiver<'a> {
         )));
         if joins.unreachable_end == Some((position.timeline, last)) {
             return too_far_behind;
+        }
+        if !position.is_decryptable(&session.repository) {
+            return Ok(JoinAttempt::Undecided(UNKNOWN_SECRET.to_owned()));
         }
 
         // The watch that continues the timeline takes precedence over the comparisons.

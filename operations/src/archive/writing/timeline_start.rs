@@ -1,7 +1,8 @@
 //! Starts a new timeline from a new snapshot, and detects a timeline that has lost its snapshots.
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::Repository;
+use etcdr_repository::{Repository, SigningKey};
+use etcdr_schemas::checksums::Checksum;
 use etcdr_schemas::stream::{
     STREAM_FORMAT, SegmentKind, StreamHash, TimelineAfter, TimelineId, TimelineRecord,
 };
@@ -10,6 +11,7 @@ use futures_util::future::join;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
 use super::changes::WatchReader;
+use super::segment_keys::SegmentKeys;
 use crate::Error;
 use crate::archive::graph::ends::follows_break;
 use crate::archive::graph::recovery_point::{FoundPoint, PointName};
@@ -62,7 +64,7 @@ impl<'a> Archiver<'a> {
                 header => header?,
             };
             let is_unanimous =
-                |hash: &StreamHash| hash.agreed.len() > 1 && hash.dissented.is_empty();
+                |hash: &StreamHash<Checksum>| hash.agreed.len() > 1 && hash.dissented.is_empty();
             if let Some(hash) = header.hash_kv.filter(is_unanimous) {
                 return Ok(hash.revision);
             }
@@ -186,6 +188,7 @@ impl<'a> Archiver<'a> {
         // before the query.
         let primary_reached =
             last_archived_revision(self.loader(repository), primary_newest).await?;
+        let keys = Box::pin(SegmentKeys::load(self, repository)).await?;
         let mut reader = self.open_watch(client).await?;
         let watch_start = reader.start_after;
 
@@ -242,6 +245,9 @@ impl<'a> Archiver<'a> {
         }
 
         tracing::info!(why, snapshot = %base, "starting a new timeline from a new snapshot");
+        let wrap_secret = |key: &SigningKey| {
+            key.wrap(&repository.checksum_keys().secret_for_writing(repository.id(), key))
+        };
         let record = TimelineRecord {
             format: STREAM_FORMAT,
             cluster: self.settings.config.cluster.clone(),
@@ -250,6 +256,7 @@ impl<'a> Archiver<'a> {
             base,
             after: previous.map(|timeline| TimelineAfter { timeline, why, apart, agreed_until }),
             by: self.agent.to_owned(),
+            secret: keys.key_for_checksums().map(wrap_secret),
         };
         let position = self.write_timeline_record(repository, &record).await?;
         Ok(ActiveTimeline { position, reader })
@@ -277,6 +284,7 @@ impl<'a> Archiver<'a> {
             base_snapshot: record.base,
             start_after: record.base.revision(),
             newest_segment_header: None,
+            secret: record.secret,
         })
     }
 }

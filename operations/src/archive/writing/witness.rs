@@ -62,11 +62,12 @@ impl SegmentCrossChecker {
     }
 
     /// Queues a written segment for comparison, without waiting for the result.
-    pub(super) fn queue_segment(&self, SegmentHeader { first, last, sum, .. }: &SegmentHeader) {
+    pub(super) fn queue_segment(&self, header: &SegmentHeader) {
+        let Some(records_checksum) = header.plain_sum() else { return };
         let _ = self.segments.try_send(SegmentSummary {
-            first_revision: *first,
-            last_revision: *last,
-            records_checksum: *sum,
+            first_revision: header.first,
+            last_revision: header.last,
+            records_checksum,
         });
     }
 

@@ -76,9 +76,8 @@ impl ScenarioRunner<'_> {
     /// Checks that every member reports the HashKV that was computed from the restored files.
     async fn check_member_hashes(&mut self, live: &RunningCluster<'_>) -> Result<(), NodeError> {
         let computed = live.restored.receipt.hash_kv;
-        let expected = format!("{} at revision {}", computed.hash, computed.revision);
 
-        let mut hashes = Vec::new();
+        let mut differing = Vec::new();
         for (name, client) in self.member_names().iter().zip(&live.clients) {
             let reply = match client.hash_kv(Some(computed.revision)).await {
                 // etcd 3.4 cannot hash the compact revision unless it is also the current revision.
@@ -88,15 +87,19 @@ impl ScenarioRunner<'_> {
             if reply.revision != computed.revision {
                 let reason = "a lease expired after startup, and this etcd version can only \
                      hash the current revision";
+                let expected = "the HashKV of the restored files";
                 self.checks.record_skipped(names::HASH_LIVE, expected, reason);
                 return Ok(());
             }
-            hashes.push((name, reply.hash));
+            if reply.hash != computed.hash {
+                differing.push(name.to_string());
+            }
         }
 
-        let passed = hashes.iter().all(|(_, hash)| *hash == computed.hash);
-        let found: Vec<_> = hashes.iter().map(|(name, hash)| format!("{name} {hash}")).collect();
-        self.checks.record(names::HASH_LIVE, passed, expected, found.join(", "));
+        self.checks.record_hashes(names::HASH_LIVE, computed.revision, differing.is_empty());
+        if !differing.is_empty() {
+            self.checks.annotate_last_check(format!("reported by {}", differing.join(", ")));
+        }
         Ok(())
     }
 

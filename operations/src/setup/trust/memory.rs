@@ -4,7 +4,7 @@
 //! is missing. [`changes`] does the same for the change archive.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use changes::MissingChanges;
 use chrono::{DateTime, Utc};
@@ -19,7 +19,7 @@ use etcdr_schemas::{
 };
 
 use crate::setup::settings::Settings;
-use crate::setup::state::{STATE_DIR, SeenSnapshot, StateFolder};
+use crate::setup::state::{SeenSnapshot, StateFolder};
 
 pub mod changes;
 
@@ -131,8 +131,8 @@ fn seen_snapshot_problem(
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
     state_folder: Option<StateFolder>,
-    /// The user's state directory, if `state_folder` is there because none is configured.
-    user_state: Option<PathBuf>,
+    /// That directory, and the one of an agent on this host.
+    host_state: Vec<StateFolder>,
     /// The retention period of the change archive.
     archive_retention: Span,
 }
@@ -145,23 +145,16 @@ impl Memory {
             tracing::debug!(%error, "no state directory is available");
             None
         });
-        let is_configured = settings.config.agent.state_dir.is_some();
-        let user_state = if is_configured { None } else { settings.user_state.clone() };
         Self {
             state_folder: folder,
-            user_state,
+            host_state: settings.host_state(),
             archive_retention: settings.config.stream.keep.span(),
         }
     }
 
-    /// Returns the directories in which an agent on this host may have spooled changes. A command
-    /// on the host does not have the configuration of an agent in a pod.
+    /// Returns the directories in which an agent on this host may have spooled changes.
     pub(crate) fn spool_dirs(&self, cluster: &ClusterName) -> Vec<PathBuf> {
-        let Some(folder) = &self.state_folder else { return Vec::new() };
-        let own = folder.stream(cluster);
-        let relative = self.user_state.as_ref().and_then(|dir| own.strip_prefix(dir).ok());
-        let installed = relative.map(|relative| Path::new(STATE_DIR).join(relative));
-        installed.filter(|dir| *dir != own).into_iter().chain([own]).collect()
+        self.host_state.iter().map(|folder| folder.stream(cluster)).collect()
     }
 
     /// Records the latest of `snapshots` for each etcd cluster.

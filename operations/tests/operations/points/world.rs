@@ -492,6 +492,7 @@ impl TestRepository {
             base,
             after,
             by: "a".to_owned(),
+            secret: None,
         };
         assert!(self.repository.begin_timeline(&record).await.unwrap());
     }
@@ -521,7 +522,7 @@ impl TestRepository {
             first: Revision(first),
             last: Revision(last),
             rows: encoded.rows,
-            sum: encoded.sum,
+            sum: encoded.sum.into(),
             from: time(first),
             to: time(last),
             until: Some(time(last + 2)),
@@ -541,6 +542,8 @@ impl TestRepository {
             hash_kv: None,
             accounts: None,
             changed_accounts: None,
+            secret: None,
+            known_secret: None,
             begun: None,
             extra: serde_json::Map::new(),
         };

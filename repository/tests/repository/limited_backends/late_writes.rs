@@ -104,6 +104,7 @@ impl Object {
                 base: id_at_hour(0),
                 after: None,
                 by: name,
+                secret: None,
             };
             return repository.begin_timeline(&record).await;
         };

@@ -16,7 +16,7 @@ pub(in crate::archive::model) struct Stalled;
 #[derive(Clone)]
 pub(in crate::archive::model) enum Object {
     Segment(Box<Segment>),
-    Record(TimelineRecord),
+    Record(Box<TimelineRecord>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,10 +33,21 @@ impl Object {
         }
     }
 
+    /// Hashes the plain form. The signing keys are random, and must not decide a vote.
     fn sha256(&self) -> Sha256Digest {
         let text = match self {
-            Self::Segment(segment) => serde_json::to_vec(&segment.header),
-            Self::Record(record) => serde_json::to_vec(record),
+            Self::Segment(segment) => {
+                let mut header = segment.header.clone();
+                (header.sum, header.secret) = (header.plain_sum().unwrap().into(), None);
+                header.extra.remove("end_position");
+                if let Some(start) = header.plain_start() {
+                    header.set_start_position(start);
+                }
+                serde_json::to_vec(&header)
+            }
+            Self::Record(record) => {
+                serde_json::to_vec(&TimelineRecord { secret: None, ..*record.clone() })
+            }
         };
         Sha256Digest::of(&text.unwrap())
     }
@@ -151,7 +162,7 @@ impl Store {
                 self.uploads.votes.entry(key).or_default().insert(vote, object);
             }
             _ if self.has(key) && !self.uploads.ignores_conditions => {}
-            (Object::Record(record), None) => self.put_record(record),
+            (Object::Record(record), None) => self.put_record(*record),
             (Object::Segment(segment), None) => {
                 self.segments.remove(&segment.key());
                 self.create_segment(*segment);

@@ -105,6 +105,8 @@ fn find_record_defect(
         }
     }
 
-    let matches_header = decoder.finish() == (Some(header.last), header.rows, header.sum);
+    let (last, rows, sum) = decoder.finish();
+    let matches_header =
+        (last, rows, Some(sum)) == (Some(header.last), header.rows, header.plain_sum());
     Ok((!matches_header).then(|| "the records of the segment do not match its header".to_owned()))
 }
