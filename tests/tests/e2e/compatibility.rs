@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 10] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 11] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -91,6 +91,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 10] = [
     COMMIT_78A751FE,
     COMMIT_A8672EA4,
     COMMIT_2A36FDA4,
+    WITH_ENCRYPTED_CHECKSUMS,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -204,6 +205,21 @@ const COMMIT_2A36FDA4: ArchivedRepository = ArchivedRepository {
     snapshot_count: 3,
     pruned_count: 2,
     held_id: "20270104T221126Z-r00000000000000000003-d84456df",
+};
+
+/// Like [`COMMIT_2A36FDA4`], with encrypted checksums. Its hashes were reported by the live member.
+const WITH_ENCRYPTED_CHECKSUMS: ArchivedRepository = ArchivedRepository {
+    dir_name: "with-encrypted-checksums",
+    recovery_points: &[
+        ("20270105T180455Z-r00000000000000000003-b4493f87", 1_257_689_306),
+        ("@r4", 1_968_843_703),
+        ("@r6", 3_958_006_557),
+        ("latest", 3_438_319_061),
+        ("now", 2_588_552_443),
+    ],
+    snapshot_count: 4,
+    pruned_count: 1,
+    held_id: "20270105T180455Z-r00000000000000000003-b4493f87",
 };
 
 /// Returns a fixture that uses a copy of the archived repository and its keys.

@@ -13,7 +13,8 @@ use serde_json::json;
 
 use super::{
     ArchivedRepository, COMMIT_2A36FDA4, COMMIT_4C0D6582, COMMIT_78A751FE, COMMIT_A8672EA4,
-    WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS, open_archived_repository,
+    WITH_ENCRYPTED_CHECKSUMS, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS,
+    open_archived_repository,
 };
 use crate::stream::archiving_agent;
 
@@ -27,7 +28,7 @@ struct ArchivedState {
     verified: &'static [bool],
 }
 
-const ARCHIVED_STATES: [ArchivedState; 7] = [
+const ARCHIVED_STATES: [ArchivedState; 8] = [
     ArchivedState {
         repository: WITH_HOST_FILES,
         newest_id: "20261226T012751Z-r00000000000000000025-560432d7",
@@ -69,6 +70,12 @@ const ARCHIVED_STATES: [ArchivedState; 7] = [
         newest_id: "20270104T221136Z-r00000000000000000007-1618c542",
         last_archived: 8,
         verified: &[true; 3],
+    },
+    ArchivedState {
+        repository: WITH_ENCRYPTED_CHECKSUMS,
+        newest_id: "20270105T180506Z-r00000000000000000007-9bfde4ba",
+        last_archived: 8,
+        verified: &[true; 4],
     },
 ];
 
