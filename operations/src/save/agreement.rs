@@ -257,7 +257,7 @@ mod tests {
         assert_eq!((hash_kv.hash, hash_kv.agreed.len()), (77, 2));
         assert_eq!(hash_kv.dissented, [Dissent { member_id: MemberId(2), hash: 78 }]);
         assert!(
-            majority_verdict.suspect_reasons[0].contains("member 2 reports 78 and disagrees"),
+            majority_verdict.suspect_reasons[0].contains("member 2 disagrees with the majority"),
             "{majority_verdict:?}"
         );
     }

@@ -197,7 +197,7 @@ fn rotation_overlaps_everything_but_its_commits() {
 }
 
 #[test]
-fn interrupted_rotation_keeps_the_manifest_chain_and_ends_with_the_last_segment() {
+fn interrupted_rotation_keeps_the_manifest_chain_and_ends_with_the_oldest_segment() {
     let aged = AgedRepository::start();
     for number in 0..5 {
         aged.cluster.put("/new", number.to_string());
@@ -221,7 +221,7 @@ fn interrupted_rotation_keeps_the_manifest_chain_and_ends_with_the_last_segment(
 
     let writes = select(&log, "PUT", "/live/");
     let (last, earlier) = writes.split_last().unwrap();
-    assert_eq!(Some(&last.target), aged.bucket.contents().keys_containing("/live/").last());
+    assert_eq!(Some(&last.target), aged.bucket.contents().keys_containing("/live/").first());
     assert!(!earlier.is_empty() && earlier.iter().all(|write| write.at <= last.arrived_at));
 }
 

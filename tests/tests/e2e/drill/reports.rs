@@ -101,8 +101,10 @@ fn period_is_verified_with_the_flags_that_the_installer_prints() {
         assert_eq!(period["audits"][0]["signature"], "valid", "{period:#}");
         assert!(page.contains("head good") && page.contains(drill["drill"].as_str().unwrap()));
     }
-    // The default period starts long before this drill.
-    run(&format!("drill history --html period.html {flags}")).assert_code(3);
+    // The default period starts with the repository, which may be from before midnight.
+    let default = run(&format!("drill history --html period.html -o json {flags}")).json();
+    assert!((1..=2).contains(&default["days"].as_array().unwrap().len()), "{default:#}");
+    run(&format!("drill history --from 5d --html period.html {flags}")).assert_code(3);
 
     let key = format!("default/reports/drills/{}.json", drill["drill"].as_str().unwrap());
     std::fs::write(backup.object_path(&key), drill.to_string() + " ").unwrap();
