@@ -88,14 +88,14 @@ pub async fn compare(
     rules: &DiffRules,
     restored: &Selection,
 ) -> Result<Differences, Error> {
-    let (before, mut after) = (before.clone(), after.clone());
-    let same_until = if restored.has_all_keys() { after.continue_from(&before) } else { None };
+    let continuation = if restored.has_all_keys() { after.continuation_of(before) } else { None };
+    let (before, after) = (before.clone(), after.clone());
     let (rules, restored) = (rules.clone(), restored.clone());
 
     // The changes are scanned first, which leaves time to download the snapshot.
     let mut downloads = JoinSet::new();
     let stop = Arc::new(AtomicBool::new(false));
-    if same_until.is_some() {
+    if continuation.is_some() {
         downloads.spawn(before.clone().download_ahead(Arc::clone(&stop)));
     }
     let (downloads, runtime) = (Mutex::new(downloads), Handle::current());
@@ -111,9 +111,13 @@ pub async fn compare(
             let before = ComparedState {
                 open: &open_before,
                 includes: &|key| includes(key) && is_restored(&restored, key),
-                same_until: None,
+                continuation: None,
             };
-            let after = ComparedState { open: &|| after.open_mvcc_records(), includes, same_until };
+            let after = ComparedState {
+                open: &|| after.open_mvcc_records(),
+                includes,
+                continuation: continuation.as_ref(),
+            };
             let summarize = |state: &KeyState| summarizer.summarize(state);
             kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &summarize, visit)
         };
@@ -190,7 +194,7 @@ impl Differences {
         let (before, old_state) = summarizer.split(before);
         let (after, new_state) = summarizer.split(after);
         let (key, change) = match (&before, &after) {
-            (Some(old), Some(new)) if old.whole_digest == new.whole_digest => return,
+            (Some(old), Some(new)) if old.has_same_content(new) => return,
             (Some(old), Some(_)) => (&old.key, ChangeKind::Changed),
             (Some(old), None) => (&old.key, ChangeKind::Deleted),
             (None, Some(new)) => (&new.key, ChangeKind::Created),

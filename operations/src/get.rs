@@ -123,9 +123,7 @@ impl Resolver<'_> {
             let source = result?;
             if let (Ok(earlier), Source::PointInTime(opened, point)) = (&first.result, &source) {
                 let identities = opened.settings.identities()?;
-                let cached = opened.cached_in(&self.scratch);
                 let finder = opened.finder(&identities);
-                let finder = finder.with_repository(&cached);
                 if let Some(keys) = earlier.source.point_on_same_base(&finder, point) {
                     return Ok(Keys::from_point_in_time(keys, point));
                 }

@@ -27,8 +27,8 @@ mod value;
 
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
 pub use compare::{
-    ComparedState, KeptVersion, KeyFilter, KeyState, PLAIN_KEYS, Summarize, VisitDifference,
-    compare,
+    ComparedState, Continuation, KeptVersion, KeyFilter, KeyState, PLAIN_KEYS, Summarize,
+    VisitDifference, compare,
 };
 pub use decode::{DecodedObject, UnknownFields, decode};
 pub use key_rules::{PREFIXES, is_internal};

@@ -25,6 +25,7 @@ pub(crate) mod table;
 
 pub use hash::{KeySpace, hash_kv, hash_kv_before_bump, key_space, live_keys};
 pub use rows::{Row, VisitRow};
+pub(crate) use select::RepeatedRecord;
 pub use select::{Changes, Choose, Rows};
 
 /// A read-only view of a database's key space: its records in revision order, and its state at any

@@ -65,6 +65,9 @@ pub fn escape_all(value: &mut serde_json::Value) {
 /// character, a line separator, or a Unicode format character such as a direction override.
 #[must_use]
 pub fn is_hidden(char: char) -> bool {
+    if char.is_ascii() {
+        return char.is_ascii_control();
+    }
     char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || is_invisible_format_char(char)
 }
 

@@ -89,8 +89,7 @@ impl Args {
         let encryption = objects::read_encryption_config_or_default(encryption, host.as_ref())?;
 
         let [from, to] = self.open(global, [&self.from, to_name]).await?;
-        let positions = from.value.position.zip(to.value.position);
-        let writes = positions.map(|it| ArchivedWrites::between(&to.global.settings, it.into()));
+        let writes = ArchivedWrites::between(&to.global.settings, &from.value, &to.value);
         let selector = key_reader::resolve_kinds([&from.value.source, &to.value.source], selector);
         let mut rules = DiffRules {
             selector: selector.await.map_err(|error| flags.explain_ambiguous_name(error.into()))?,

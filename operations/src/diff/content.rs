@@ -1,6 +1,6 @@
 //! Turns a stored value into what is compared: the decrypted and decoded object, if there is one.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use etcdr_restore_engine::kubernetes::{ObjectKey, UnknownFields, decode};
 use serde_json::Value;
@@ -16,6 +16,14 @@ const BOOKKEEPING_ANNOTATIONS: [&str; 2] =
 /// A hash of a [`Content`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest(u64);
+
+impl Digest {
+    fn of(content: &impl Hash) -> Self {
+        let mut hasher = DefaultHasher::new();
+        content.hash(&mut hasher);
+        Self(hasher.finish())
+    }
+}
 
 /// The content of a key at one point.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -57,13 +65,15 @@ impl Content {
     /// Returns the digest without the status and the bookkeeping.
     pub(super) fn digest(mut self) -> Digest {
         self.remove_bookkeeping();
-        self.whole_digest()
+        Digest::of(&self)
     }
 
-    pub(super) fn whole_digest(&self) -> Digest {
-        let mut hasher = DefaultHasher::new();
-        self.hash(&mut hasher);
-        Digest(hasher.finish())
+    /// Returns a digest that covers all that [`Self::digest`] omits.
+    pub(super) fn bookkeeping_digest(&self) -> Digest {
+        match self {
+            Self::Object(object) => Digest::of(&[object.get("status"), object.get("metadata")]),
+            _ => Digest(0),
+        }
     }
 
     /// Removes the status of an object, and the metadata that changes as a side effect.

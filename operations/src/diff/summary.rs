@@ -15,8 +15,8 @@ const MAX_UNDECRYPTED_SAMPLES: usize = 16;
 /// A version of a key without its value.
 pub(super) struct Summary {
     pub(super) key: Vec<u8>,
-    /// The digest of the whole content.
-    pub(super) whole_digest: Digest,
+    /// The digest of the status and the metadata.
+    bookkeeping_digest: Digest,
     /// The digest without the status and the bookkeeping.
     pub(super) digest: Digest,
     pub(super) is_routine: bool,
@@ -24,6 +24,12 @@ pub(super) struct Summary {
     pub(super) is_selected: bool,
     /// Whether it cannot be decrypted.
     pub(super) is_encrypted: bool,
+}
+
+impl Summary {
+    pub(super) fn has_same_content(&self, other: &Self) -> bool {
+        self.digest == other.digest && self.bookkeeping_digest == other.bookkeeping_digest
+    }
 }
 
 /// Summarizes versions, and keeps one value for each encryption key that the rules lack.
@@ -42,7 +48,7 @@ impl<'a> Summarizer<'a> {
         let content = self.rules.content_of_state(state);
         let summary = Summary {
             key: state.key.clone(),
-            whole_digest: content.whole_digest(),
+            bookkeeping_digest: content.bookkeeping_digest(),
             is_routine: routine::is_routine(state, &content),
             is_selected: self.rules.selects_labels(&content),
             is_encrypted: matches!(content, Content::Encrypted(_)),

@@ -97,6 +97,8 @@ fn routine_writes_are_counted_unless_they_are_requested() {
         ),
         ("services/endpoints/a/b", &none, &plain, "Created"),
         ("deployments/a/b", &plain, &updated, "0 routine, 1 status"),
+        ("deployments/a/b", &plain, &json!({"metadata": {}, "status": 1}), "0 routine, 1 status"),
+        ("deployments/a/b", &plain, &json!({"metadata": {"generation": 2}}), "0 routine, 1 status"),
     ];
     let default = rules(DiffRules::all_keys());
     let all_kinds = DiffRules { all_kinds: true, ..default.clone() };

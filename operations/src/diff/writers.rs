@@ -13,7 +13,7 @@ use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
 use crate::archive::{ChangeQuery, SurveyedTimeline, scan_timelines, survey_since};
-use crate::get::KeysPosition;
+use crate::get::{Keys, KeysPosition};
 use crate::setup::settings::Settings;
 
 /// The maximum number of listed writes of one object.
@@ -32,25 +32,26 @@ struct WriteLog {
 pub struct ArchivedWrites {
     settings: Settings,
     points: [KeysPosition; 2],
-    survey: JoinSet<Result<(Repository, Vec<SurveyedTimeline>), Error>>,
+    repository: Repository,
+    survey: JoinSet<Result<Vec<SurveyedTimeline>, etcdr_repository::Error>>,
 }
 
 impl ArchivedWrites {
-    /// Starts the survey in the background. Dropping the result ends it.
+    /// Starts the survey in the background, in the repository of `later`. Dropping the result ends
+    /// it. Returns `None` unless both points are in a repository, and in this order.
     #[must_use]
-    pub fn between(settings: &Settings, points: [KeysPosition; 2]) -> Self {
-        let [from, to] = points;
-        let mut survey = JoinSet::new();
-        if from.revision < to.revision {
-            let settings = settings.clone();
-            survey.spawn(async move {
-                let repository = settings.open().await?;
-                let since = from.at - TIME_MARGIN;
-                let timelines = survey_since(&repository, &settings.config.cluster, since).await?;
-                Ok((repository, timelines))
-            });
+    pub fn between(settings: &Settings, earlier: &Keys, later: &Keys) -> Option<Self> {
+        let (from, to) = (earlier.position?, later.position?);
+        let repository = later.source.repository()?;
+        if from.revision >= to.revision {
+            return None;
         }
-        Self { settings: settings.clone(), points, survey }
+
+        let mut survey = JoinSet::new();
+        let (surveyed, cluster) = (repository.clone(), settings.config.cluster.clone());
+        survey.spawn(async move { survey_since(&surveyed, &cluster, from.at - TIME_MARGIN).await });
+        let (settings, repository) = (settings.clone(), repository.clone());
+        Some(Self { settings, points: [from, to], repository, survey })
     }
 }
 
@@ -63,14 +64,14 @@ impl Differences {
     /// Fails if the change archive cannot be read.
     pub async fn add_writes(
         &mut self,
-        ArchivedWrites { settings, points: [from, to], mut survey }: ArchivedWrites,
+        ArchivedWrites { settings, points: [from, to], repository, mut survey }: ArchivedWrites,
         rules: &DiffRules,
     ) -> Result<(), Error> {
         if self.listed.is_empty() {
             return Ok(());
         }
         let Some(surveyed) = survey.join_next().await else { return Ok(()) };
-        let (repository, timelines) = surveyed??;
+        let timelines = surveyed??;
         let identities = settings.identities()?;
 
         let keys: HashSet<_> = self.listed.keys().cloned().collect();

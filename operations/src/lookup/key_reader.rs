@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcdr_repository::SealedImage;
+use etcdr_repository::{Repository, SealedImage};
 use etcdr_restore_engine::index::{IndexSearch, NewestRecords};
-use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind, Selector};
+use etcdr_restore_engine::kubernetes::{Continuation, ObjectKey, ObjectKind, Selector};
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey, TakeRow};
 use etcdr_restore_engine::replay::RowSource as _;
@@ -20,7 +20,7 @@ use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{StoredKey, UnreadRevisions};
-use etcdr_schemas::{NoProgress, Progress, ReadAt, Revision, SnapshotId};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, SnapshotId};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
@@ -450,8 +450,15 @@ pub struct KeySource {
     snapshot_data: Option<SealedImage>,
     /// The version of a local file when it was opened.
     stamp: Option<FileStamp>,
-    /// The stored snapshot and the object keys of the segments that the records come from.
-    origin: Option<(SnapshotId, Vec<String>)>,
+    /// The stored objects that the records come from.
+    origin: Option<Origin>,
+}
+
+#[derive(Clone)]
+struct Origin {
+    repository: Repository,
+    base: SnapshotId,
+    segment_keys: Vec<String>,
 }
 
 /// A random-access reader over a local file or stored snapshot data.
@@ -508,7 +515,11 @@ impl KeySource {
             open_reader: Arc::new(move || DatabaseReader(Arc::new(image.random()))),
             archived_changes: None,
             stamp: None,
-            origin: Some((manifest.id, Vec::new())),
+            origin: Some(Origin {
+                repository: finder.repository.clone(),
+                base: manifest.id,
+                segment_keys: Vec::new(),
+            }),
         })
     }
 
@@ -521,15 +532,18 @@ impl KeySource {
         Ok(Self::snapshot(finder, &point.base).await?.with_changes(finder, point))
     }
 
-    /// Like [`KeySource::point`], but reuses the snapshot of this source. Returns `None` if the
-    /// point has another base.
+    /// Like [`KeySource::point`], but reuses the snapshot of this source, and what its repository
+    /// has measured of the link. Returns `None` if the point has another base or repository.
     pub(crate) fn point_on_same_base(
         &self,
         finder: &Finder<'_>,
         point: &FoundPoint,
     ) -> Option<Self> {
-        let (base, _) = self.origin.as_ref()?;
-        (*base == point.base).then(|| self.clone().with_changes(finder, point))
+        let Origin { repository, base, .. } = self.origin.as_ref()?;
+        if *base != point.base || repository.location() != finder.repository.location() {
+            return None;
+        }
+        Some(self.clone().with_changes(&finder.with_repository(repository), point))
     }
 
     fn with_changes(self, finder: &Finder<'_>, point: &FoundPoint) -> Self {
@@ -538,23 +552,29 @@ impl KeySource {
             segments.lock().unwrap_or_else(PoisonError::into_inner).rows(up_to, take)
         });
         let changes = Changes { source, after: point.base.revision(), up_to: point.revision };
-        let keys = point.segments.iter().map(|(segment, _)| segment.key().to_owned()).collect();
-        Self { archived_changes: Some(changes), origin: Some((point.base, keys)), ..self }
+        let origin = Origin {
+            repository: finder.repository.clone(),
+            base: point.base,
+            segment_keys: point.segments.iter().map(|(it, _)| it.key().to_owned()).collect(),
+        };
+        Self { archived_changes: Some(changes), origin: Some(origin), ..self }
     }
 
-    /// If this source only adds archived changes to `earlier`, returns the revision of `earlier`,
-    /// and reads their snapshot through its reader from now on.
-    pub(crate) fn continue_from(&mut self, earlier: &Self) -> Option<Revision> {
-        let (base, segments) = self.origin.as_ref()?;
-        let (earlier_base, earlier_segments) = earlier.origin.as_ref()?;
-        let revision = earlier.archived_changes.as_ref().map_or(base.revision(), |it| it.up_to);
-        let is_between =
-            (base.revision()..=self.archived_changes.as_ref()?.up_to).contains(&revision);
-        if base != earlier_base || !segments.starts_with(earlier_segments) || !is_between {
-            return None;
-        }
-        self.open_reader = Arc::clone(&earlier.open_reader);
-        Some(revision)
+    /// Returns the repository of a stored snapshot or a point in time.
+    pub(crate) fn repository(&self) -> Option<&Repository> {
+        Some(&self.origin.as_ref()?.repository)
+    }
+
+    /// Returns the changes of this source if it only adds archived changes to `earlier`.
+    pub(crate) fn continuation_of(&self, earlier: &Self) -> Option<Continuation> {
+        let (origin, earlier_origin) = (self.origin.as_ref()?, earlier.origin.as_ref()?);
+        let changes = self.archived_changes.clone()?;
+        let same_until = earlier.archived_changes.as_ref().map_or(changes.after, |it| it.up_to);
+
+        let continues = origin.base == earlier_origin.base
+            && origin.segment_keys.starts_with(&earlier_origin.segment_keys)
+            && (changes.after..=changes.up_to).contains(&same_until);
+        continues.then_some(Continuation { changes, same_until })
     }
 
     /// Downloads the snapshot data for a later scan, if the repository has a download cache.

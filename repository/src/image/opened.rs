@@ -555,10 +555,13 @@ impl StoredSnapshotObject {
         let Some(fetcher) = &self.chunk_fetcher else { return };
         let Some(cache) = &fetcher.download_cache else { return };
         let store = |range: Range<u64>| async move {
-            cache.has(&range)
-                || !stop.load(Ordering::Relaxed)
-                    && fetcher.fetch(range.clone(), Urgency::Ahead).await.is_ok()
-                    && cache.has(&range)
+            if cache.has(&range) {
+                return true;
+            }
+            if stop.load(Ordering::Relaxed) {
+                return false;
+            }
+            fetcher.fetch(range.clone(), Urgency::Ahead).await.is_ok() && cache.has(&range)
         };
         let stored = stream::iter(fetcher.layout().fetch_ranges()).map(store);
         let stored = stored.buffered(MIN_CONCURRENT_FETCHES + 1);

@@ -5,18 +5,16 @@
 //! batches. When a table is full, half of its keys are deferred to another pass, so more keys cost
 //! time but not memory. Of a state that continues the other one, only the changes are scanned.
 
-use std::collections::{HashMap, HashSet};
-use std::ops::RangeInclusive;
-
-use etcdr_schemas::{ReadAt, Revision};
+use etcdr_schemas::{NoProgress, ReadAt, Revision};
 
 use crate::format::mvcc::{KeyValue, RowKey};
-use crate::scan::Rows;
+use crate::scan::fingerprint::{KeyPartition, retain_and_rehash};
+use crate::scan::{Changes, Choose, RepeatedRecord, Rows};
 use crate::{Error, Result};
 
 mod versions;
 
-use versions::{Fingerprint, KeyHash, VersionStore, hash_key};
+use versions::{Fingerprint, KeyHash, KeyMap, VersionStore, hash_key};
 pub use versions::{KeptVersion, KeyState, Summarize};
 
 /// The kind that is reported for keys that are not Kubernetes objects.
@@ -35,18 +33,36 @@ pub struct ComparedState<'a, R> {
     pub open: &'a dyn Fn() -> Result<Rows<R>>,
     /// Selects the keys. The others are treated as absent.
     pub includes: &'a KeyFilter<'a>,
-    /// For the second state, the revision up to which it has the keys and the records of the first.
-    /// All its later records must be archived changes.
-    pub same_until: Option<Revision>,
+    /// For a second state that only adds archived changes to the first. It is then never opened.
+    pub continuation: Option<&'a Continuation>,
+}
+
+/// The archived changes of a state whose history includes an earlier state.
+pub struct Continuation {
+    /// All changes since the snapshot that both states are based on.
+    pub changes: Changes,
+    /// The revision of the earlier state.
+    pub same_until: Revision,
 }
 
 impl<R: ReadAt> ComparedState<'_, R> {
-    fn open_records(&self) -> Result<Rows<R>> {
-        let rows = (self.open)()?;
-        Ok(match self.same_until {
-            Some(revision) => rows.only_changes_after(revision),
-            None => rows,
-        })
+    /// Selects from the records, or from those that a continuation adds. Returns the record of the
+    /// snapshot that a continuation repeats.
+    fn select<T: Send>(
+        &self,
+        choose: &Choose<'_, T>,
+        take: &mut dyn FnMut(T),
+    ) -> Result<Option<RepeatedRecord>> {
+        if let Some(Continuation { changes, same_until }) = self.continuation {
+            let added = Changes { after: *same_until, ..changes.clone() };
+            return added.select(changes.after, &NoProgress, choose, take);
+        }
+
+        let unread = (self.open)()?.select(choose, take)?;
+        if !unread.is_empty() {
+            return Err(Error::Damaged { findings: Vec::new() });
+        }
+        Ok(None)
     }
 }
 
@@ -83,12 +99,14 @@ struct Limits {
     summary_bytes: usize,
 }
 
-/// The keys of one state whose hashes are in a range.
+/// The keys of one state that are in a partition.
 struct KeyTable<S> {
-    hashes: RangeInclusive<u64>,
-    fingerprints: HashMap<KeyHash, Fingerprint>,
+    partition: KeyPartition,
+    fingerprints: KeyMap<Fingerprint>,
     /// The versions that have been read.
-    loaded: HashMap<KeyHash, KeptVersion<S>>,
+    loaded: KeyMap<KeptVersion<S>>,
+    /// For a continuation, the record that it shares with the snapshot.
+    repeated: Option<RepeatedRecord>,
 }
 
 struct Comparer<'a, R, S> {
@@ -101,26 +119,34 @@ struct Comparer<'a, R, S> {
 
 impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
     fn run(&self, visit: &mut VisitDifference<'_, S>) -> Result<u64> {
-        let has_only_changes = self.after.same_until.is_some();
-        let last_before = match self.after.same_until {
-            Some(revision) => revision,
-            None => self.before.open_records()?.last_revision()?,
+        let has_only_changes = self.after.continuation.is_some();
+        let last_before = match self.after.continuation {
+            Some(continuation) => continuation.same_until,
+            None => (self.before.open)()?.last_revision()?,
         };
         let mut key_count = 0;
-        let mut next_hash = Some(0);
-        while let Some(first_hash) = next_hash {
+        let mut deferred = vec![KeyPartition::ALL];
+        while let Some(partition) = deferred.pop() {
             let is_recent = |_, _, revision| revision > last_before;
-            let mut after = self.scan(self.after, first_hash..=u64::MAX, &is_recent)?;
+            let mut after = self.scan(self.after, partition, &mut deferred, &is_recent)?;
 
             let KeyTable { fingerprints, loaded, .. } = &after;
-            let rewritten: HashSet<_> = loaded.keys().copied().collect();
+            let rewritten: KeyMap<()> = loaded.keys().map(|hash| (*hash, ())).collect();
             let is_replaced = |hash, fingerprint, _| match fingerprints.get(&hash) {
                 Some(&Fingerprint::DELETED) => true,
-                Some(later) => *later != fingerprint && rewritten.contains(&hash),
+                Some(later) => *later != fingerprint && rewritten.contains_key(&hash),
                 None => !has_only_changes,
             };
-            let mut before = self.scan(self.before, after.hashes.clone(), &is_replaced)?;
-            after.narrow(before.hashes.clone());
+            let mut before =
+                self.scan(self.before, after.partition, &mut deferred, &is_replaced)?;
+            // After the scan of the snapshot, this lookup usually needs no download.
+            if let Some(repeated) = &after.repeated {
+                (self.before.open)()?.confirm(repeated)?;
+            }
+            if before.partition != after.partition {
+                after.partition = before.partition;
+                after.drop_keys_outside_partition();
+            }
             if has_only_changes {
                 let count = before.fingerprints.len();
                 before.fingerprints.retain(|hash, _| after.fingerprints.contains_key(hash));
@@ -128,26 +154,27 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
                 after.fingerprints.retain(|_, fingerprint| *fingerprint != Fingerprint::DELETED);
             }
 
-            next_hash = before.hashes.end().checked_add(1);
             key_count += self.visit_differences(before, after, visit)?;
         }
         Ok(key_count)
     }
 
     /// Fills the table of a state. Keeps the versions that `may_differ` selects, if they fit.
+    /// Adds the parts of `partition` for which the table has no room to `deferred`.
     fn scan(
         &self,
         state: &ComparedState<'_, R>,
-        hashes: RangeInclusive<u64>,
+        partition: KeyPartition,
+        deferred: &mut Vec<KeyPartition>,
         may_differ: &(dyn Fn(KeyHash, Fingerprint, Revision) -> bool + Sync),
     ) -> Result<KeyTable<S>> {
         let (includes, needs_value) = (state.includes, self.needs_value);
-        let deleted = state.same_until.map(|_| Fingerprint::DELETED);
+        let deleted = state.continuation.map(|_| Fingerprint::DELETED);
         let store =
             VersionStore::new(self.summarize, self.limits.value_bytes, self.limits.summary_bytes);
         let choose = |at: RowKey, record: &KeyValue<'_>| {
             let hash = hash_key(record.key);
-            if !hashes.contains(&u64::from_le_bytes(hash)) || !includes(record.key) {
+            if !partition.contains(hash) || !includes(record.key) {
                 return None;
             }
             if at.tombstone {
@@ -157,23 +184,22 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
 
             let fingerprint = Fingerprint::new(at, record);
             if may_differ(hash, fingerprint, at.main) {
-                store.add(fingerprint, KeyState::new(at, record, needs_value));
+                store.add(fingerprint, KeyState::new(at, record, fingerprint, needs_value));
             }
             Some(((hash, Some(fingerprint)), 0))
         };
 
         let (fingerprints, loaded) = Default::default();
-        let mut table = KeyTable { hashes: hashes.clone(), fingerprints, loaded };
-        let unread = state.open_records()?.select(&choose, &mut |(hash, fingerprint)| {
+        let mut table = KeyTable { partition, fingerprints, loaded, repeated: None };
+        table.repeated = state.select(&choose, &mut |(hash, fingerprint)| {
             table.put(hash, fingerprint);
-            while table.fingerprints.len() > self.limits.keys {
-                let (first, last) = table.hashes.clone().into_inner();
-                table.narrow(first..=first.midpoint(last));
+            while table.fingerprints.len() > self.limits.keys
+                && let Some(other_half) = table.partition.split_off_half()
+            {
+                deferred.push(other_half);
+                table.drop_keys_outside_partition();
             }
         })?;
-        if !unread.is_empty() {
-            return Err(Error::Damaged { findings: Vec::new() });
-        }
         table.loaded = store.into_versions(&table.fingerprints);
         Ok(table)
     }
@@ -239,11 +265,11 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
         let choose = |at: RowKey, record: &KeyValue<'_>| {
             let fingerprint = *wanted.get(&hash_key(record.key))?;
             if !at.tombstone && fingerprint == Fingerprint::new(at, record) {
-                store.add(fingerprint, KeyState::new(at, record, needs_value));
+                store.add(fingerprint, KeyState::new(at, record, fingerprint, needs_value));
             }
             None
         };
-        state.open_records()?.select(&choose, &mut |()| {})?;
+        state.select(&choose, &mut |()| {})?;
         table.loaded.extend(store.into_versions(&wanted));
         Ok(())
     }
@@ -272,7 +298,7 @@ fn visit_if_loaded<S>(
 impl<S> KeyTable<S> {
     /// Replaces the version of a key, or removes the key.
     fn put(&mut self, hash: KeyHash, fingerprint: Option<Fingerprint>) {
-        if !self.hashes.contains(&u64::from_le_bytes(hash)) {
+        if !self.partition.contains(hash) {
             return;
         }
         match fingerprint {
@@ -281,21 +307,13 @@ impl<S> KeyTable<S> {
         };
     }
 
-    /// Drops the keys outside `hashes`.
-    fn narrow(&mut self, hashes: RangeInclusive<u64>) {
-        if hashes == self.hashes {
-            return;
-        }
-        // Collect into a new map, because the slots of removed keys would make the old one grow.
-        let entries = std::mem::take(&mut self.fingerprints).into_iter();
-        self.fingerprints =
-            entries.filter(|(hash, _)| hashes.contains(&u64::from_le_bytes(*hash))).collect();
-        self.loaded.retain(|hash, _| self.fingerprints.contains_key(hash));
-        self.hashes = hashes;
+    fn drop_keys_outside_partition(&mut self) {
+        retain_and_rehash(&mut self.fingerprints, |hash| self.partition.contains(*hash));
+        self.loaded.retain(|hash, _| self.partition.contains(*hash));
     }
 
     /// Returns the fingerprints of the keys in `batch` that exist, but are not loaded.
-    fn missing(&self, batch: &[KeyHash]) -> HashMap<KeyHash, Fingerprint> {
+    fn missing(&self, batch: &[KeyHash]) -> KeyMap<Fingerprint> {
         let missing = batch.iter().filter(|hash| !self.loaded.contains_key(*hash));
         missing.filter_map(|hash| Some((*hash, *self.fingerprints.get(hash)?))).collect()
     }
@@ -312,7 +330,7 @@ impl<S> KeyTable<S> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, HashSet};
     use std::sync::Arc;
 
     use etcdr_schemas::pb::disk;
@@ -321,8 +339,9 @@ mod tests {
 
     use super::*;
     use crate::format::bolt::Db;
+    use crate::format::mvcc::TakeRow;
     use crate::local::LocalFile;
-    use crate::scan::{Changes, key_space};
+    use crate::scan::key_space;
 
     /// A key and its new value, or `None` for a deletion.
     type Write = (u8, Option<u8>);
@@ -332,12 +351,12 @@ mod tests {
         LocalFile::open("tests/data/busy-3.5.30.db".as_ref()).unwrap()
     }
 
-    /// Opens the fixture with `writes` on top of it.
-    fn open_with(writes: &[Write]) -> Result<Rows<LocalFile>> {
-        let after = Rows::open(file(), None, 1)?.last_revision()?;
+    /// Returns `writes` as changes on top of the fixture.
+    fn changes_of(writes: &[Write]) -> Changes {
+        let after = Rows::open(file(), None, 1).unwrap().last_revision().unwrap();
         let up_to = Revision(after.0 + i64::try_from(writes.len()).unwrap());
         let writes = writes.to_vec();
-        let source = Arc::new(move |_, take: &mut crate::format::mvcc::TakeRow<'_>| {
+        let source = Arc::new(move |_, take: &mut TakeRow<'_>| {
             for (revision, (key, value)) in (after.0 + 1..).zip(&writes) {
                 let record = disk::KeyValue {
                     key: Some(vec![b'?', *key].into()),
@@ -349,25 +368,25 @@ mod tests {
             }
             Ok(())
         });
-        Rows::open(file(), Some(Changes { source, after, up_to }), 1)
+        Changes { source, after, up_to }
     }
 
     /// Returns the differences, and the number of times that a state was opened.
     fn differences(
         before: &[Write],
         after: &[Write],
-        same_until: Option<Revision>,
+        continuation: Option<&Continuation>,
         limits: Limits,
     ) -> (Differences, usize) {
         let opened = Cell::new(0);
         let open = |writes| {
             opened.set(opened.get() + 1);
-            open_with(writes)
+            Rows::open(file(), Some(changes_of(writes)), 1)
         };
         let includes = &|key: &[u8]| key.starts_with(b"?");
         let comparer = Comparer {
-            before: &ComparedState { open: &|| open(before), includes, same_until: None },
-            after: &ComparedState { open: &|| open(after), includes, same_until },
+            before: &ComparedState { open: &|| open(before), includes, continuation: None },
+            after: &ComparedState { open: &|| open(after), includes, continuation },
             needs_value: &|_| true,
             summarize: &KeyState::clone,
             limits,
@@ -440,9 +459,10 @@ mod tests {
             bytes in 1..2000usize,
         ) {
             let after = [&*before, &later].concat();
-            let same_until = open_with(&before).unwrap().last_revision().ok();
+            let same_until = changes_of(&before).up_to;
+            let continuation = Continuation { changes: changes_of(&after), same_until };
             let limits = Limits { keys, value_bytes: bytes, summary_bytes: bytes };
-            let (found, _) = differences(&before, &after, same_until, limits);
+            let (found, _) = differences(&before, &after, Some(&continuation), limits);
             prop_assert_eq!(found, expected_differences(&before, &after));
         }
 
@@ -461,6 +481,27 @@ mod tests {
     }
 
     #[test]
+    fn continuation_is_not_opened_and_must_agree_with_the_snapshot() {
+        let snapshot = Rows::open(file(), None, 1).unwrap();
+        let mut records = Vec::new();
+        snapshot.select(&|at, _| Some((at, 0)), &mut |at| records.push(at)).unwrap();
+        let (first, last) = (records[0], records[records.len() - 1]);
+
+        for (copied, agrees) in [(last, true), (first, false)] {
+            let message = snapshot.message(copied).unwrap().unwrap();
+            let source = Arc::new(move |_, take: &mut TakeRow<'_>| take(last, &message));
+            let changes = Changes { source, after: last.main, up_to: last.main };
+            let continuation = Some(&Continuation { changes, same_until: last.main });
+            let (open, includes) = (&|| Rows::open(file(), None, 1), &|_: &[u8]| true);
+
+            let before = ComparedState { open, includes, continuation: None };
+            let after = ComparedState { open: &|| panic!("opened"), includes, continuation };
+            let result = compare(&before, &after, includes, &|_| (), &mut |_, _| {});
+            assert_eq!(result.is_ok(), agrees);
+        }
+    }
+
+    #[test]
     fn excluded_keys_count_as_absent() {
         let open = &|| Rows::open(file(), None, 2);
         let live = key_space(&Db::open(file()).unwrap(), None, 2).unwrap().live_keys;
@@ -468,8 +509,8 @@ mod tests {
         for keys in [1, 2, LIMITS.keys] {
             for (is_included, expected) in [(true, 0), (false, live)] {
                 let comparer = Comparer {
-                    before: &ComparedState { open, includes: &|_| is_included, same_until: None },
-                    after: &ComparedState { open, includes: &|_| true, same_until: None },
+                    before: &ComparedState { open, includes: &|_| is_included, continuation: None },
+                    after: &ComparedState { open, includes: &|_| true, continuation: None },
                     needs_value: &|_| false,
                     summarize: &|_| (),
                     limits: Limits { keys, ..LIMITS },

@@ -75,7 +75,7 @@ const MAX_PARTITION_HALVINGS: u32 = 32;
 const HASH_MAP_INDEX_BITS: u32 = 24;
 
 /// A partition of the key space: the keys whose fingerprints match a pattern in their middle bits.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyPartition {
     /// The number of bits in the pattern.
     pattern_len: u32,

@@ -46,7 +46,6 @@ pub struct Rows<R> {
     workers: usize,
     archived_changes: Option<Changes>,
     includes_bumps: bool,
-    skips_snapshot: bool,
     progress: Arc<dyn Progress>,
 }
 
@@ -61,6 +60,41 @@ pub struct Changes {
     pub up_to: Revision,
 }
 
+/// An archived record that a snapshot should have too.
+pub(crate) struct RepeatedRecord {
+    at: RowKey,
+    message: Vec<u8>,
+}
+
+impl Changes {
+    /// Passes each value that `choose` returns to `take`, in revision order. Returns the last
+    /// record of `snapshot_revision` if the archive repeats it, for [`Rows::confirm`].
+    pub(crate) fn select<T>(
+        &self,
+        snapshot_revision: Revision,
+        progress: &dyn Progress,
+        choose: &Choose<'_, T>,
+        take: &mut dyn FnMut(T),
+    ) -> Result<Option<RepeatedRecord>> {
+        let mut repeated = None;
+        (self.source)(self.up_to, &mut |at, message| {
+            progress.advance((RowKey::LEN + message.len()) as u64);
+            let problem = "a change is not a valid KeyValue message";
+            let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
+            if at.main == snapshot_revision {
+                repeated = Some(RepeatedRecord { at, message: message.to_vec() });
+            }
+            if (at.main > self.after && at.main <= self.up_to)
+                && let Some((selected, _)) = choose(at, &kv)
+            {
+                take(selected);
+            }
+            Ok(())
+        })?;
+        Ok(repeated)
+    }
+}
+
 impl<R: ReadAt> Rows<R> {
     /// Opens a database for reading on `workers` threads.
     ///
@@ -70,15 +104,7 @@ impl<R: ReadAt> Rows<R> {
         let db = Db::open(source)?;
         let bucket = db.bucket(buckets::KEY)?.ok_or_else(missing_key_bucket_error)?;
         let progress = Arc::new(NoProgress);
-        Ok(Self {
-            db,
-            bucket,
-            workers,
-            archived_changes: changes,
-            includes_bumps: false,
-            skips_snapshot: false,
-            progress,
-        })
+        Ok(Self { db, bucket, workers, archived_changes: changes, includes_bumps: false, progress })
     }
 
     /// Reports each [`Self::select`] to `progress`.
@@ -93,25 +119,14 @@ impl<R: ReadAt> Rows<R> {
         Self { includes_bumps: true, ..self }
     }
 
-    /// Selects only the archived changes after `revision`, which must not precede the snapshot.
-    #[must_use]
-    pub(crate) fn only_changes_after(self, revision: Revision) -> Self {
-        let changes = self.archived_changes.map(|changes| Changes { after: revision, ..changes });
-        Self { archived_changes: changes, skips_snapshot: true, ..self }
-    }
-
     /// Returns the revision of the point in time, or else that of the snapshot's last record.
     ///
     /// # Errors
     /// Fails if a page on the path to that record is corrupt or unreadable.
     pub fn last_revision(&self) -> Result<Revision> {
-        match &self.archived_changes {
-            Some(changes) => Ok(changes.up_to),
-            None => self.last_revision_in_snapshot(),
+        if let Some(changes) = &self.archived_changes {
+            return Ok(changes.up_to);
         }
-    }
-
-    fn last_revision_in_snapshot(&self) -> Result<Revision> {
         let last = self.db.last(&self.bucket)?.and_then(|(key, _)| RowKey::parse(&key));
         Ok(last.map_or(Revision(0), |row_key| row_key.main))
     }
@@ -127,16 +142,6 @@ impl<R: ReadAt> Rows<R> {
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Vec<UnreadRevisions>> {
-        if self.skips_snapshot
-            && let Some(changes) = &self.archived_changes
-        {
-            let last_read = self.last_revision_in_snapshot()?;
-            // The changes take over the memory of the snapshot's caches.
-            self.db.source().end_pass();
-            self.select_changes(changes, last_read, choose, take)?;
-            return Ok(Vec::new());
-        }
-
         let up_to =
             self.archived_changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
         let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
@@ -179,7 +184,9 @@ impl<R: ReadAt> Rows<R> {
 
         if let Some(changes) = &self.archived_changes {
             progress.begin("changes", None);
-            self.select_changes(changes, last_read, choose, take)?;
+            if let Some(repeated) = changes.select(last_read, progress, choose, take)? {
+                self.confirm(&repeated)?;
+            }
             progress.end();
         }
 
@@ -187,34 +194,10 @@ impl<R: ReadAt> Rows<R> {
         Ok(unread)
     }
 
-    /// Selects from the archived changes. If they repeat `last_read`, which is the snapshot's last
-    /// readable revision, they must agree with the snapshot.
-    fn select_changes<T>(
-        &self,
-        Changes { source, after, up_to }: &Changes,
-        last_read: Revision,
-        choose: &Choose<'_, T>,
-        take: &mut dyn FnMut(T),
-    ) -> Result<()> {
-        let mut repeated = None;
-        source(*up_to, &mut |row_key, message| {
-            self.progress.advance((RowKey::LEN + message.len()) as u64);
-            let problem = "a change is not a valid KeyValue message";
-            let kv = KeyValue::parse(message).ok_or(Error::Stream { problem })?;
-            if row_key.main == last_read {
-                repeated = Some((row_key, message.to_vec()));
-            }
-            if (row_key.main > *after && row_key.main <= *up_to)
-                && let Some((selected, _)) = choose(row_key, &kv)
-            {
-                take(selected);
-            }
-            Ok(())
-        })?;
-
-        let Some((row_key, archived)) = repeated else { return Ok(()) };
-        match self.message(row_key) {
-            Ok(Some(saved)) if saved != archived => {
+    /// Fails if the snapshot has another record at the revision of an archived one.
+    pub(crate) fn confirm(&self, repeated: &RepeatedRecord) -> Result<()> {
+        match self.message(repeated.at) {
+            Ok(Some(saved)) if saved != repeated.message => {
                 Err(Error::Stream { problem: DIVERGED_TIMELINE_MESSAGE })
             }
             // The scan has already reported a corrupt page.

@@ -13,6 +13,7 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
 use futures_util::StreamExt as _;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use super::finder::Finder;
@@ -128,11 +129,14 @@ pub(crate) async fn scan_timelines(
         newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
     };
 
+    // Each segment that is being searched holds a block, so only one per core is.
+    let cores = &Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
     let mut reads = Vec::new();
     for (surveyed, after) in query.select_segments(timelines) {
         let query = Arc::clone(&query);
         let read = async move {
             let (header, segment) = repository.open_segment(&surveyed.listed, identities).await?;
+            let _core = cores.acquire().await;
             spawn_blocking(move || query.read_changes(header.timeline, &segment, after)).await?
         };
         let record_bytes = surveyed.header.as_ref().map_or(0, |header| header.sum.bytes);

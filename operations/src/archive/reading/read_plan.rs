@@ -22,8 +22,8 @@ pub(super) enum ReadPlan {
     InTurn,
     /// The same, with room for several large segments, because each has only one connection.
     LargeSegments,
-    /// A reader that is not a replay has room for two segments, which half a window would not hold.
-    TwoSegments,
+    /// A reader that is not a replay has room for a few segments that half a window would not hold.
+    FewSegments,
 }
 
 impl ReadPlan {
@@ -36,7 +36,7 @@ impl ReadPlan {
         let records = segments.clone().map(|(_, records)| records).fold(0, u64::saturating_add);
         let largest = segments.map(|(bytes, _)| bytes).max().unwrap_or_default();
         if base_bytes.is_none() && largest > MAX_TINY_SEGMENT_BYTES {
-            Self::TwoSegments
+            Self::FewSegments
         } else if base_bytes.is_none_or(|bytes| bytes > MAX_SMALL_BASE_BYTES)
             || records > MAX_OVERLAPPED_RECORDS
         {
@@ -52,8 +52,8 @@ impl ReadPlan {
     pub(super) fn prefetched_bytes(self, window_bytes: u64) -> u64 {
         let quarters = match self {
             Self::InTurn => 2,
-            Self::TwoSegments => 4,
             Self::WithBase => 5,
+            Self::FewSegments => 6,
             Self::LargeSegments => 8,
         };
         (window_bytes / 4).saturating_mul(quarters).max(MIN_PREFETCHED_BYTES)
@@ -75,7 +75,7 @@ mod tests {
             (Some(8000), 5, 12_000, InTurn, 20),
             (Some(8000), 16, 12_000, InTurn, 20),
             (None, 10, 12_000, InTurn, 20),
-            (None, 16, 12_000, TwoSegments, 40),
+            (None, 16, 12_000, FewSegments, 60),
         ];
         for (base, segment, records, expected, ahead) in cases {
             let segments = [(100, 1), (segment << 20, records)].into_iter();

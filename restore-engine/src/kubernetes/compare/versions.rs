@@ -4,12 +4,13 @@
 //! to count them.
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::BuildHasherDefault;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use etcdr_schemas::Revision;
 
 use crate::format::mvcc::{KeyValue, RowKey};
+use crate::scan::fingerprint::{FingerprintTableKey, IdentityHasher, KeyFingerprint};
 
 /// The estimated memory of a version and its entry in a map, without the key and the value.
 const VERSION_BYTES: usize = 192;
@@ -42,8 +43,8 @@ pub enum KeptVersion<S> {
 /// for versions that turn out to be superseded.
 pub type Summarize<'a, S> = dyn Fn(&KeyState) -> S + Sync + 'a;
 
-/// The hash of a key. It is stored as bytes to avoid alignment padding.
-pub(super) type KeyHash = [u8; 8];
+pub(super) type KeyHash = FingerprintTableKey;
+pub(super) type KeyMap<V> = HashMap<KeyHash, V, BuildHasherDefault<IdentityHasher>>;
 
 /// What identifies one version of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +72,7 @@ struct Values {
 }
 
 struct Summaries<S> {
-    by_hash: HashMap<KeyHash, (Fingerprint, Revision, S)>,
+    by_hash: KeyMap<(Fingerprint, Revision, S)>,
     free_bytes: usize,
 }
 
@@ -81,7 +82,7 @@ impl<'a, S> VersionStore<'a, S> {
         max_value_bytes: usize,
         max_summary_bytes: usize,
     ) -> Self {
-        let summaries = Summaries { by_hash: HashMap::new(), free_bytes: max_summary_bytes };
+        let summaries = Summaries { by_hash: KeyMap::default(), free_bytes: max_summary_bytes };
         Self {
             summarize,
             max_value_bytes,
@@ -129,11 +130,8 @@ impl<'a, S> VersionStore<'a, S> {
     }
 
     /// Returns the versions that have the `wanted` fingerprints.
-    pub(super) fn into_versions(
-        self,
-        wanted: &HashMap<KeyHash, Fingerprint>,
-    ) -> HashMap<KeyHash, KeptVersion<S>> {
-        let mut versions = HashMap::new();
+    pub(super) fn into_versions(self, wanted: &KeyMap<Fingerprint>) -> KeyMap<KeptVersion<S>> {
+        let mut versions = KeyMap::default();
         for (hash, (fingerprint, _, summary)) in lock(&self.summaries).by_hash.drain() {
             if wanted.get(&hash) == Some(&fingerprint) {
                 versions.insert(hash, KeptVersion::Summary(summary));
@@ -210,12 +208,13 @@ impl KeyState {
     pub(super) fn new(
         at: RowKey,
         record: &KeyValue<'_>,
+        fingerprint: Fingerprint,
         needs_value: &dyn Fn(&[u8]) -> bool,
     ) -> Self {
         Self {
             key: record.key.to_vec(),
             value: if needs_value(record.key) { record.value.to_vec() } else { Vec::new() },
-            checksum: crc32c::crc32c(record.value),
+            checksum: fingerprint.checksum,
             revision: at.main,
             has_lease: record.lease != 0,
         }
@@ -227,9 +226,7 @@ impl KeyState {
 }
 
 pub(super) fn hash_key(key: &[u8]) -> KeyHash {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(key);
-    hasher.finish().to_le_bytes()
+    KeyFingerprint::from_key(key).table_key
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
