@@ -259,14 +259,12 @@ pub async fn open_image(
         spawn_blocking(move || RestoreSource::inspect(label, reader, Some(expected), false))
             .await??;
 
-    // A sequential read downloads ahead as soon as it starts, and a dry run never consumes it.
-    let chunks = std::iter::once_with(move || image.chunks()).flatten();
     Ok(OpenedSource {
         taken_at: match manifest.kind {
             ImageKind::Full => Some(manifest.started_at),
             ImageKind::Imported => manifest.taken_at,
         },
-        ..OpenedSource::new(source, SourceBytes::Chunks(Box::new(chunks)))
+        ..OpenedSource::new(source, SourceBytes::Chunks(Box::new(image.chunks())))
     })
 }
 

@@ -373,12 +373,15 @@ impl SealedImage {
     }
 
     /// Returns an iterator over the uncompressed snapshot file, which verifies the data as it
-    /// reads.
+    /// reads. Its downloads begin with its first item, so that they take no memory from random
+    /// reads before that.
     ///
     /// The iterator blocks, so do not use it in async code. Its I/O errors wrap a [`crate::Error`].
     #[must_use]
     pub fn chunks(&self) -> PlainChunks {
-        sequential::start_sequential_read(&self.opened_data)
+        let opened = Arc::clone(&self.opened_data);
+        let frames = std::iter::once_with(move || sequential::start_sequential_read(&opened));
+        PlainChunks::new(Some(self.plain_size()), frames.flatten())
     }
 
     /// Returns `true` if [`SealedImage::chunks`] was read to the end and the file ends with etcd's

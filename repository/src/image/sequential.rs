@@ -23,7 +23,6 @@ use crate::bridge;
 use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::hashing::HashingThread;
-use crate::image::PlainChunks;
 use crate::image::age_file::copy_leading_bytes;
 use crate::image::opened::{CompressedDataReader, FrameDecompressor, OpenedSnapshotData};
 use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
@@ -34,7 +33,7 @@ use crate::image::seek_table::{FrameHashStates, SectionHashStates, SeekTableEntr
 const DECOMPRESSION_THREADS: usize = 2;
 
 /// Starts the threads that read `opened` from start to end, and returns their output.
-pub(crate) fn start_sequential_read(opened: &Arc<OpenedSnapshotData>) -> PlainChunks {
+pub(crate) fn start_sequential_read(opened: &Arc<OpenedSnapshotData>) -> FrameReceiver {
     // The channel is unbuffered, because each queued frame would cost 4 MiB.
     let (sender, receiver) = sync_channel(0);
     let buffers = FrameBufferPools {
@@ -62,9 +61,7 @@ pub(crate) fn start_sequential_read(opened: &Arc<OpenedSnapshotData>) -> PlainCh
         Ok(())
     });
 
-    let frames =
-        FrameReceiver { receiver: Some(receiver), bytes_left: opened.manifest_image.plain_size };
-    PlainChunks::new(Some(opened.manifest_image.plain_size), frames)
+    FrameReceiver { receiver: Some(receiver), bytes_left: opened.manifest_image.plain_size }
 }
 
 /// A compressed frame.
@@ -301,7 +298,7 @@ impl Read for HashingObjectReader {
 
 /// The output end of the pipeline. It counts the bytes, so that a thread that dies causes an error
 /// instead of an early end.
-struct FrameReceiver {
+pub(crate) struct FrameReceiver {
     receiver: Option<Receiver<io::Result<Bytes>>>,
     bytes_left: u64,
 }

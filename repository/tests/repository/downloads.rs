@@ -245,6 +245,18 @@ async fn full_pass_reuses_the_chunks_of_a_few_random_reads() {
 }
 
 #[tokio::test]
+async fn unstarted_full_pass_leaves_its_memory_to_random_reads() {
+    let fixture = Fixture::new(10).await;
+    let repository = fixture.open_bucket().await.with_fast_downloads();
+    let image = fixture.open_image(&repository).await;
+    let _unstarted = image.chunks();
+
+    fixture.read_frames(&image, [8, 6, 4, 2, 0]).await;
+    fixture.read_frames(&image, [8, 6, 4, 2, 0]).await;
+    assert_eq!(fixture.store.take_traffic().bytes(), fixture.image.stored_size);
+}
+
+#[tokio::test]
 async fn cache_limits_all_passes_to_one_download() {
     let fixture = Fixture::new(7).await;
     let cache = Arc::new(MemoryCache::default());
