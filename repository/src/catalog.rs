@@ -557,9 +557,8 @@ impl Repository {
         let over_limit = ids.len().saturating_sub(MAX_REVISION_SEARCH_READS);
         let read = |id| async move { (id, self.listed_manifest(cluster, listing, &id).await) };
         // The first manifest is nearly always valid, so no other is requested with it.
-        let mut ids = ids.into_iter().take(MAX_REVISION_SEARCH_READS);
-        let first = self.overlap(Work::Request).run(ids.next().map(read));
-        let mut reads = first.chain(self.overlap(Work::Request).run(ids.map(read)));
+        let ids = ids.into_iter().take(MAX_REVISION_SEARCH_READS);
+        let mut reads = self.overlap(Work::Request).run_first_alone(ids.map(read));
 
         while let Some((id, read)) = reads.next().await {
             match read {

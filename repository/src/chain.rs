@@ -137,9 +137,7 @@ impl Repository {
 
         // The first one is nearly always the predecessor, so no other is requested with it.
         let read = |other| async move { (other, self.read_manifest_bytes(cluster, &other).await) };
-        let mut others = others.into_iter();
-        let first = self.overlap(Work::Request).run(others.next().map(read));
-        let mut reads = first.chain(self.overlap(Work::Request).run(others.map(read)));
+        let mut reads = self.overlap(Work::Request).run_first_alone(others.into_iter().map(read));
 
         while let Some((other, bytes)) = reads.next().await {
             match bytes {

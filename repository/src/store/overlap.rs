@@ -129,6 +129,15 @@ impl<'a> Overlap<'a> {
         self.run_sized(jobs.into_iter().map(|job| (0, job)))
     }
 
+    /// Like [`Self::run`], but starts no other job until the second result is wanted.
+    pub(crate) fn run_first_alone<F: Future<Output: Send> + Send + 'a>(
+        self,
+        mut jobs: impl Iterator<Item = F> + Send + 'a,
+    ) -> BoxStream<'a, F::Output> {
+        let first = stream::iter(jobs.next()).then(Box::pin);
+        first.chain(self.run(jobs)).boxed()
+    }
+
     /// Like [`Self::run`], for jobs that come with the number of bytes that they transfer.
     pub fn run_sized<F: Future<Output: Send> + Send + 'a>(
         self,
