@@ -3,6 +3,7 @@
 
 mod batches;
 mod incidents;
+mod login;
 mod other_cluster;
 mod random_incidents;
 mod recovery_point;
