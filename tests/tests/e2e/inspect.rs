@@ -3,6 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{command, run_to_exit};
@@ -72,13 +74,7 @@ test_each_version!(snapshot_file_statistics_match_etcd_tools);
 
 /// Decodes a key from the Base64 that etcdctl uses in JSON output.
 fn decode_base64(text: &str) -> String {
-    const DIGITS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let digits = text.chars().filter_map(|digit| DIGITS.find(digit));
-    let bits: Vec<_> =
-        digits.flat_map(|digit| (0..6).rev().map(move |bit| digit >> bit & 1)).collect();
-    let (octets, _) = bits.as_chunks::<8>();
-    let bytes = octets.iter().map(|bits| bits.iter().fold(0, |byte, bit| byte << 1 | bit));
-    bytes.map(|byte| char::from(u8::try_from(byte).unwrap())).collect()
+    STANDARD.decode(text).unwrap().into_iter().map(char::from).collect()
 }
 
 fn prefix_entries(report: &Value) -> impl Iterator<Item = &Value> {

@@ -10,6 +10,8 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::scan::{View, hash_kv};
@@ -179,27 +181,12 @@ fn offline_key_space(file: &Path, revision: i64) -> KeySpace {
             let kv = record.kv;
             let create = kv.create_revision.0;
             let modified = kv.mod_revision.0;
-            let value = (create, modified, kv.version, base64(kv.value), kv.lease);
-            assert!(key_space.insert(base64(kv.key), value).is_none(), "a key came twice");
+            let value = (create, modified, kv.version, STANDARD.encode(kv.value), kv.lease);
+            assert!(key_space.insert(STANDARD.encode(kv.key), value).is_none(), "a key came twice");
             Ok(ControlFlow::Continue(()))
         })
         .unwrap();
     key_space
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for chunk in bytes.chunks(3) {
-        let number =
-            (0..3).fold(0, |bits, index| bits << 8 | usize::from(*chunk.get(index).unwrap_or(&0)));
-        for digit in 0..4 {
-            let has_data = digit <= chunk.len();
-            let index = number >> (18 - 6 * digit) & 63;
-            text.push(if has_data { char::from(DIGITS[index]) } else { '=' });
-        }
-    }
-    text
 }
 
 fn compare_key_spaces(cluster: &Cluster, file: &Path, rng: &mut Rng, context: &str) {

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
@@ -20,20 +22,7 @@ use crate::{
 
 /// Decodes a key from the Base64 that etcdctl uses in JSON output.
 pub(crate) fn decode_base64(text: &str) -> Vec<u8> {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let digits = text.bytes().filter(|byte| *byte != b'=');
-    let mut bytes = Vec::new();
-    let mut bits = 0usize;
-    let mut count = 0;
-    for digit in digits {
-        bits = bits << 6 | DIGITS.iter().position(|candidate| *candidate == digit).unwrap();
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            bytes.push(u8::try_from(bits >> count & 0xff).unwrap());
-        }
-    }
-    bytes
+    STANDARD.decode(text).unwrap()
 }
 
 /// Returns a single member whose data directory is under `name`, so that a test can restore
