@@ -390,9 +390,6 @@ const HIGH_COMPRESSION_RATIO: u64 = 8;
 /// The buffers of the connections take about another 20 MiB.
 const MAX_BUFFERED_BYTES: u64 = 48 << 20;
 
-/// The streak of an object that is entirely in the download cache. It exceeds every limit.
-const UNBROKEN_LOCAL_STREAK: usize = usize::MAX / 2;
-
 /// Verified, cached access to the stored bytes of snapshot data. Clones are cheap and share the
 /// cache.
 #[derive(Clone)]
@@ -424,6 +421,7 @@ impl StoredSnapshotObject {
             checksums,
             download_cache: None,
             local_streak: Arc::default(),
+            downloaded_ahead: Arc::default(),
         });
         Self {
             range_reader,
@@ -476,7 +474,7 @@ impl StoredSnapshotObject {
     /// Returns the cell of the chunk at `index`, and reads ahead if the read continues a scan.
     fn start_random_read(&self, fetcher: &ChunkFetcher, index: u64) -> ChunkCell {
         let mut cache = self.lock_cache();
-        cache.set_local_streak(fetcher.local_streak.load(Ordering::Relaxed));
+        cache.set_local_streak(fetcher.local_streak_at(index));
         let ahead = if self.prefetch_enabled.load(Ordering::Relaxed) {
             cache.plan_read_ahead(index, fetcher.window_chunks())
         } else {
@@ -564,11 +562,10 @@ impl StoredSnapshotObject {
             fetcher.fetch(range.clone(), Urgency::Ahead).await.is_ok() && cache.has(&range)
         };
         let stored = stream::iter(fetcher.layout().fetch_ranges()).map(store);
-        let stored = stored.buffered(MIN_CONCURRENT_FETCHES + 1);
-        if stored.all(|is_stored| async move { is_stored }).await {
-            // No latency is left to hide, so a reader need not hold many chunks.
-            fetcher.local_streak.store(UNBROKEN_LOCAL_STREAK, Ordering::Relaxed);
-        }
+        // The caller's other downloads need a part of the window's memory.
+        let stored = stored.buffered(MIN_CONCURRENT_FETCHES.max(fetcher.window_chunks() * 3 / 4));
+        let count = stored.take_while(|is_stored| std::future::ready(*is_stored)).count().await;
+        fetcher.downloaded_ahead.store(count as u64, Ordering::Relaxed);
     }
 
     /// Frees all cached chunks.
@@ -607,11 +604,22 @@ struct ChunkFetcher {
     download_cache: Option<ObjectCache>,
     /// The number of chunks in a row that `download_cache` has had.
     local_streak: Arc<AtomicUsize>,
+    /// The number of leading chunks that have been put into `download_cache` for a later read.
+    downloaded_ahead: Arc<AtomicU64>,
 }
 
 impl ChunkFetcher {
     const fn layout(&self) -> ChunkLayout {
         self.checksums.layout()
+    }
+
+    /// Returns the streak for a read of the chunk at `index`. Chunks that were downloaded ahead
+    /// have no latency to hide, so their streak exceeds every limit.
+    fn local_streak_at(&self, index: u64) -> usize {
+        if index < self.downloaded_ahead.load(Ordering::Relaxed) {
+            return usize::MAX;
+        }
+        self.local_streak.load(Ordering::Relaxed)
     }
 
     /// Returns the number of chunks that fit in the download window.
