@@ -11,7 +11,7 @@ help:
 	@echo "make test-extended  only what test-all adds to test"
 	@echo "make check-extended the same and the lints, as CI runs them after test"
 	@echo "make test-versions  the tests whose behavior depends on the etcd version"
-	@echo "make test-patches   the same on every installed patch release"
+	@echo "make test-patches   the same on every release, including etcd 3.4 and an older 3.5"
 	@echo "make test-long      the tests that take the most CPU time"
 	@echo "make test-sweep     every fault on every file that a restore or a recovery opens"
 	@echo "make test-kube      every scenario on real Kubernetes hosts"
@@ -80,6 +80,7 @@ lint:
 		--locked -- -D warnings
 	scripts/lint-tools
 	scripts/lint-scripts
+	scripts/lint-go
 	scripts/check-arm64
 	scripts/check-advisories
 

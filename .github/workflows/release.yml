@@ -62,6 +62,11 @@ jobs:
           name: x86_64
           path: dist
       - run: git config --global --add safe.directory "$PWD"
+      # The tests build etcd 3.6 and 3.7 with it.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: tests/**/go.sum
       # scripts/kube-packages gets Kubernetes and Helm with it.
       - uses: mamba-org/setup-micromamba@v2
         with:

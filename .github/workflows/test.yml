@@ -22,6 +22,11 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
+      # The tests build etcd 3.6 and 3.7 with it.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: tests/**/go.sum
       # scripts/kube-packages gets Kubernetes and Helm with it.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -41,6 +46,11 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
+      # The tests build etcd 3.6 and 3.7 with it.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: tests/**/go.sum
       # scripts/kube-packages gets MinIO with it.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -59,13 +69,18 @@ jobs:
     timeout-minutes: 90
     env:
       VERSION: v1.34.4+k3s1
-      ETCD_VERSION: v3.6.14
+      ETCD_VERSION: v3.6.18
       ETCDR_TEST_K3S: /opt/k3s/k3s
       ETCDR_TEST_ETCD: /opt/k3s
       ETCDR_TEST_REQUIRE_KUBE: "1"
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$PWD"
+      # The tests build etcd 3.6 and 3.7 with it.
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache-dependency-path: tests/**/go.sum
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -85,34 +100,3 @@ jobs:
           chmod +x k3s
       - run: make setup binary
       - run: tests/systemd/run --list | grep ^k3s- | ETCDR=target/debug/etcdr xargs tests/systemd/run
-  # Kubernetes 1.34 and later ship these versions, which Debian does not package.
-  etcd-release:
-    runs-on: ubuntu-24.04
-    container:
-      image: rust:1.100-bookworm
-      options: --privileged
-    timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        version: [3.6.14, 3.7.1]
-    env:
-      VERSION: ${{ matrix.version }}
-      ETCDR_TEST_ETCD: /opt/etcd
-    steps:
-      - uses: actions/checkout@v6
-      - run: git config --global --add safe.directory "$PWD"
-      - name: Download and verify the release archive
-        shell: bash
-        run: |
-          mkdir "$ETCDR_TEST_ETCD" && cd "$ETCDR_TEST_ETCD"
-          archive=etcd-v$VERSION-linux-amd64.tar.gz
-          for file in "$archive" SHA256SUMS; do
-            curl --fail --silent --show-error --location --retry 3 --remote-name \
-              "https://github.com/etcd-io/etcd/releases/download/v$VERSION/$file"
-          done
-          grep -F "$archive" SHA256SUMS | sha256sum --check --strict
-          tar --extract --file "$archive" --strip-components=1 --no-same-owner
-          ./etcd --version | grep -Fx "etcd Version: $VERSION"
-      - run: scripts/test-tools
-      - run: make test-versions

@@ -16,7 +16,7 @@ use etcdr_operations::save::Gate;
 use etcdr_repository::{Claim, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{MemberId, SnapshotId};
+use etcdr_schemas::{Behavior, MemberId, SnapshotId};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -470,7 +470,8 @@ pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) ->
         .iter()
         .filter_map(|member| {
             let state = member.state.as_ref().ok()?;
-            let is_unusable = state.learner && state.version.starts_with("3.4.");
+            let is_unusable =
+                state.learner && !Behavior::LearnerServesSnapshots.is_in(&state.version);
             let is_stale = !state.knows_leader || is_lagging(state);
             let sort_key = (is_stale, !state.errors.is_empty(), state.leader, member.id);
             (!is_unusable).then_some(sort_key)
@@ -520,6 +521,7 @@ mod order_tests {
             learner: false,
             db_size: 0,
             db_size_in_use: 0,
+            quota: None,
             revision: Revision(5_000),
             errors: Vec::new(),
             cluster_id: etcdr_schemas::ClusterId(7),

@@ -141,7 +141,7 @@ drill:
   schedule: "15 5 * * *"
   # Name of a Secret with the key `identity.txt` (the decryption key).
   identity: ""
-  # Container image with the etcd version that your cluster runs, such as registry.k8s.io/etcd:3.5.24-0.
+  # Container image with the etcd version that your cluster runs, such as registry.k8s.io/etcd:3.6.5-0.
   etcdImage: ""
   # Disk space limit for the restored members.
   sandbox: 20Gi

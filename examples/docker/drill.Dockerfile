@@ -2,7 +2,7 @@
 # repository root, run:
 #   docker build -f examples/docker/drill.Dockerfile --build-arg ETCD=YOUR-ETCD-IMAGE -t etcdr-drill .
 # Use the etcd version that your cluster runs.
-ARG ETCD=registry.example/etcd:3.5
+ARG ETCD=registry.example/etcd:3.6
 ARG ETCDR=etcdr
 FROM ${ETCD} AS etcd
 

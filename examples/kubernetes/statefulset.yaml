@@ -75,7 +75,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: etcd
-          image: registry.example/etcd:3.5
+          image: registry.example/etcd:3.6
           env:
             - name: NAME
               valueFrom:

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 use crate::dial::LastTlsFault;
-use crate::error::{Error, TlsFault};
+use crate::error::{Error, LEARNER_REFUSAL, TlsFault};
 
 /// The details of a connection that are needed to report a failed call.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +54,10 @@ impl RpcErrorContext {
             }
             _ if contains("authentication failed") => {
                 Error::Unauthenticated { endpoint, call, message, stale_token: false }
+            }
+            // The code of these changed in etcd 3.6. Both conditions end without intervention.
+            _ if contains(LEARNER_REFUSAL) || contains("not capable") => {
+                Error::Unavailable { endpoint, call, message }
             }
             Code::OutOfRange if contains("revision") => Error::Revision { endpoint, call, message },
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => {

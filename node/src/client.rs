@@ -364,6 +364,10 @@ pub struct Status {
     pub db_size: u64,
     /// The number of bytes in the database file that are in use.
     pub db_size_in_use: u64,
+    /// The database size in bytes at which the member raises a NOSPACE alarm, or `None` if it has
+    /// no quota or does not report it. etcd reports a configured quota since 3.6, and its default
+    /// since 3.6.6.
+    pub quota: Option<u64>,
     /// The errors that the member reports, such as active alarms.
     pub errors: Vec<String>,
 }
@@ -385,6 +389,7 @@ impl Status {
                 .then(|| sanitize_server_text(&reply.storage_version)),
             db_size: u64::try_from(reply.db_size).unwrap_or(0),
             db_size_in_use: u64::try_from(reply.db_size_in_use).unwrap_or(0),
+            quota: u64::try_from(reply.db_size_quota).ok().filter(|quota| *quota > 0),
             errors: reply.errors.iter().take(16).map(|error| sanitize_server_text(error)).collect(),
         }
     }

@@ -11,7 +11,6 @@ use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::{PathAndQuery, Scheme};
-use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
@@ -20,6 +19,7 @@ use crate::call::{self, EtcdRpc};
 use crate::call_context::RpcErrorContext;
 use crate::dial::EndpointDialer;
 use crate::error::Error;
+use crate::login::{AuthToken, LastLogin};
 use crate::options::{ConnectOptions, DialTarget};
 use crate::tls;
 
@@ -226,13 +226,21 @@ impl GrpcConnection {
             return Ok(false);
         };
 
-        let request =
-            pb::AuthenticateRequest { name: credentials.name, password: credentials.password };
+        let Credentials { name, password } = credentials;
+        let last_login = &self.shared.auth.last_login;
+        let request = pb::AuthenticateRequest { name: name.clone(), password };
         let response: Result<pb::AuthenticateResponse, Error> =
             self.call_unary_with_token(call::AUTHENTICATE, request, None).await;
 
         let token = match response {
-            Ok(reply) => Some(self.parse_token(&reply.token)?),
+            Ok(reply) => {
+                let token = self.parse_token(&reply.token)?;
+                last_login.record(&name, token.clone());
+                Some(token)
+            }
+            Err(error) if error.is_learner_refusal() => {
+                Some(last_login.token_of(&name).ok_or(error)?)
+            }
             Err(Error::Rpc { message, .. })
                 if message.contains("authentication is not enabled") =>
             {
@@ -298,13 +306,11 @@ async fn open_channel(
 
 // Credentials and authentication tokens.
 
-/// An authentication token, encoded as the value of a request's `token` metadata.
-pub(crate) type AuthToken = MetadataValue<Ascii>;
-
 /// The credentials of a connection and its most recent authentication token.
 pub(crate) struct AuthState {
     credentials: Option<Credentials>,
     token: Mutex<Option<AuthToken>>,
+    last_login: LastLogin,
 }
 
 /// An etcd user name and password. This type omits `Debug` so that the password cannot be printed.
@@ -318,13 +324,14 @@ impl AuthState {
     /// Reads the credentials from `user` and `password`, or from `name:password` in `user`, as
     /// etcdctl does. A `token` takes precedence over both.
     pub(crate) fn new(options: &ConnectOptions) -> Result<Self, Error> {
+        let last_login = options.last_login.clone();
         if let Some(text) = &options.token {
             secrets::remember(text);
             let mut token: AuthToken = text.parse().map_err(|_| Error::Config {
                 what: "cannot use the authentication token: it contains a control character".into(),
             })?;
             token.set_sensitive(true);
-            return Ok(Self { credentials: None, token: Mutex::new(Some(token)) });
+            return Ok(Self { credentials: None, token: Mutex::new(Some(token)), last_login });
         }
 
         let credentials = match (options.user.as_deref(), options.password.as_deref()) {
@@ -340,7 +347,7 @@ impl AuthState {
             secrets::remember(password);
             Credentials { name: name.to_owned(), password: password.to_owned() }
         });
-        Ok(Self { credentials, token: Mutex::new(None) })
+        Ok(Self { credentials, token: Mutex::new(None), last_login })
     }
 
     pub(crate) const fn credentials(&self) -> Option<&Credentials> {

@@ -263,6 +263,18 @@ impl Error {
         }
     }
 
+    /// Returns `true` if the member does not serve this request because it is a learner.
+    #[must_use]
+    pub fn is_learner_refusal(&self) -> bool {
+        matches!(self, Self::Unavailable { message, .. } if message.contains(LEARNER_REFUSAL))
+    }
+
+    /// Returns `true` if the cluster admits no further learner.
+    #[must_use]
+    pub fn is_learner_limit(&self) -> bool {
+        matches!(self, Self::Rpc { message, .. } if message.contains("too many learner members"))
+    }
+
     /// Returns `true` if a new authentication token may fix this error.
     pub(crate) const fn is_stale_auth_token(&self) -> bool {
         matches!(self, Self::Unauthenticated { stale_token: true, .. })
@@ -312,6 +324,9 @@ const DATA_DIRS_KEPT_NOTE: &str =
 const WRITE_UNCERTAIN_NOTE: &str = "The request may have been applied despite this error.";
 
 // Advice on what to do next, for each kind of error.
+
+/// The text with which a learner refuses a request.
+pub(crate) const LEARNER_REFUSAL: &str = "rpc not supported for learner";
 
 const CHECK_DISCOVERY_ADVICE: &str =
     "Check --discovery-srv and the domain's SRV records, or pass --endpoints instead.";

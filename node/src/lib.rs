@@ -70,6 +70,7 @@ mod cluster;
 mod detached;
 mod host_process;
 mod locate;
+mod login;
 mod process;
 mod procfs;
 
@@ -89,6 +90,7 @@ pub use error::{Error, TlsFault, TlsFilesError};
 pub use host_process::{ProcessFilter, ProcessStatus, find_listener};
 pub use http::{read_v2_root, read_versions};
 pub use locate::{EtcdBinary, Tool};
+pub use login::LastLogin;
 pub use metrics::{Histogram, Metrics, MetricsError};
 pub use options::ConnectOptions;
 pub use process::{

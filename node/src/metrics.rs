@@ -304,6 +304,19 @@ impl Metrics {
         fetch_and_parse(options, url, |text| Ok(parse_start_time(text))).await
     }
 
+    /// Returns a member's quota in bytes: the one `in_status`, or else the one in its metrics.
+    /// Returns `None` if it has no quota, or reports it in neither.
+    pub async fn quota(
+        in_status: Option<u64>,
+        options: &ConnectOptions,
+        url: Option<&str>,
+    ) -> Option<u64> {
+        if in_status.is_some() {
+            return in_status;
+        }
+        Self::read(options, url).await.ok()?.quota
+    }
+
     /// Fetches a member's ID and revision, which needs no login. Returns `None` if the member does
     /// not export both.
     ///

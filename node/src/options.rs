@@ -7,6 +7,7 @@ use std::time::Duration;
 use tonic::codegen::http::Uri;
 
 use crate::error::Error;
+use crate::login::LastLogin;
 
 /// Options for connecting to etcd, named after the corresponding etcdctl flags.
 ///
@@ -30,6 +31,8 @@ pub struct ConnectOptions {
     /// An authentication token, such as a JWT. It replaces `user` and `password`, and is never
     /// renewed.
     pub token: Option<String>,
+    /// The last token that a connection with these options, or a copy of them, has obtained.
+    pub last_login: LastLogin,
     /// The name to verify the server's certificate against, or `None` to use the endpoint's host.
     pub server_name: Option<String>,
     /// The timeout for connecting, including the TLS handshake.
@@ -62,6 +65,7 @@ impl ConnectOptions {
             user: None,
             password: None,
             token: None,
+            last_login: LastLogin::default(),
             server_name: None,
             dial_timeout: Self::DIAL_TIMEOUT,
             command_timeout: Self::COMMAND_TIMEOUT,

@@ -269,7 +269,7 @@ where
     // `kill_on_drop` ensures that no etcd outlives a caller that fails, panics or is canceled. The
     // environment is cleared because any etcd or etcdctl flag can be set there, and the inherited
     // values refer to the cluster that is being backed up.
-    command.args(args).env_clear().env("ETCDCTL_API", "3").stdin(Stdio::null()).kill_on_drop(true);
+    command.args(args).env_clear().stdin(Stdio::null()).kill_on_drop(true);
 
     if cfg!(target_arch = "aarch64") {
         // Without this variable, etcd 3.4 does not start on arm64.

@@ -44,6 +44,7 @@ mod reuse;
 mod runner;
 mod sandbox;
 mod scenario;
+mod source_check;
 mod steps;
 
 use std::path::PathBuf;

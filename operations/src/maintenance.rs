@@ -338,6 +338,8 @@ pub struct MemberState {
     pub db_size: u64,
     /// The number of bytes of the database file that are in use.
     pub db_size_in_use: u64,
+    /// The quota that the member reports in its status, in bytes.
+    pub quota: Option<u64>,
     /// The member's current revision.
     pub revision: Revision,
     /// The errors that the member reports.
@@ -486,6 +488,12 @@ impl Members {
         None
     }
 
+    /// Returns the quota of one member, or `None` if it does not report one.
+    pub(crate) async fn quota(&self, member: MemberId) -> Option<u64> {
+        let (client, options, url) = self.connect_with_options(member).await.ok()?;
+        Metrics::quota(client.status().await.ok()?.quota, &options, url).await
+    }
+
     /// Reads the Prometheus metrics of one member.
     pub(crate) async fn metrics(&self, member: MemberId) -> Result<Metrics, ReachError> {
         let (_, options, url) = self.connect_with_options(member).await?;
@@ -551,6 +559,7 @@ fn state_from_status(status: Status) -> MemberState {
         learner: status.learner,
         db_size: status.db_size,
         db_size_in_use: status.db_size_in_use,
+        quota: status.quota,
         revision: status.revision,
         errors: status.errors,
         cluster_id: status.cluster_id,

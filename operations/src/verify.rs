@@ -31,6 +31,7 @@ use crate::archive::BuiltPoint;
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 
 mod local_results;
+pub(crate) mod restorable;
 pub(crate) mod source;
 
 /// The maximum number of threads that check a database. More threads would be limited by memory

@@ -97,7 +97,7 @@ kinds! {
     /// The member has keys in etcd's v2 store.
     V2_KEYS = "store.v2_keys", Warning,
         "Keep a copy of the entire data directory, or migrate these keys to the v3 API. Snapshots \
-         and restores never include v2 keys.";
+         and restores never include v2 keys, and etcd 3.6 does not start on them.";
     /// Part of the data directory is missing.
     DIRECTORY = "directory.incomplete", Warning,
         "If this directory is a copy, copy the entire `member` directory again.";

@@ -302,11 +302,11 @@ impl RecordSelection {
         self.live.as_ref().or(compacted).is_some_and(|live| live.is_newest(index))
     }
 
+    /// Like etcd, keeps the tombstones at the compact revision, which a watch from that revision
+    /// must receive (FORMATS.md 2.3).
     fn survives(&self, index: u32, row: RowKey) -> bool {
-        let survives = |(up_to, newest): &(Revision, LiveRecordSet)| {
-            row.main > *up_to || newest.is_newest(index)
-        };
-        self.compaction.as_ref().is_none_or(survives)
+        let Some((up_to, newest)) = &self.compaction else { return true };
+        row.main > *up_to || row.main == *up_to && row.tombstone || newest.is_newest(index)
     }
 
     fn is_hashed(&self, index: u32, row: RowKey) -> bool {

@@ -111,4 +111,4 @@ pub use notice::{HasNotices, Notice, NoticeKind, NoticeLevel};
 pub use quorum::Quorum;
 pub use revision::Revision;
 pub use units::Zone;
-pub use version::{EtcdVersion, TargetVersion};
+pub use version::{Behavior, EtcdVersion, TargetVersion};

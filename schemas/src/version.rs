@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Notice, NoticeKind};
 
+mod behavior;
+
+pub use behavior::Behavior;
+
 /// The version that an etcd server or binary reports, such as `3.5.30`. A suffix such as `-rc.1` or
 /// `+git` is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -114,6 +118,12 @@ impl TargetVersion {
             Self::V3_6 => 6,
             Self::V3_7 => 7,
         }
+    }
+}
+
+impl From<TargetVersion> for EtcdVersion {
+    fn from(target: TargetVersion) -> Self {
+        Self { major: 3, minor: target.minor(), patch: 0 }
     }
 }
 

@@ -17,8 +17,8 @@ root=${here%/tests/kube}
 state=$root/.cache/kube/${self##*/}
 packages=$(echo "$root"/.cache/kube/*.*.*)
 version=${packages##*/}
-# kubeadm probes /livez, which etcd serves from 3.5.11 on.
-etcd=$(find -L "$root/.cache/etcd" -maxdepth 1 -name '3.5.*' | sort -V | tail -n 1)
+# The minor version that this kubeadm installs.
+etcd=$(find -L "$root/.cache/etcd" -maxdepth 1 -name '3.6.*' | sort -V | tail -n 1)
 # The name depends on the checkout, so that several checkouts can run hosts at once.
 cgroups=$(findmnt -nro TARGET -t cgroup2 | head -n 1)/etcdr-${self##*/}
 cgroups+=-$(sha256sum <<<"$root" | head -c 12)

@@ -286,9 +286,7 @@ impl Cluster {
 
     fn run_etcdctl(&self, endpoint: &str, args: &[&str], input: &[u8]) -> CommandOutput {
         let mut ctl = self.version.etcdctl();
-        ctl.env("ETCDCTL_API", "3")
-            .args(["--endpoints", endpoint])
-            .args(&self.settings.client_args);
+        ctl.args(["--endpoints", endpoint]).args(&self.settings.client_args);
         if let Some(user) = &self.user {
             ctl.args(["--user", user]);
         }

@@ -10,6 +10,9 @@ use crate::{process, skip};
 /// With Go's default of 100, garbage collection is up to a third of the start of etcd's programs.
 pub(crate) const GO_GC_PERCENT: &str = "400";
 
+/// The minor versions that the gate tests.
+const GATE_MINORS: [u32; 3] = [5, 6, 7];
+
 /// An installed etcd version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EtcdVersion {
@@ -57,8 +60,9 @@ impl EtcdVersion {
     }
 }
 
-/// Returns the newest installed release of each minor version, oldest first. With
-/// `ETCDR_TEST_EVERY_PATCH`, returns [`all_releases`].
+/// Returns the versions of the gate, oldest first: the newest installed release of each minor
+/// version, without 3.4 unless that is the only one. With `ETCDR_TEST_EVERY_PATCH`, returns
+/// [`all_releases`].
 #[must_use]
 pub fn versions() -> &'static [EtcdVersion] {
     static VERSIONS: OnceLock<Vec<EtcdVersion>> = OnceLock::new();
@@ -67,7 +71,11 @@ pub fn versions() -> &'static [EtcdVersion] {
     }
     VERSIONS.get_or_init(|| {
         let minors = all_releases().chunk_by(|a, b| a.number.1 == b.number.1);
-        minors.filter_map(|releases| releases.last()).cloned().collect()
+        let mut newest: Vec<_> = minors.filter_map(|releases| releases.last()).cloned().collect();
+        if newest.len() > 1 {
+            newest.retain(|version| version.number.1 >= GATE_MINORS[0]);
+        }
+        newest
     })
 }
 
@@ -88,20 +96,18 @@ pub fn all_releases() -> &'static [EtcdVersion] {
     })
 }
 
-/// Returns the [`versions`] except the newest, oldest first. Records a skip if etcd 3.4 or
-/// 3.5 is missing.
+/// Returns the [`versions`] except the newest, oldest first. Records a skip if one of the gate's
+/// minor versions is missing.
 ///
 /// # Panics
-/// Panics if etcd 3.4 or 3.5 is missing under `CI=true`, so that CI cannot pass without testing
-/// both.
+/// Panics instead under `CI=true`, so that CI cannot pass without testing all of them.
 #[must_use]
 pub fn older() -> &'static [EtcdVersion] {
     let all = versions();
-    let has_minor = |minor| all.iter().any(|version| version.number.1 == minor);
-    if !has_minor(4) || !has_minor(5) {
-        skip::record_unless_ci(
-            "not run on both etcd 3.4 and 3.5; `make setup` fetches them on Debian",
-        );
+    for minor in GATE_MINORS {
+        if !all.iter().any(|version| version.number.1 == minor) {
+            skip::record_unless_ci(&format!("not run on etcd 3.{minor}; see `make setup`"));
+        }
     }
     &all[..all.len() - 1]
 }
@@ -132,10 +138,20 @@ pub fn newest() -> &'static EtcdVersion {
     &versions()[versions().len() - 1]
 }
 
-/// Returns the oldest installed etcd version.
+/// Returns the oldest of [`all_releases`], for behavior that later versions have dropped.
 #[must_use]
 pub fn oldest() -> &'static EtcdVersion {
-    &versions()[0]
+    &all_releases()[0]
+}
+
+/// Returns the newest installed release of a minor version, or else records a skip.
+#[must_use]
+pub fn of_minor(minor: u32) -> Option<&'static EtcdVersion> {
+    let found = all_releases().iter().rfind(|version| version.number.1 == minor);
+    if found.is_none() {
+        skip::record(&format!("needs etcd 3.{minor}"));
+    }
+    found
 }
 
 fn find_installed_versions() -> Vec<EtcdVersion> {

@@ -210,9 +210,10 @@ async fn report_quota_forecast(
     let quota = match (configured, settings.own_member()) {
         (None, Ok(local)) => {
             let url = settings.config.etcd.metrics_url.as_deref();
-            let request = Metrics::read(&local, url);
-            let response = tokio::time::timeout(MEMBER_METRICS_TIMEOUT, request).await;
-            response.ok().and_then(Result::ok).and_then(|metrics| metrics.quota)
+            // Any member can raise the alarm for the whole cluster.
+            let quotas = members.iter().filter_map(|member| member.state.as_ref().ok()?.quota);
+            let request = Metrics::quota(quotas.min(), &local, url);
+            tokio::time::timeout(MEMBER_METRICS_TIMEOUT, request).await.unwrap_or(None)
         }
         (configured, _) => configured,
     };

@@ -338,7 +338,8 @@ pub(super) static MEMBER_ERRORS: WarningKind =
 pub(super) static ETCD_ALARM: WarningKind =
     urgent_kind("etcd.alarm", || message!["Run ", Subcommand::Recover, " on an etcd host."]);
 
-/// The database is projected to reach its quota within `maintenance.quota_warning`.
+/// The database is at 90% of its quota, or is projected to reach it within
+/// `maintenance.quota_warning`.
 pub(super) static QUOTA_NEAR: WarningKind = non_urgent_kind("quota.soon", || {
     message![
         "Compact and defragment etcd, or raise --quota-backend-bytes. To find out what is growing, \

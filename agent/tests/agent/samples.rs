@@ -161,6 +161,7 @@ pub fn member(id: u64, name: &str, leader: bool, own: bool) -> ObservedMember {
         learner: false,
         db_size: 512 << 20,
         db_size_in_use: 402 << 20,
+        quota: None,
         revision: Revision(8_412_377),
         errors: Vec::new(),
         cluster_id: ClusterId(7),

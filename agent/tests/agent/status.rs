@@ -587,6 +587,11 @@ fn events_raise_and_clear_conditions() {
             Event::Quota { quota: 9, size: 8, left: Some(std::time::Duration::from_secs(60)) },
             Event::Quota { quota: 9, size: 4, left: None },
         ),
+        (
+            "quota.soon",
+            Event::Quota { quota: 100, size: 92, left: None },
+            Event::Quota { quota: 100, size: 89, left: None },
+        ),
     ];
 
     for (code, raise, clear) in raise_and_clear {

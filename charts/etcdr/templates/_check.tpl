@@ -45,7 +45,7 @@
 {{- fail "\n\ndrill.enabled requires drill.identity, the name of a Secret with the decryption key. Create it with: kubectl create secret generic etcdr-identity --from-file=identity.txt\n" }}
 {{- end }}
 {{- if and $values.drill.enabled (not $values.drill.etcdImage) }}
-{{- fail "\n\ndrill.enabled requires drill.etcdImage, an image with the etcd version that your cluster runs, such as registry.k8s.io/etcd:3.5.24-0\n" }}
+{{- fail "\n\ndrill.enabled requires drill.etcdImage, an image with the etcd version that your cluster runs, such as registry.k8s.io/etcd:3.6.5-0\n" }}
 {{- end }}
 {{- if $config.node }}
 {{- include "etcdr.reject" (list "config.node" "the chart runs `etcdr agent`, which does not start etcd. Remove this section") }}

@@ -148,8 +148,7 @@ pub(super) struct Args {
     /// - If the target version is 3.6 or later and `storageVersion` is higher than the target,
     ///   etcdr sets the field to the target version.
     ///
-    /// - If the recorded cluster version is higher than the target version, etcdr removes the
-    ///   recorded version.
+    /// - etcdr removes the recorded cluster version. The restored members agree on a new one.
     ///
     /// - If a downgrade is pending, etcdr cancels it.
     ///

@@ -182,8 +182,8 @@ impl ConfigChecker<'_> {
 
     /// Checks that etcd's metrics are readable.
     ///
-    /// Without metrics, a save throttles itself based on read latency, and the storage quota must
-    /// be set in the configuration.
+    /// Without metrics, a save throttles itself based on read latency, and the storage quota of an
+    /// older etcd must be set in the configuration.
     async fn check_metrics(&mut self) {
         let Ok(own_member) = self.settings.own_member() else { return };
         let url = self.settings.config.etcd.metrics_url.as_deref();
@@ -199,8 +199,8 @@ impl ConfigChecker<'_> {
             Err(_) => format!("timed out after {} s", (ETCD_QUERY_TIMEOUT * 2).as_secs()),
         };
 
-        let advice = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls, or set \
-             maintenance.quota.";
+        let advice = "Set etcd.metrics_url to one of etcd's --listen-metrics-urls. Before etcd \
+             3.6.6, the quota is otherwise known only from maintenance.quota.";
         self.record_result("etcd.metrics", Checked::Warning, failure, Some(advice.into()));
     }
 }

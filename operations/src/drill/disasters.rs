@@ -37,9 +37,11 @@ impl ScenarioRunner<'_> {
     /// Restores the snapshot, and upgrades the cluster to the next newer etcd minor version.
     pub(super) async fn run_new_version_scenario(&mut self) -> Result<(), ScenarioAbort> {
         let saved_minor = self.backup_minor_version().await?;
-        let minors = self.etcd_binaries.iter().map(|binary| binary.version().minor);
-        let newer = minors.filter(|minor| *minor > saved_minor).min();
-        let expected = format!("an etcd version newer than 3.{saved_minor}");
+        // An upgrade cannot skip a minor version.
+        let next_minor = saved_minor.saturating_add(1);
+        let mut minors = self.etcd_binaries.iter().map(|binary| binary.version().minor);
+        let newer = minors.find(|minor| *minor == next_minor);
+        let expected = format!("etcd 3.{next_minor}, the version after 3.{saved_minor}");
         let newer = self.require_target_version(newer, &expected)?.minor();
 
         let restored = self.restore_with_fallback().await?;

@@ -168,11 +168,8 @@ impl ScenarioRunner<'_> {
 
         let path = tool.parent().map(|dir| dir.as_os_str().to_owned()).unwrap_or_default();
         let endpoint = cluster.endpoints().into_iter().next().unwrap_or_default();
-        let mut environment: Vec<(OsString, OsString)> = vec![
-            ("PATH".into(), path),
-            ("ETCDCTL_API".into(), "3".into()),
-            ("ETCDCTL_ENDPOINTS".into(), endpoint.into()),
-        ];
+        let mut environment: Vec<(OsString, OsString)> =
+            vec![("PATH".into(), path), ("ETCDCTL_ENDPOINTS".into(), endpoint.into())];
         environment.extend(super::checks::etcdctl_user_env_var(cluster));
 
         let command = format!("etcdctl {args}");

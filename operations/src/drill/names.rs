@@ -16,7 +16,8 @@ pub const BINARY: &str = "etcd.binary";
 
 /// Checks that the snapshot exists and can be opened with the available decryption keys.
 pub(crate) const OPENED: &str = "snapshot.opens";
-/// Checks that the snapshot data is identical to the data that was saved.
+/// Checks that the snapshot data is identical to the data that was saved, and that its records are
+/// valid, as `recover` does for its source.
 pub(crate) const CONTENT: &str = "snapshot.content";
 /// Checks that the newest external snapshot was chosen correctly and contains new data. This check
 /// is listed only when it finds a problem.

@@ -120,9 +120,10 @@ impl ScenarioRunner<'_> {
             }
         })?;
 
-        let Some(written) = built.map(|built| built.written) else {
-            return Ok((manifest, opened, None));
-        };
+        let Some(built) = built else { return Ok((manifest, opened, None)) };
+        self.timer.enter_stage(DrillStage::Checks);
+        Box::pin(self.check_built_point(&built, &manifest)).await?;
+        let written = built.written;
         self.checks.record_comparison(
             names::CONTENT,
             EXPECTED_INTACT_ARCHIVE,

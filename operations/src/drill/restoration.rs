@@ -9,9 +9,10 @@ use etcdr_node::{Client, EtcdBinary};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::Records;
 use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::semantic::kinds::HASH_NOT_COMPARED;
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::{ImageKind, Manifest};
-use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceipt};
+use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceipt, VerifyReport};
 use etcdr_schemas::{
     Diagnose, ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId, TargetVersion,
 };
@@ -119,6 +120,11 @@ impl ScenarioRunner<'_> {
         self.observations.warnings.extend(warnings.map(lower_untested_version));
         self.observations.rpo = data_loss;
 
+        self.timer.enter_stage(DrillStage::Checks);
+        let verified = match written {
+            Some(_) => None,
+            None => Some(Box::pin(self.check_snapshot(&manifest)).await?),
+        };
         if self.fetched_file.take().is_some() {
             self.record_checksum_check(form);
         } else if written.is_none() {
@@ -126,7 +132,6 @@ impl ScenarioRunner<'_> {
             self.checks.record_comparison(names::CONTENT, sha256, receipt.source_sha256);
         }
 
-        self.timer.enter_stage(DrillStage::Checks);
         self.warn_if_empty_or_v2_keys(&receipt);
         let (key_counts, undecodable_values) =
             self.scan_restored_database(receipt.live_keys).await?;
@@ -142,7 +147,7 @@ impl ScenarioRunner<'_> {
             etcd_binary,
         };
         self.inject_file_defect(&restored).await?;
-        self.check_saved_hash(&restored).await?;
+        self.check_saved_hash(&restored, verified.as_ref()).await?;
         if lacks_recorded_hash {
             self.checks.annotate_last_check(NO_RECORDED_HASH_NOTE);
         }
@@ -372,17 +377,24 @@ impl ScenarioRunner<'_> {
     }
 
     /// Checks that the restored data has the HashKV that was recorded from the live members.
-    async fn check_saved_hash(&mut self, restored: &RestoredCluster) -> Result<(), ScenarioAbort> {
+    /// The `verified` snapshot shows whether that hash can be computed from its records.
+    async fn check_saved_hash(
+        &mut self,
+        restored: &RestoredCluster,
+        verified: Option<&VerifyReport>,
+    ) -> Result<(), ScenarioAbort> {
+        let expected = "the HashKV recorded from the live members";
+        let mut findings = verified.iter().flat_map(|report| &report.findings);
+        if let Some(finding) = findings.find(|finding| finding.code == HASH_NOT_COMPARED.code) {
+            self.checks.record_skipped(names::HASH_SAVED, expected, &finding.message);
+            return Ok(());
+        }
         let Some(saved) = restored.manifest.hash_kv.clone() else {
             let reason = match self.external_repository {
                 Some(_) => "external snapshots have no manifest, so no HashKV was recorded",
                 None => "the snapshot manifest contains no HashKV",
             };
-            self.checks.record_skipped(
-                names::HASH_SAVED,
-                "the HashKV recorded from the live members",
-                reason,
-            );
+            self.checks.record_skipped(names::HASH_SAVED, expected, reason);
             return Ok(());
         };
 

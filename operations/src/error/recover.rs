@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use etcdr_schemas::ExitCode::{Damaged, Failed, Key, NotCovered};
 use etcdr_schemas::notice::Unevaluated;
-use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
+use etcdr_schemas::{
+    ClusterId, Diagnose, Diagnosis, Message, Revision, SnapshotId, Subcommand, message,
+};
 
 use crate::Error;
 
@@ -121,6 +123,18 @@ pub enum RecoverError {
         name: String,
         /// A description of the first corruption found.
         finding: String,
+    },
+    /// The database that etcdr built from a source failed verification, although its base passed.
+    #[error(
+        "cannot restore {name}: the database that etcdr built from it fails a check: {finding}"
+    )]
+    OutputRejected {
+        /// The name of the backup or the path of the directory.
+        name: String,
+        /// A description of the first defect found.
+        finding: String,
+        /// The snapshot on which the changes were replayed, if any.
+        snapshot: Option<SnapshotId>,
     },
     /// The cluster to join is not serving, or does not accept the member.
     #[error("cannot join the cluster at {url}: {reason}")]
@@ -240,6 +254,9 @@ impl Diagnose for RecoverError {
             Self::OnlyForeignBackups => (NotCovered, NOTHING_CHANGED_NOTE, FOREIGN_ADVICE.into()),
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
+            Self::OutputRejected { snapshot, .. } => {
+                (NotCovered, NOTHING_CHANGED_NOTE, rejected_output_advice(*snapshot))
+            }
             Self::CannotJoin { .. } => (Failed, NOTHING_DELETED_NOTE, CHECK_URL_ADVICE.into()),
             Self::WrongCluster { .. } => (
                 NotCovered,
@@ -313,6 +330,20 @@ fn fix_service_advice() -> Message {
 
 fn list_sources_advice() -> Message {
     message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
+}
+
+fn rejected_output_advice(snapshot: Option<SnapshotId>) -> Message {
+    let older = match snapshot {
+        Some(id) => Subcommand::Recover.args(["--to"]).value(id),
+        None => Subcommand::Recover.args(["--to", "now"]),
+    };
+    message![
+        "This does not show that the data is corrupt. To keep every change, restore it with ",
+        Subcommand::Restore,
+        ", which reports such a finding and continues. To give up the latest changes instead, run ",
+        older,
+        "."
+    ]
 }
 
 fn no_source_advice() -> Message {

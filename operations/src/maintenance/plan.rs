@@ -358,6 +358,7 @@ mod tests {
             learner: false,
             db_size: 200 << 20,
             db_size_in_use: 50 << 20,
+            quota: None,
             revision: Revision(50_000),
             errors: Vec::new(),
             cluster_id: etcdr_schemas::ClusterId(7),

@@ -143,10 +143,10 @@ async fn healthy_members(members: &Members) -> Result<Vec<ObservedMember>, Error
     Ok(probe.members)
 }
 
-/// Returns the quotas that the members report in their metrics, skipping members that report none.
+/// Returns the quotas that the members report, skipping members that report none.
 async fn reported_quotas(members: &Members, statuses: &[ObservedMember]) -> Vec<u64> {
-    let metrics = join_all(statuses.iter().map(|member| members.metrics(member.id))).await;
-    metrics.into_iter().filter_map(|metrics| metrics.ok()?.quota).collect()
+    let quotas = join_all(statuses.iter().map(|member| members.quota(member.id))).await;
+    quotas.into_iter().flatten().collect()
 }
 
 /// Returns the lowest configured or reported quota. The lowest quota applies, because any member

@@ -12,13 +12,15 @@ use serde_json::{Map, Value};
 use crate::platform::process_settings::ProcessSettings;
 
 /// The etcd settings that the supervisor rejects, each with the reason or the alternative.
-const FORBIDDEN_SETTINGS: [(&str, &str); 6] = [
+const FORBIDDEN_SETTINGS: [(&str, &str); 8] = [
     ("config-file", "set node.config_file instead"),
     ("force-new-cluster", "it would create a second cluster from one member's data"),
     ("initial-cluster-state", "the supervisor sets it automatically"),
     ("discovery", "list the members in initial-cluster instead"),
     ("discovery-srv", "list the members in initial-cluster instead"),
     ("discovery-endpoints", "list the members in initial-cluster instead"),
+    ("discovery-token", "list the members in initial-cluster instead"),
+    ("discovery-config", "list the members in initial-cluster instead"),
 ];
 
 const INITIAL_CLUSTER: &str = "initial-cluster";

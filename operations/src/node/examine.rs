@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
 use etcdr_restore_engine::{Error as EngineError, findings, local};
 use etcdr_schemas::report::{Finding, Severity};
-use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Message, Progress, Subcommand, message};
+use etcdr_schemas::{
+    Behavior, ClusterId, EtcdVersion, MemberId, Message, Progress, Subcommand, message,
+};
 
 use super::etcd_settings::EtcdSettings;
 use crate::platform::member_record::{Disk, MemberRecord};
@@ -155,7 +157,7 @@ impl Examination<'_> {
         let prevents_start = |finding: &&Finding| {
             finding.severity == Severity::Damage
                 && !(finding.code == findings::SNAP_MISSING.code
-                    && starts_without_raft_snapshot(self.etcd))
+                    && self.etcd.has(Behavior::IgnoresRaftSnapshotFiles))
         };
         if let Some(corruption) = checked.findings.iter().find(prevents_start) {
             return Condition::Damaged(format!("{}: {}", corruption.place, corruption.message));
@@ -179,8 +181,10 @@ impl Examination<'_> {
         let members_mismatch =
             checked.findings.iter().find(|finding| finding.code == findings::MEMBERS_DIFFER.code);
         if let Some(members_mismatch) = members_mismatch
-            && reads_members_from_database(self.etcd)
-            && !checked.cluster_version.is_some_and(reads_members_from_database)
+            && self.etcd.has(Behavior::ReadsMembersFromDatabase)
+            && checked
+                .cluster_version
+                .is_none_or(|version| !version.has(Behavior::ReadsMembersFromDatabase))
         {
             let etcd = self.etcd;
             let details = &members_mismatch.message;
@@ -188,32 +192,33 @@ impl Examination<'_> {
             return unchecked_condition(reason, members_mismatch.advice.clone());
         }
 
-        let cluster_version = checked.cluster_version;
-        let intact = Condition::Sound { remark: non_fatal_finding(checked) };
-        let Some(data_version) = cluster_version else { return intact };
-        match self.version_conflict(data_version) {
-            Some(rule) => unchecked_condition(
+        match self.version_conflict(&checked) {
+            Some((data_version, rule)) => unchecked_condition(
                 format!(
                     "etcd {} cannot start on data from version {data_version}: {rule}",
                     self.etcd
                 ),
                 format!("Install etcd 3.{} or the next minor version.", data_version.minor),
             ),
-            None => intact,
+            None => Condition::Sound { remark: non_fatal_finding(checked) },
         }
     }
 
-    /// Returns the reason why this etcd version cannot start on data from `data_version`, or `None`
+    /// Returns the version of the data and the reason why this etcd cannot start on it, or `None`
     /// if it can.
-    fn version_conflict(&self, data_version: EtcdVersion) -> Option<&'static str> {
+    fn version_conflict(&self, data: &DataDir) -> Option<(EtcdVersion, &'static str)> {
         let etcd = self.etcd;
-        if (etcd.major, etcd.minor) < (data_version.major, data_version.minor) {
-            Some("etcd does not downgrade data automatically")
-        } else if etcd.major != data_version.major || etcd.minor > data_version.minor + 1 {
-            Some("upgrades cannot skip a minor version")
-        } else {
-            None
+        if let Some(needed) = data.needed_version
+            && (etcd.major, etcd.minor) < (needed.major, needed.minor)
+        {
+            return Some((needed, "etcd does not downgrade data automatically"));
         }
+        if let Some(last) = data.cluster_version
+            && (etcd.major != last.major || etcd.minor > last.minor + 1)
+        {
+            return Some((last, "upgrades cannot skip a minor version"));
+        }
+        None
     }
 }
 
@@ -231,18 +236,6 @@ fn non_fatal_finding(checked: DataDir) -> Option<Finding> {
             vec![Subcommand::NodeLeave.args(["--yes"]), Subcommand::NodeReplace.args(["--yes"])];
         Some(Finding { message, advice: COMPARE_MEMBERS_ADVICE.to_owned(), commands, ..first })
     })
-}
-
-/// Returns `true` if this etcd version reads the member list from the database rather than from the
-/// WAL.
-const fn reads_members_from_database(version: EtcdVersion) -> bool {
-    version.major > 3 || version.minor >= 6
-}
-
-/// Returns `true` if this etcd version does not read a Raft snapshot file at startup. The snapshot
-/// record in the WAL is enough.
-const fn starts_without_raft_snapshot(version: EtcdVersion) -> bool {
-    version.major > 3 || version.minor >= 7
 }
 
 /// Returns `true` if the error means that a file is missing or corrupt, rather than unreadable.

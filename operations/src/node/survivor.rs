@@ -8,6 +8,7 @@ use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{RaftIndex, Revision, Term};
 
+use crate::restore::members::read_without_login;
 use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for a member's status.
@@ -20,19 +21,17 @@ pub struct Survivor {
     pub name: String,
     /// The revision that the member reports.
     pub revision: Revision,
-    /// The member's Raft term.
-    pub term: Term,
-    /// The last index of the member's Raft log.
-    pub index: RaftIndex,
+    /// The member's Raft term and the last index of its log. Reading them may need a login.
+    pub raft_position: Option<(Term, RaftIndex)>,
 }
 
 impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, revision, term: Term(term), index: RaftIndex(index) } = self;
-        write!(
-            f,
-            "{name} is still running at revision {revision} (Raft term {term}, index {index})"
-        )
+        write!(f, "{} is still running at revision {}", self.name, self.revision)?;
+        if let Some((Term(term), RaftIndex(index))) = self.raft_position {
+            write!(f, " (Raft term {term}, index {index})")?;
+        }
+        Ok(())
     }
 }
 
@@ -43,15 +42,19 @@ impl Survivor {
         for url in &member.client_urls {
             let connect = connect.with_endpoint(url);
             let request = async { Client::connect(&connect).await?.status().await };
-            if let Ok(Ok(status)) = response_timeout(STATUS_TIMEOUT, request).await
-                && status.member_id == member.id
+            let (id, revision, raft_position) = match response_timeout(STATUS_TIMEOUT, request)
+                .await
             {
-                return Some(Self {
-                    name: member.name.clone(),
-                    revision: status.revision,
-                    term: status.raft_term,
-                    index: status.raft_index,
-                });
+                Ok(Ok(status)) => {
+                    (status.member_id, status.revision, Some((status.raft_term, status.raft_index)))
+                }
+                _ => match read_without_login(&connect).await {
+                    Some((id, revision)) => (id, revision, None),
+                    None => continue,
+                },
+            };
+            if id == member.id {
+                return Some(Self { name: member.name.clone(), revision, raft_position });
             }
         }
         None

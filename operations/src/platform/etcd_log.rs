@@ -5,6 +5,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_schemas::EtcdVersion;
 use serde_json::Value;
 
 use super::layout::list_paths_with_prefix;
@@ -24,6 +25,8 @@ const INVALID_VALUES: [&str; 2] = ["invalid value ", "invalid boolean value "];
 const VERIFICATION_FAILURES: [&str; 2] = ["error verifying flags, ", "failed to verify flags: "];
 /// The beginnings of the other lines that Go or etcd 3.4 writes without a level before it exits.
 const FATAL_PREFIXES: [&str; 3] = ["panic: ", "fatal error: ", "error verifying flags"];
+/// The messages that etcd logs as mere warnings before it exits.
+const LAST_WARNINGS: [&str; 2] = ["failed to verify flags", "failed to start"];
 /// The texts that precede the last error of k3s or RKE2.
 const SERVER_EXITS: [&str; 2] =
     ["level=fatal msg=\"", "level=error msg=\"Shutdown request received: "];
@@ -93,6 +96,9 @@ fn fatal_error(line: &str, is_critical: bool) -> Option<String> {
     if let Ok(entry @ Value::Object(_)) = serde_json::from_str(line) {
         return fatal_error_in_json(&entry);
     }
+    if let Some(entry) = parse_console_line(line) {
+        return fatal_error_in_json(&entry);
+    }
     if let Some((_, text)) = SERVER_EXITS.iter().find_map(|marker| line.split_once(marker)) {
         return Some(abbreviate(text.trim_end().trim_end_matches('"')));
     }
@@ -108,11 +114,28 @@ fn fatal_error(line: &str, is_critical: bool) -> Option<String> {
     if is_fatal { Some(abbreviate(text)) } else { None }
 }
 
+/// Converts a line of `--log-format=console` to the entry of the JSON format. Tabs separate the
+/// time, the level, any logger's name, the caller, the message and any further fields.
+fn parse_console_line(line: &str) -> Option<Value> {
+    let columns: Vec<_> = line.trim_end().split('\t').collect();
+    let [_, level, .., before_last, last] = columns[..] else { return None };
+    let (message, mut entry) = match serde_json::from_str(last) {
+        Ok(fields @ Value::Object(_)) => (before_last, fields),
+        _ => (last, Value::Null),
+    };
+    entry["level"] = level.into();
+    entry["msg"] = message.into();
+    Some(entry)
+}
+
 fn fatal_error_in_json(entry: &Value) -> Option<String> {
     let message = entry["msg"].as_str()?;
     let is_fatal = matches!(entry["level"].as_str(), Some("fatal" | "panic"));
-    if !is_fatal && message != "failed to verify flags" {
+    if !is_fatal && !LAST_WARNINGS.contains(&message) {
         return None;
+    }
+    if let Some(version) = entry["determined-cluster-version"].as_str() {
+        return Some(abbreviate(&format!("{message}: {version}")));
     }
 
     let text = match entry["error"].as_str() {
@@ -150,6 +173,34 @@ pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
     None
 }
 
+/// The refusal of an etcd to start on the data of a newer version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NewerData {
+    /// The version that the data needs, if the error names it.
+    pub(crate) version: Option<EtcdVersion>,
+}
+
+impl NewerData {
+    /// Recognizes the check of the storage version, and that of the cluster version.
+    pub(crate) fn from_error(error: &str) -> Option<Self> {
+        if let Some((_, rest)) = error.split_once("version \"")
+            && let Some((version, _)) = rest.split_once("\" is not supported")
+        {
+            return Some(Self { version: Some(version.parse().ok()?) });
+        }
+        let (_, rest) = error.split_once("is lower than determined cluster version")?;
+        Some(Self { version: rest.trim_matches([':', ' ', ')', '.']).parse().ok() })
+    }
+
+    /// Names the etcd that the data needs.
+    pub(crate) fn needed_etcd(self) -> String {
+        match self.version {
+            Some(version) => format!("etcd {}.{}", version.major, version.minor),
+            None => "the newer etcd".to_owned(),
+        }
+    }
+}
+
 /// Returns `true` for Raft's panic when the leader commits entries that this member has
 /// acknowledged, but no longer has.
 pub(crate) fn shows_lost_entries(error: &str) -> bool {
@@ -182,6 +233,15 @@ mod tests {
                 r#"{"level":"warn","msg":"failed to verify flags","error":"no IP"}"#,
                 Some("failed to verify flags: no IP"),
             ),
+            (r#"{"level":"warn","msg":"failed to start","error":"x"}"#, Some("failed to start: x")),
+            ("T\tfatal\tetcd.go:1\tdiscovery failed\t{\"error\": \"no WAL\"}\n", Some("no WAL")),
+            ("T\tpanic\traft\tlog.go:1\ttocommit(9)", Some("tocommit(9)")),
+            (
+                "T\twarn\tetcd.go:1\tfailed to verify flags\t{\"error\": \"no IP\"}",
+                Some("failed to verify flags: no IP"),
+            ),
+            ("T\terror\tserver.go:1\tpublish failed\t{\"level\": \"fatal\"}", None),
+            ("\t/go/src/etcd.go:183", None),
             // A regular shutdown logs this.
             (r#"{"level":"error","msg":"setting up serving failed","error":"closed"}"#, None),
             ("Usage:", None),
@@ -192,6 +252,25 @@ mod tests {
         }
         let long = format!("panic: {}", "é".repeat(9999));
         assert_eq!(fatal_error(&long, false).unwrap().chars().count(), MAX_ERROR_CHARS);
+    }
+
+    #[test]
+    fn data_of_a_newer_version_is_recognized_in_the_log_of_each_older_one() {
+        let refusal = "invalid downgrade; server version is lower than determined cluster version";
+        let of_3_4 = "2026-01-01 00:00:00.1 C | etcdserver/membership: cluster cannot be \
+            downgraded (current version: 3.4.23 is lower than determined cluster version: 3.5).";
+        let of_3_5 = json!({"level": "fatal", "msg": refusal, "determined-cluster-version": "3.6"});
+        let fields = json!({"error": "version \"3.7.0\" is not supported"});
+        for (line, expected) in [
+            (of_3_4.to_owned(), Some("etcd 3.5")),
+            (of_3_5.to_string(), Some("etcd 3.6")),
+            (format!("T\tfatal\tetcd.go:1\tdiscovery failed\t{fields}"), Some("etcd 3.7")),
+            (format!("panic: {refusal}"), Some("the newer etcd")),
+            ("panic: TLS version \"TLS9\" is not supported".to_owned(), None),
+        ] {
+            let found = NewerData::from_error(&fatal_error(&line, false).unwrap());
+            assert_eq!(found.map(NewerData::needed_etcd).as_deref(), expected, "{line}");
+        }
     }
 
     #[test]

@@ -206,7 +206,9 @@ pub(crate) fn next_step(
         });
     }
 
-    if let Some(learner) = members.iter().find(|member| member.learner) {
+    // A learner cannot start if another is added in the meantime. Once it has a name, it has
+    // started, and `--max-learners` decides whether etcd admits another.
+    if let Some(learner) = members.iter().find(|member| member.learner && member.name.is_empty()) {
         return Err(Obstacle::AnotherLearner(learner.id));
     }
 
@@ -351,6 +353,12 @@ impl OtherMembers {
         match result {
             Ok(()) => Ok(()),
             Err(error) if error.is_auth_error() => Err(Obstacle::Unauthorized(error.to_string())),
+            Err(error)
+                if error.is_learner_limit()
+                    && let [learner, ..] = self.learners()[..] =>
+            {
+                Err(Obstacle::AnotherLearner(learner))
+            }
             Err(error) => Err(Obstacle::Refused(error.to_string())),
         }
     }
@@ -427,10 +435,10 @@ impl OtherMembers {
         self.cluster_id
     }
 
-    /// Returns the ID of the cluster's learner, or `None` if all members are voting members.
+    /// Returns the IDs of the cluster's learners. `--max-learners` allows more than one.
     #[must_use]
-    pub fn learner(&self) -> Option<MemberId> {
-        self.members.iter().find(|member| member.learner).map(|member| member.id)
+    pub fn learners(&self) -> Vec<MemberId> {
+        self.members.iter().filter(|member| member.learner).map(|member| member.id).collect()
     }
 
     /// Returns `true` if `member` is a learner.
@@ -580,6 +588,8 @@ mod tests {
 
         let mut joining = three_voters();
         joining[2] = member(5, "d", true);
+        assert_eq!(decide(&rejoining_member(), &joining, &[1, 2]), Ok(Step::Add));
+        joining[2].name.clear();
         let another_learner = Err(Obstacle::AnotherLearner(MemberId(5)));
         assert_eq!(decide(&rejoining_member(), &joining, &[1, 2]), another_learner);
 

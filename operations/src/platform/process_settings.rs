@@ -11,12 +11,14 @@ use super::file_flags::required_files;
 use crate::support::go_yaml;
 
 /// The settings with which a member without data finds its cluster.
-const BOOTSTRAP_SETTINGS: [&str; 5] = [
+const BOOTSTRAP_SETTINGS: [&str; 7] = [
     "initial-cluster",
     "initial-cluster-state",
     "discovery",
     "discovery-srv",
     "discovery-endpoints",
+    "discovery-token",
+    "discovery-config",
 ];
 /// The TLS sections of the configuration file, each with the prefix of the equivalent flags.
 const TLS_SECTIONS: [(&str, &str); 2] =

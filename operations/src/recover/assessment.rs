@@ -4,6 +4,7 @@ pub(super) mod faults;
 pub(super) mod start;
 
 use etcdr_node::TlsFault;
+use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, relate};
 
 use self::faults::{Fault, find_fault};
@@ -380,6 +381,7 @@ pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
             facts.tokens().is_some() && reason.contains(&TlsFault::UnknownIssuer.to_string())
         }
         MemberState::NoQuorum(_)
+        | MemberState::NoLogin(_)
         | MemberState::NotReady
         | MemberState::ConnectionRefused
         | MemberState::Unreachable => true,
@@ -388,13 +390,13 @@ pub(crate) fn failed_peers(facts: &RecoveryFacts) -> impl Iterator<Item = &Peer>
 
 /// Returns the responding peer with the highest revision, if that revision is higher than any that
 /// this host can restore. The peer does not need to have quorum.
-pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, &MemberStatus)> {
-    let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.status()?)));
-    let newer = responding.filter(|(peer, status)| {
+pub(crate) fn peer_with_newer_data(facts: &RecoveryFacts) -> Option<(&Peer, Revision)> {
+    let responding = facts.peers.iter().filter_map(|peer| Some((peer, peer.state.revision()?)));
+    let newer = responding.filter(|(peer, revision)| {
         !facts.lacks_backed_up_data(&peer.state)
-            && Some(status.revision) > facts.max_restorable_revision()
+            && Some(*revision) > facts.max_restorable_revision()
     });
-    newer.max_by_key(|(_, status)| status.revision)
+    newer.max_by_key(|(_, revision)| *revision)
 }
 
 /// Diagnoses a cluster in which no member is known to be serving the current data.

@@ -32,7 +32,7 @@ use crate::platform::kubeadm::host::{Host, MANIFESTS, StaticPod};
 use crate::platform::member::LocalMember;
 use crate::platform::{SavedFiles, kubeadm};
 use crate::restore::members::MemberState::{
-    ConnectionRefused, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
+    ConnectionRefused, NoLogin, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
 };
 use crate::restore::members::{MemberStatus, Peer};
 
@@ -358,6 +358,11 @@ fn outage_needs_restore_only_without_other_cause() {
         ),
         (
             &[EMPTY, NO_BACKUPS, PEERS_DOWN, |f| f.peers[1].state = NoQuorum(status(100))],
+            PeerIsNewer,
+            "cp3: etcdr recover",
+        ),
+        (
+            &[DOWN, PEERS_DOWN, |f| f.peers[1].state = NoLogin(Revision(120))],
             PeerIsNewer,
             "cp3: etcdr recover",
         ),

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, Error as NodeError};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
 use etcdr_restore_engine::kubernetes::Metadata;
 use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::lineage::State;
@@ -56,6 +56,8 @@ pub(crate) enum MemberState {
     Serving(MemberStatus),
     /// The member responds, but has no quorum.
     NoQuorum(MemberStatus),
+    /// The member cannot check a password without quorum, but its metrics show this revision.
+    NoLogin(Revision),
     /// The member's port is open, but requests time out. etcd behaves this way until it first
     /// reaches a quorum.
     NotReady,
@@ -73,6 +75,15 @@ impl MemberState {
     pub(crate) const fn status(&self) -> Option<&MemberStatus> {
         match self {
             Self::Serving(status) | Self::NoQuorum(status) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Returns the member's revision, if it is running and shows it.
+    pub(crate) const fn revision(&self) -> Option<Revision> {
+        match self {
+            Self::Serving(status) | Self::NoQuorum(status) => Some(status.revision),
+            Self::NoLogin(revision) => Some(*revision),
             _ => None,
         }
     }
@@ -100,12 +111,17 @@ impl MemberState {
         !matches!(self, Self::ConnectionRefused | Self::Unreachable)
     }
 
+    /// Returns `true` if the member is running, and may lack only a leader.
+    pub(crate) const fn may_be_electing(&self) -> bool {
+        matches!(self, Self::NoQuorum(_) | Self::NoLogin(_) | Self::NotReady)
+    }
+
     /// Returns the stable code that identifies this state in reports.
     pub(crate) const fn code(&self) -> &'static str {
         match self {
             Self::Serving(_) => "serving",
             Self::NoQuorum(_) => "no_quorum",
-            Self::NotReady => "not_ready",
+            Self::NoLogin(_) | Self::NotReady => "not_ready",
             Self::Unqueryable(_) => "unqueryable",
             Self::ConnectionRefused => "refused",
             Self::Unreachable => "unreachable",
@@ -117,7 +133,7 @@ impl MemberState {
         match self {
             Self::Serving(_) => "is serving".to_owned(),
             Self::NoQuorum(_) => "is running without quorum".to_owned(),
-            Self::NotReady => "is running, but not serving requests".to_owned(),
+            Self::NoLogin(_) | Self::NotReady => "is running, but not serving requests".to_owned(),
             Self::Unqueryable(reason) => format!("is running, but cannot be queried: {reason}"),
             Self::ConnectionRefused => "is not running (connection refused)".to_owned(),
             Self::Unreachable => "is unreachable".to_owned(),
@@ -263,9 +279,9 @@ async fn probe_peer(
     let time_limit = connect.dial_timeout.saturating_add(connect.command_timeout);
     match probe_member(&Member { client_urls, ..member.clone() }, connect, time_limit).await {
         Ok(reached) => {
-            let url = reached.options.endpoint.clone();
-            let state = state_of(Ok(reached), &url).await;
-            (Some(url), state)
+            let options = reached.options.clone();
+            let state = state_of(Ok(reached), &options).await;
+            (Some(options.endpoint), state)
         }
         // After a restore, the member has another ID, and only its peer URLs still match.
         Err(ReachError::Other(url, _)) => {
@@ -274,10 +290,13 @@ async fn probe_peer(
             state.map(|it| (Some(url), it)).or(closed).unwrap_or((None, MemberState::Unreachable))
         }
         Err(ReachError::Node(error)) => {
-            let state = state_of(Err(error), &first_url).await;
+            let state = state_of(Err(error), &connect.with_endpoint(&first_url)).await;
             (Some(first_url), state)
         }
-        Err(_) => (Some(first_url), MemberState::NotReady),
+        Err(_) => {
+            let state = state_without_status(&connect.with_endpoint(&first_url)).await;
+            (Some(first_url), state)
+        }
     }
 }
 
@@ -311,15 +330,21 @@ pub(crate) async fn query_member_state(connect: &ConnectOptions) -> MemberState 
     // Without certificates, the client fails before it connects, so check the port separately.
     match state_if_port_closed(&connect.endpoint, TCP_CONNECT_TIMEOUT).await {
         Some(state) => state,
-        None => state_of(probe_endpoint(connect.clone()).await, &connect.endpoint).await,
+        None => state_of(probe_endpoint(connect.clone()).await, connect).await,
     }
 }
 
-/// Returns the state of a member whose port at `endpoint` was open, given the result of its probe.
-async fn state_of(probed: Result<ReachableMember, NodeError>, endpoint: &str) -> MemberState {
+/// Returns the state of a member whose port was open, given the result of its probe.
+async fn state_of(
+    probed: Result<ReachableMember, NodeError>,
+    connect: &ConnectOptions,
+) -> MemberState {
+    let endpoint = &connect.endpoint;
     match async { read_status(probed?).await }.await {
         Ok(state) => state,
-        Err(NodeError::Timeout { .. } | NodeError::Unavailable { .. }) => MemberState::NotReady,
+        Err(NodeError::Timeout { .. } | NodeError::Unavailable { .. }) => {
+            state_without_status(connect).await
+        }
         Err(NodeError::Connect { .. }) if endpoint.starts_with("unix") => {
             MemberState::ConnectionRefused
         }
@@ -329,6 +354,21 @@ async fn state_of(probed: Result<ReachableMember, NodeError>, endpoint: &str) ->
             .await
             .unwrap_or_else(|| MemberState::Unqueryable(error.to_string())),
     }
+}
+
+async fn state_without_status(connect: &ConnectOptions) -> MemberState {
+    match read_without_login(connect).await {
+        Some((_, revision)) => MemberState::NoLogin(revision),
+        None => MemberState::NotReady,
+    }
+}
+
+/// Reads the ID and the revision of a member from its metrics, if `connect` has a password. Since
+/// 3.4.42, 3.5.28 and 3.6, `Status` needs a login, which needs quorum.
+pub(crate) async fn read_without_login(connect: &ConnectOptions) -> Option<(MemberId, Revision)> {
+    connect.user.as_ref()?;
+    let read = response_timeout(TCP_CONNECT_TIMEOUT, Metrics::read_member_and_revision(connect));
+    read.await.ok()?.ok()?
 }
 
 /// Returns `ConnectionRefused` or `Unreachable` if a TCP connection to the endpoint fails. Returns

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics};
 use etcdr_schemas::manifest::ComputedHashes;
-use etcdr_schemas::{EtcdVersion, MemberId, Revision};
+use etcdr_schemas::{Behavior, MemberId, Revision};
 use tokio::time::{Instant, sleep};
 
 use super::agreement::{HashResponse, MemberHash, MissingHashReason};
@@ -40,10 +40,6 @@ pub(crate) struct MemberToHash<'a> {
     is_learner: bool,
     version: String,
 }
-
-/// The first etcd version whose cached compaction hashes are reliable. In 3.5.5 to 3.5.9, the hash
-/// was wrong if a restart had interrupted the compaction (etcd issue 15919).
-const MIN_HASH_CACHE_VERSION: EtcdVersion = EtcdVersion { major: 3, minor: 5, patch: 10 };
 
 /// The maximum number of retries while a follower has not yet reached the requested revision.
 const MAX_CATCH_UP_RETRIES: u32 = 20;
@@ -251,7 +247,7 @@ impl MemberToHash<'_> {
 
 /// Returns `true` if this etcd version caches reliable hashes of its compactions.
 pub(crate) fn caches_compaction_hashes(version: &str) -> bool {
-    version.parse().is_ok_and(|version: EtcdVersion| version >= MIN_HASH_CACHE_VERSION)
+    Behavior::CachesCompactionHashes.is_in(version)
 }
 
 fn to_member_hash(reply: HashKvReply) -> MemberHash {

@@ -354,6 +354,7 @@ mod tests {
             storage_version: None,
             db_size: 0,
             db_size_in_use: 0,
+            quota: None,
             errors: errors.map(str::to_owned).to_vec(),
         };
 

@@ -2,15 +2,13 @@
 
 use etcdr_node::read_v2_root;
 use etcdr_schemas::manifest::Manifest;
-use etcdr_schemas::{EtcdVersion, Notice, NoticeKind};
+use etcdr_schemas::{Behavior, EtcdVersion, Notice, NoticeKind};
 use serde_json::Value;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;
 use crate::support::response_timeout::response_timeout;
 
-/// The last minor version of etcd 3 that can serve the v2 API.
-const LAST_MINOR_WITH_V2: u16 = 5;
 /// The v2 API's error code for a request without credentials when v2 authentication is enabled.
 const V2_UNAUTHORIZED_CODE: u64 = 110;
 
@@ -18,7 +16,7 @@ const V2_UNAUTHORIZED_CODE: u64 = 110;
 /// `false`, because most members do not serve that API and a gRPC proxy cannot.
 pub(super) async fn has_v2_keys(source: &SourceMember) -> bool {
     let version = source.status().and_then(|status| status.version.parse::<EtcdVersion>().ok());
-    if version.is_none_or(|version| version.minor > LAST_MINOR_WITH_V2) {
+    if version.is_none_or(|version| version.has(Behavior::LacksV2Api)) {
         return false;
     }
 

@@ -110,8 +110,7 @@ impl Request<'_> {
         }
 
         if !plan.lost.is_empty() {
-            let metrics = Metrics::read(self.connect, self.metrics_url).await;
-            let quota = metrics.ok().and_then(|metrics| metrics.quota);
+            let quota = Metrics::quota(status.quota, self.connect, self.metrics_url).await;
             let sizes = (status.db_size, status.db_size_in_use);
             if let Some(rejection) = check_quota(sizes, plan.database_bytes(), quota) {
                 return Ok(Err(rejection));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_schemas::pb::disk::{ConfChange, Entry};
 use etcdr_schemas::report::{Finding, FindingKind};
-use etcdr_schemas::{ClusterId, EtcdVersion, MemberId, Progress, RaftIndex, ReadAt};
+use etcdr_schemas::{Behavior, ClusterId, EtcdVersion, MemberId, Progress, RaftIndex, ReadAt};
 use prost::Message as _;
 use serde::Deserialize;
 
@@ -35,6 +35,9 @@ pub struct DataDir {
     /// The cluster version stored in the database, or `None` if the members had not agreed on one
     /// yet.
     pub cluster_version: Option<EtcdVersion>,
+    /// The oldest etcd version that starts on the database, or `None` if it names none. During a
+    /// downgrade, this can be above the cluster version.
+    pub needed_version: Option<EtcdVersion>,
     /// A summary of the WAL.
     pub log: LogFacts,
     /// A summary of the raft snapshot that etcd would load on startup, if there is one.
@@ -109,6 +112,7 @@ fn check_data_dir(
     let raft_snapshot = selection.selected.map(|(_, snap)| snap);
 
     let mut cluster_version = None;
+    let mut needed_version = None;
     if let Some(consistent_index) = consistent_index {
         let db = Db::open(LocalFile::open(&db_path)?)?;
         if get_bucket_value(&db, buckets::MEMBERS, member.to_string().as_bytes())?.is_none() {
@@ -124,6 +128,7 @@ fn check_data_dir(
             ));
         }
 
+        needed_version = schema::marked_version(&db)?;
         let version = get_bucket_value(&db, buckets::CLUSTER, buckets::cluster::VERSION)?;
         cluster_version = version.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());
         cluster_version =
@@ -131,7 +136,17 @@ fn check_data_dir(
     }
 
     let cluster = ClusterId(log.metadata.cluster_id);
-    Ok(DataDir { member, cluster, cluster_version, log, raft_snapshot, structure, findings, rows })
+    Ok(DataDir {
+        member,
+        cluster,
+        cluster_version,
+        needed_version,
+        log,
+        raft_snapshot,
+        structure,
+        findings,
+        rows,
+    })
 }
 
 /// Returns `true` if a running etcd is using a data directory, as indicated by the lock on its
@@ -154,8 +169,8 @@ pub fn is_database_locked(database: &Path) -> Result<bool> {
 /// Builds the finding for a WAL whose member is not listed in the database.
 pub(crate) fn unknown_member_finding(member: MemberId) -> Finding {
     let message = format!(
-        "the WAL belongs to member {member}, which is not listed in the database; etcd 3.6 will \
-         fail to start"
+        "the WAL belongs to member {member}, which is not listed in the database; etcd 3.6 and \
+         later will fail to start"
     );
     findings::MEMBER_UNKNOWN.at("bucket members", message)
 }
@@ -175,8 +190,9 @@ pub(crate) struct RaftSnapshotSelection {
     pub(crate) selected: Option<(PathBuf, SnapFacts)>,
     /// A finding for each newer raft snapshot that etcd would skip.
     pub(crate) skipped: Vec<Finding>,
-    /// The index of the WAL's last committed snapshot record, if the data is from an untested
-    /// version. etcd writes no `.snap` files after 3.7 (etcd#22263), and starts from that record.
+    /// The index of the WAL's last committed snapshot record, if every etcd that can start on the
+    /// data starts from that record. `selected` is then only reported. etcd writes no `.snap` files
+    /// after 3.7 (etcd#22263).
     pub(crate) wal_mark: Option<u64>,
 }
 
@@ -189,11 +205,21 @@ impl RaftSnapshotSelection {
 
     /// Returns the reasons why etcd could not start. See [`check_etcd_can_start`].
     pub(crate) fn check_start(&self, log: &LogFacts, index: Option<RaftIndex>) -> Vec<Finding> {
-        let snap = self.selected.as_ref().map(|(_, snap)| snap);
-        let mut problems = check_etcd_can_start(log, snap, index);
-        problems.retain(|it| self.wal_mark.is_none() || it.code != findings::SNAP_MISSING.code);
-        problems
+        match (self.wal_mark, &self.selected) {
+            (Some(mark), _) => check_etcd_can_start(log, Start::WalRecord(mark), index),
+            (None, Some((_, snap))) => check_etcd_can_start(log, Start::File(snap), index),
+            (None, None) => check_etcd_can_start(log, Start::NoFile, index),
+        }
     }
+}
+
+/// The point from which etcd replays its WAL.
+#[derive(Clone, Copy)]
+enum Start<'a> {
+    /// The WAL's snapshot record with this index.
+    WalRecord(u64),
+    File(&'a SnapFacts),
+    NoFile,
 }
 
 /// Returns the index of the last snapshot record that is committed, or 0.
@@ -202,10 +228,11 @@ fn last_committed_mark(log: &LogFacts) -> u64 {
     marks.find(|index| *index <= log.state.commit).unwrap_or_default()
 }
 
-/// Returns `true` if a database can be read, and is marked with an untested version.
-fn is_from_untested_version(path: &Path) -> bool {
+/// Returns `true` if a database can be read, and needs an etcd that reads no `.snap` files.
+fn needs_no_raft_snapshot_file(path: &Path) -> bool {
     let db = LocalFile::open(path).and_then(Db::open);
-    matches!(db.and_then(|db| schema::untested_version(&db)), Ok(Some(_)))
+    let Ok(Some(version)) = db.and_then(|db| schema::marked_version(&db)) else { return false };
+    version.has(Behavior::IgnoresRaftSnapshotFiles)
 }
 
 /// Selects a raft snapshot in the same way as etcd does on startup.
@@ -216,11 +243,16 @@ pub(crate) fn select_raft_snapshot(
     dir: &Path,
     log: Option<&LogFacts>,
 ) -> Result<RaftSnapshotSelection> {
+    let from_files = select_raft_snapshot_file(dir, log);
     let wal_mark = log.map(last_committed_mark);
-    if wal_mark.is_some() && is_from_untested_version(&database_path(dir, wal_mark)) {
-        return Ok(RaftSnapshotSelection { wal_mark, ..RaftSnapshotSelection::default() });
+    if wal_mark.is_some() && needs_no_raft_snapshot_file(&database_path(dir, wal_mark)) {
+        let selected = from_files.unwrap_or_default().selected;
+        return Ok(RaftSnapshotSelection { selected, skipped: Vec::new(), wal_mark });
     }
+    from_files
+}
 
+fn select_raft_snapshot_file(dir: &Path, log: Option<&LogFacts>) -> Result<RaftSnapshotSelection> {
     let read_error = |source| Error::io("read", dir, source);
     let entries = std::fs::read_dir(dir).map_err(read_error)?;
     let paths = entries.map(|entry| entry.map(|entry| entry.path()));
@@ -278,7 +310,7 @@ fn get_bucket_value(db: &Db<LocalFile>, bucket: &[u8], key: &[u8]) -> Result<Opt
 /// `consistent_index` is the database's last applied index, if it is readable.
 fn check_etcd_can_start(
     log: &LogFacts,
-    snap: Option<&SnapFacts>,
+    start: Start<'_>,
     consistent_index: Option<RaftIndex>,
 ) -> Vec<Finding> {
     let mut problems = Vec::new();
@@ -308,9 +340,10 @@ fn check_etcd_can_start(
     let mark_index = last_committed_mark(log);
     let first_index =
         log.entries.map_or(mark_index.saturating_add(1), |(first_index, _)| first_index);
-    let snap_index = match snap {
-        Some(snap) => snap.metadata.index,
-        None if first_index > 1 => {
+    let snap_index = match start {
+        Start::WalRecord(index) => index,
+        Start::File(snap) => snap.metadata.index,
+        Start::NoFile if first_index > 1 => {
             let message = format!(
                 "the WAL starts at index {first_index}, but there is no usable raft snapshot for \
                  the earlier entries"
@@ -319,7 +352,7 @@ fn check_etcd_can_start(
             // etcd 3.7 starts from the last committed snapshot record in the WAL.
             mark_index
         }
-        None => 0,
+        Start::NoFile => 0,
     };
 
     let last_index = log.entries.map_or(snap_index, |(_, last_index)| last_index.max(snap_index));
@@ -343,7 +376,9 @@ fn check_etcd_can_start(
         report(findings::INDEX_AHEAD, "meta/consistent_index", message);
     }
 
-    if snap.is_some_and(|snap| snap.metadata.conf_state.voters.is_empty()) {
+    if let Start::File(snap) = start
+        && snap.metadata.conf_state.voters.is_empty()
+    {
         let message = "the raft snapshot lists no voting members".to_owned();
         report(findings::SNAP_VOTERS, "raft snapshot", message);
     }
@@ -609,7 +644,15 @@ mod tests {
             );
             let snap = selection.selected.as_ref().map(|(_, snap)| snap);
             // The WAL starts at the first entry, so no raft snapshot is required.
-            assert_eq!(check_etcd_can_start(&log, snap, Some(RaftIndex(3))), [], "{name}");
+            assert_eq!(
+                check_etcd_can_start(
+                    &log,
+                    snap.map_or(Start::NoFile, Start::File),
+                    Some(RaftIndex(3))
+                ),
+                [],
+                "{name}"
+            );
         }
     }
 
@@ -623,7 +666,7 @@ mod tests {
         };
 
         let codes = |index| {
-            let problems = check_etcd_can_start(&log, None, Some(RaftIndex(index)));
+            let problems = check_etcd_can_start(&log, Start::NoFile, Some(RaftIndex(index)));
             problems.into_iter().map(|finding| finding.code).collect::<Vec<_>>()
         };
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use etcdr_schemas::{EtcdVersion, ReadAt};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::bolt::Db;
@@ -94,17 +95,37 @@ impl ContentsSurvey {
     }
 }
 
-/// Returns the version in the markers of `db`, if it is untested.
-pub(crate) fn untested_version<R: ReadAt>(db: &Db<R>) -> Result<Option<EtcdVersion>> {
-    let mut survey = ContentsSurvey::default();
+/// The record of a downgrade in the `cluster` bucket. A finished downgrade leaves it disabled.
+#[derive(Deserialize)]
+pub(crate) struct Downgrade {
+    #[serde(rename = "target-version", default)]
+    pub(crate) target: String,
+    #[serde(default)]
+    pub(crate) enabled: bool,
+}
+
+impl Downgrade {
+    pub(crate) fn parse(record: &[u8]) -> Option<Self> {
+        serde_json::from_slice(record).ok()
+    }
+}
+
+/// Returns the highest version in the markers of `db`. No older etcd starts on it.
+pub(crate) fn marked_version<R: ReadAt>(db: &Db<R>) -> Result<Option<EtcdVersion>> {
+    let mut highest = None;
     for (name, key) in VERSION_MARKERS {
         if let Some(bucket) = db.bucket(name)?
             && let Some(value) = db.get(&bucket, key)?
         {
-            survey.add_record(name, key, &value);
+            highest = highest.max(parse_version(&value));
         }
     }
-    Ok(survey.finish().map(|data| data.version))
+    Ok(highest)
+}
+
+/// Returns the version in the markers of `db`, if it is untested.
+pub(crate) fn untested_version<R: ReadAt>(db: &Db<R>) -> Result<Option<EtcdVersion>> {
+    Ok(marked_version(db)?.filter(|version| version.is_untested()))
 }
 
 /// Examines every record of an untested version. Of any other, it reads only the markers.

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{History, PlannedBump};
-use etcdr_schemas::{ReadAt, Revision, TargetVersion};
+use etcdr_schemas::{Behavior, EtcdVersion, ReadAt, Revision, TargetVersion};
 
 use crate::error::{Error, Result};
 use crate::format::bolt::Db;
@@ -15,7 +15,7 @@ use crate::format::buckets;
 use crate::format::facts::read_alarm_kinds;
 use crate::format::membership::NewCluster;
 use crate::format::mvcc::RowKey;
-use crate::format::schema::{self, UntestedData, parse_version};
+use crate::format::schema::{self, Downgrade, UntestedData, parse_version};
 use crate::format::wal::RESTORE_TERM;
 use crate::plan::{self, Plan};
 
@@ -106,8 +106,9 @@ impl DatabaseChanges {
         Ok(())
     }
 
-    /// Removes any pending downgrade and any cluster version newer than `target`. etcd 3.6 reads
-    /// the cluster version from this bucket and rejects one newer than its own.
+    /// Removes any downgrade and, unless the data is of an untested version, the cluster version.
+    /// The new members then agree on their own version, like those of a new cluster. etcd 3.6
+    /// rejects a cluster version above its own, and an older one would look like a skipped upgrade.
     fn update_cluster_bucket<R: ReadAt>(
         &mut self,
         db: &Db<R>,
@@ -116,15 +117,16 @@ impl DatabaseChanges {
         let mut records = read_metadata_bucket(db, buckets::CLUSTER)?;
         let original_len = records.len();
         // etcd 3.6 would resume the downgrade and rewrite the restored cluster's storage.
-        if records.remove(buckets::cluster::DOWNGRADE).is_some() {
+        if let Some(record) = records.remove(buckets::cluster::DOWNGRADE)
+            && Downgrade::parse(&record).is_some_and(|downgrade| downgrade.enabled)
+        {
             self.descriptions.push("canceled a downgrade that was in progress".to_owned());
         }
-        if let Some(version) = records.get(buckets::cluster::VERSION)
-            && target.is_some_and(|target| is_newer_than_target(version, target))
+        if target.is_some()
+            && let Some(version) = records.remove(buckets::cluster::VERSION)
         {
             self.descriptions
                 .push(format!("removed the cluster version marker ({})", version.escape_ascii()));
-            records.remove(buckets::cluster::VERSION);
         }
 
         if records.len() != original_len {
@@ -157,10 +159,10 @@ impl DatabaseChanges {
 
         if let Some(version) = records.get(STORAGE_VERSION).cloned()
             && let Some(target) = target
-            && (target < TargetVersion::V3_6 || is_newer_than_target(&version, target))
+            && (!has_storage_version(target) || is_newer_than_target(&version, target))
         {
             let text = version.escape_ascii();
-            if target < TargetVersion::V3_6 || parse_version(&version).is_none() {
+            if !has_storage_version(target) || parse_version(&version).is_none() {
                 self.descriptions.push(format!("removed the storage version marker ({text})"));
                 records.remove(STORAGE_VERSION);
             } else {
@@ -245,6 +247,10 @@ impl DatabaseChanges {
 
 fn revision_key(revision: Revision) -> Vec<u8> {
     RowKey::put(revision, 0).encode()
+}
+
+fn has_storage_version(target: TargetVersion) -> bool {
+    EtcdVersion::from(target).has(Behavior::StoresStorageVersion)
 }
 
 /// Returns `true` if `version` is newer than the target's minor version. An unparsable version also

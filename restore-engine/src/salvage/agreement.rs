@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use access::AccessHistory;
-use etcdr_schemas::{EtcdVersion, Progress, Revision};
+use etcdr_schemas::{Behavior, EtcdVersion, Progress, Revision};
 use records::RecordIndex;
 use writes::WriteComparison;
 
@@ -136,8 +136,8 @@ fn find_term_mismatch(base: &Base, wal: &Survey, tail: &Tail) -> Result<Option<S
     let version = base.read_bucket_record(buckets::CLUSTER, buckets::cluster::VERSION)?;
     let version =
         version.and_then(|text| String::from_utf8(text).ok()?.parse::<EtcdVersion>().ok());
-    let is_reliable =
-        version.is_some_and(|version| version.minor >= 5) && !wal.is_contested(tail, base.index());
+    let is_reliable = version.is_some_and(|version| version.has(Behavior::StoresRaftTerm))
+        && !wal.is_contested(tail, base.index());
     let stored = base.facts().raft_term.map(|term| term.0).filter(|term| is_reliable && *term > 0);
 
     let index = base.index();

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use etcdr_schemas::Revision;
 use etcdr_schemas::pb::disk;
+use etcdr_schemas::{Behavior, Revision};
 use prost::Message;
 
 use super::auth::{self, CallerPermissions, PlaintextPasswords};
@@ -148,8 +148,10 @@ impl WalEntryApplier<'_> {
             .collect();
         let Some(strictest) = alarms.iter().copied().max() else { return Ok(permission) };
 
-        // Up to etcd 3.5, only the most recently changed alarm applies, and raising one bypasses
-        // auth.
+        if members::all_have(&self.state.buckets, Behavior::CombinesAlarms) {
+            return Ok(strictest.max(permission));
+        }
+
         let is_certain =
             !self.state.had_nospace_and_corrupt || alarms == [RequestOutcome::Rejected; 2];
         let alarm = match strictest {
@@ -177,14 +179,15 @@ impl WalEntryApplier<'_> {
                 let readable = self.state.compact_revision..=self.state.revision.0;
                 let verdict =
                     RequestOutcome::accepted_if(*revision == 0 || readable.contains(revision));
-                match depth {
-                    // Only the member that responds to the client evaluates these reads.
-                    1 => verdict.unknown_if_rejected(
-                        "the request reads a compacted or future revision, and such a read fails \
-                         only on some members",
-                    ),
-                    _ => verdict,
+                if depth != 1
+                    || members::all_have(&self.state.buckets, Behavior::ChecksReadsOnAllMembers)
+                {
+                    return Ok(verdict);
                 }
+                verdict.unknown_if_rejected(
+                    "the request reads a compacted or future revision, and such a read fails only \
+                     on some members",
+                )
             }
             KvOperation::Put(put) => {
                 writes.push(operation);
@@ -425,7 +428,7 @@ fn grant_lease(buckets: &mut InMemoryBuckets, id: i64, ttl: i64) -> ApplyEntryRe
 fn checkpoint_lease(buckets: &mut InMemoryBuckets, id: i64, remaining: i64) -> ApplyEntryResult {
     let key = id.to_be_bytes();
     let Some(Ok(lease)) = buckets.get(LEASE, &key).map(disk::Lease::decode) else { return Ok(()) };
-    let always_stores = members::cluster_version(buckets).is_some_and(|version| version.minor >= 6);
+    let always_stores = members::all_have(buckets, Behavior::StoresLeaseCheckpoints);
     if !always_stores && lease.remaining_ttl.is_none() {
         return Ok(());
     }

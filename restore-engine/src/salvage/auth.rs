@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcdr_schemas::Sha256Digest;
+use etcdr_schemas::{Behavior, Sha256Digest};
 use prost::Message;
 
 use super::keys::LiveKeys;
+use super::members::all_have;
 use super::outcome::{ApplyEntryError, ApplyEntryResult, RequestOutcome};
 use super::small_buckets::InMemoryBuckets;
 use crate::format::buckets::auth::{ENABLED, REVISION};
@@ -118,6 +119,8 @@ pub(super) struct CallerPermissions {
     is_admin: bool,
     /// Whether the caller authenticated before the last change to users or roles.
     has_stale_token: bool,
+    /// Whether every member checks the same permissions, whatever its patch release.
+    has_uniform_rules: bool,
     /// The permissions of all of the caller's roles, sorted by key.
     permissions: Vec<Permission>,
 }
@@ -128,8 +131,16 @@ impl CallerPermissions {
         caller: AuthenticatedUser<'_>,
     ) -> ApplyEntryResult<Self> {
         const MAX_PERMISSIONS: usize = 100_000;
+        let has_uniform_rules = all_have(buckets, Behavior::HasUniformAuthRules)
+            && all_have(buckets, Behavior::ChecksReadsOnAllMembers);
         if !is_auth_enabled(buckets) {
-            return Ok(Self { is_admin: true, has_stale_token: false, permissions: Vec::new() });
+            let permissions = Vec::new();
+            return Ok(Self {
+                is_admin: true,
+                has_stale_token: false,
+                has_uniform_rules,
+                permissions,
+            });
         }
 
         let user: User = read_user_or_role(buckets, AUTH_USERS, caller.user)?.unwrap_or_default();
@@ -147,7 +158,7 @@ impl CallerPermissions {
         permissions.sort_by(|a, b| a.key.cmp(&b.key));
 
         let has_stale_token = caller.auth_revision < auth_revision(buckets);
-        Ok(Self { is_admin: user.is_admin(), has_stale_token, permissions })
+        Ok(Self { is_admin: user.is_admin(), has_stale_token, has_uniform_rules, permissions })
     }
 
     pub(super) const fn check_admin(&self) -> RequestOutcome {
@@ -156,6 +167,9 @@ impl CallerPermissions {
 
     /// Checks a request to revoke a lease, or to attach a key to it.
     pub(super) fn check_lease(&self, lease: i64, keys: &LiveKeys) -> RequestOutcome {
+        if self.is_admin && self.has_uniform_rules {
+            return RequestOutcome::Accepted;
+        }
         let attached = keys
             .attached_to_lease(lease)
             .map(|key| self.check_range(PERMISSION_WRITE, KeyRange::single_key(key)));
@@ -196,6 +210,9 @@ impl CallerPermissions {
     /// transactions, or the lease and `prev_kv` of a put.
     fn check_txn_operation(&self, operation: &KvOperation<'_>, keys: &LiveKeys) -> RequestOutcome {
         let strict = self.check_operation(operation, keys);
+        if self.has_uniform_rules {
+            return strict;
+        }
         let on_every_version = match operation {
             KvOperation::Put(put) => {
                 self.check_range(PERMISSION_WRITE, KeyRange::single_key(put.key))
@@ -351,6 +368,11 @@ impl AuthStore<'_> {
             AuthChange::ChangePassword { user, password } => {
                 let Some(user) = self.user(user)? else { return Ok(false) };
                 if password.plain.is_empty() && password.hashed.is_empty() && has_password(&user) {
+                    if all_have(self.buckets, Behavior::HasUniformAuthRules) {
+                        self.passwords.0.remove(&user.name);
+                        self.put_user(&User { password: Vec::new(), ..user })?;
+                        return Ok(true);
+                    }
                     return Err(ApplyEntryError::NotReproducible(
                         "the request sets an empty password, and etcd versions \
                          differ in how they store one",
@@ -461,6 +483,9 @@ impl AuthStore<'_> {
     ) -> ApplyEntryResult<bool> {
         let Some(mut role) = self.role(role)? else { return Ok(false) };
         if range.key.is_empty() || range.is_inverted() {
+            if all_have(self.buckets, Behavior::HasUniformAuthRules) {
+                return Ok(false);
+            }
             return Err(ApplyEntryError::NotReproducible(
                 "only some etcd versions accept the key range in the request",
             ));

@@ -3,7 +3,7 @@
 //! A restore replaces the membership, and uses the old members only to infer names and peer URLs.
 //! etcd's validation of membership changes is therefore not reproduced.
 
-use etcdr_schemas::{EtcdVersion, MemberId};
+use etcdr_schemas::{Behavior, MemberId};
 use serde_json::{Map, Value};
 
 use super::outcome::{ApplyEntryError, ApplyEntryResult};
@@ -11,6 +11,7 @@ use super::small_buckets::InMemoryBuckets;
 use crate::format::buckets::cluster::VERSION;
 use crate::format::buckets::{CLUSTER, MEMBERS, MEMBERS_REMOVED};
 use crate::format::request::ClusterChange;
+use crate::format::schema::parse_version;
 use crate::plan;
 
 /// The maximum size of a member's JSON record.
@@ -22,8 +23,10 @@ const CONF_CHANGE_REMOVE_NODE: u64 = 1;
 const CONF_CHANGE_UPDATE_NODE: u64 = 2;
 const CONF_CHANGE_ADD_LEARNER: u64 = 3;
 
-pub(super) fn cluster_version(buckets: &InMemoryBuckets) -> Option<EtcdVersion> {
-    std::str::from_utf8(buckets.get(CLUSTER, VERSION)?).ok()?.parse().ok()
+/// Returns `true` if the cluster version shows that every member has `behavior`.
+pub(super) fn all_have(buckets: &InMemoryBuckets, behavior: Behavior) -> bool {
+    let version = buckets.get(CLUSTER, VERSION).and_then(parse_version);
+    version.is_some_and(|version| version.has(behavior))
 }
 
 pub(super) fn apply_cluster_change(

@@ -41,6 +41,41 @@ enum Outcome {
 }
 
 #[test]
+fn a_replay_continues_where_the_cluster_version_removes_the_doubt() {
+    let alice = |request| as_user("alice", AUTH_REVISION, request);
+    let future_read = message_field(1, &[bytes_field(1, "a"), varint_field(4, 99)]);
+    let denied_read = message_field(1, &[bytes_field(1, "b")]);
+    let both_alarms = vec![alarm(true, NOSPACE), alarm(true, CORRUPT)];
+    let auth_and_alarm = [enable_auth(), vec![alarm(true, NOSPACE)]].concat();
+    let inverted = message_field(2, &[bytes_field(2, "b"), bytes_field(3, "a")]);
+    let grant = message_field(1203, &[bytes_field(1, "root"), inverted]);
+    let no_password = message_field(1103, &[bytes_field(1, "alice")]);
+    let root = |request| as_user("root", AUTH_REVISION, request);
+
+    // Each request, and the first minor version on which it certainly changes no key.
+    let cases = [
+        (both_alarms, delete("z", ""), 6),
+        (auth_and_alarm, alice(delete("z", "")), 6),
+        (vec![], txn(6, &[future_read, put_operation("a")]), 7),
+        (enable_auth(), alice(txn(6, &[denied_read, put_operation("a")])), 7),
+        (enable_auth(), alice(txn(6, &[txn(4, &[put_operation("b")])])), 7),
+        (enable_auth(), root(grant), 7),
+        (enable_auth(), root(no_password), 7),
+    ];
+    for (case, (setup, request, first_minor)) in cases.into_iter().enumerate() {
+        for minor in 5..=8 {
+            let version = message_field(1300, &[bytes_field(1, format!("3.{minor}.0"))]);
+            let requests = [vec![version, put("z", "v")], setup.clone(), vec![request.clone()]];
+            let log = WalBuilder::from_requests(&requests.concat());
+            let (report, _) = replay(&log, ReplayLimits::default());
+
+            assert_eq!(report.stop.is_none(), minor >= first_minor, "{case} on 3.{minor}");
+            assert_eq!(report.revision.0, 2, "{case} on 3.{minor}");
+        }
+    }
+}
+
+#[test]
 fn a_replay_stops_exactly_where_members_or_versions_could_differ() {
     use Outcome::{Applied, Ignored, Stopped};
     let alice = |request| as_user("alice", AUTH_REVISION, request);

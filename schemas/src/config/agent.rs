@@ -287,7 +287,7 @@ pub struct MaintenanceConfig {
     pub compact: Option<CompactConfig>,
     /// How often to check members, alarms and database sizes.
     pub every: Span,
-    /// The members' `--quota-backend-bytes`, used if their metrics cannot be read.
+    /// The members' `--quota-backend-bytes`, if neither their status nor their metrics have it.
     pub quota: Option<Size>,
     /// Warn if the database is forecast to reach the quota within this time.
     ///

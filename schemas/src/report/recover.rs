@@ -107,7 +107,8 @@ pub struct RecoverCause {
     /// - k3s and RKE2: `token_mismatch`, `files_newer`.
     ///
     /// - etcd: `certificates_expired`, `peer_certificate`, `flag_rejected`, `database_locked`,
-    ///   `frozen`, `exited`, `unknown`, and the symptoms `killed` and `start_limit`.
+    ///   `frozen`, `etcd_too_old`, `exited`, `unknown`, and the symptoms `killed` and
+    ///   `start_limit`.
     ///
     /// - The other members: `peer_urls_blocked`, `peers_down`.
     pub code: String,

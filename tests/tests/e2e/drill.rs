@@ -79,6 +79,25 @@ fn drill_passes_with_one_and_three_members(version: &EtcdVersion) {
 }
 test_each_version!(drill_passes_with_one_and_three_members);
 
+/// etcd answers the save's HashKV from its cache, for the previous compact revision.
+fn drill_passes_for_an_idle_cluster_that_is_compacted(version: &EtcdVersion) {
+    let mut backup = BackupFixture::new();
+    backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
+    let cluster = Cluster::new(version, 1, &backup.dir().join("live"));
+    backup.use_cluster(&cluster);
+    for value in ["1", "2", "3"] {
+        cluster.put("/a", value);
+    }
+    cluster.ctl(&["compaction", "--physical", "4"]);
+    backup.save();
+
+    // etcdctl warns about variables that it does not know.
+    let probe = format!("test -z \"$({} get /b 2>&1)\"", version.tool("etcdctl").display());
+    let report = backup.run_json(&["drill", "--exec", &probe]);
+    assert_eq!(report["verdict"], "proven", "{report:#}");
+}
+test_each_version!(drill_passes_for_an_idle_cluster_that_is_compacted);
+
 /// Starts a cluster with every kind of data that a drill compares (keys, a lease and
 /// authentication), and saves two snapshots of it. Drills can use every installed etcd version.
 fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (BackupFixture, Cluster) {
@@ -111,7 +130,7 @@ fn populated_cluster_with_snapshots(version: &EtcdVersion) -> (BackupFixture, Cl
 #[ignore = "extended: needs several etcd versions"]
 fn each_injected_defect_is_detected_by_its_intended_check() {
     // Use the oldest version, so that there is a newer one to upgrade to.
-    let (backup, _cluster) = populated_cluster_with_snapshots(versions::oldest());
+    let (backup, _cluster) = populated_cluster_with_snapshots(&versions::versions()[0]);
     let mut drills = backup.command(&["drill", "--break", "all", "--output", "json"]);
     let report = run_long_job(&mut drills).assert_ok().json();
     assert_matches_schema(&report);
@@ -166,7 +185,7 @@ fn disaster_scenarios_pass() {
 #[test]
 #[ignore = "extended: needs several etcd versions"]
 fn store_loss_and_upgrade_scenarios_pass() {
-    let (backup, _cluster) = populated_cluster_with_snapshots(versions::oldest());
+    let (backup, _cluster) = populated_cluster_with_snapshots(&versions::versions()[0]);
     let replica_url = format!("file://{}", backup.path("copy"));
     let config = json!({ "repositories": [{ "name": "copy", "url": replica_url }] });
     std::fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
@@ -180,6 +199,14 @@ fn store_loss_and_upgrade_scenarios_pass() {
 
     let commands = report["scenarios"][0]["commands"].to_string();
     assert!(commands.contains("--repository copy"), "{commands}");
+
+    // An upgrade cannot skip a minor version.
+    let [saved, _, .., later] = versions::versions() else { return };
+    if later.number.1 > saved.number.1 + 1 {
+        let dirs =
+            [saved, later].map(|version| format!("--etcd-bin-dir={}", version.dir.display()));
+        backup.run(&["drill", "--scenario", "new-version", &dirs[0], &dirs[1]]).assert_code(1);
+    }
     assert_nothing_left(&backup);
 }
 

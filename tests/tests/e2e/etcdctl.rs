@@ -33,7 +33,7 @@ fn unconfigured_fixture() -> BackupFixture {
 /// Runs the etcd tool with the given name, such as `etcdctl` or `etcdutl`.
 fn run_etcd_tool(version: &EtcdVersion, tool: &str, args: &[&str]) -> CommandOutput {
     let mut tool = command(version.tool(tool));
-    run_to_exit(tool.env("ETCDCTL_API", "3").args(args), &[])
+    run_to_exit(tool.args(args), &[])
 }
 
 /// Runs `etcdctl`. Since etcd 3.6, `snapshot status` belongs to `etcdutl`, which does not accept
@@ -180,7 +180,7 @@ fn restore_args(file: &str, members: &[TestMember], index: usize) -> Vec<String>
 
 fn restore_with_etcd_tool(version: &EtcdVersion, file: &str, members: &[TestMember], index: usize) {
     let mut tool = command(version.restore_tool());
-    tool.env("ETCDCTL_API", "3").args(restore_args(file, members, index));
+    tool.args(restore_args(file, members, index));
     run_to_exit(&mut tool, &[]).assert_ok();
 }
 

@@ -19,7 +19,7 @@ use crate::backup_with_snapshot;
 /// Returns the JSON output of etcd's own `snapshot status` for a file.
 fn etcd_tool_status(version: &EtcdVersion, file: &Path) -> Value {
     let mut tool = command(version.restore_tool());
-    tool.env("ETCDCTL_API", "3").args(["snapshot", "status", "--write-out", "json"]).arg(file);
+    tool.args(["snapshot", "status", "--write-out", "json"]).arg(file);
     run_to_exit(&mut tool, &[]).assert_ok().json()
 }
 
@@ -317,3 +317,24 @@ fn text_report_matches_the_golden_file() {
     let overlong_lines = text.lines().filter(|line| line.chars().count() > 100);
     assert_eq!(overlong_lines.collect::<Vec<_>>(), Vec::<&str>::new());
 }
+
+fn lost_raft_snapshot_is_damage_only_for_an_etcd_that_reads_it(version: &EtcdVersion) {
+    let (backup, id) = backup_with_snapshot(version);
+    let members = crate::one_member_layout(&backup);
+    crate::restore(&backup, &[&id], &members, &["--target-version", &version.minor()]);
+    let dir = members[0].data_dir.clone();
+    for entry in dir.join("member/snap").read_dir().unwrap().flatten() {
+        if entry.path().extension() == Some("snap".as_ref()) {
+            std::fs::write(entry.path(), "not a raft snapshot").unwrap();
+        }
+    }
+
+    let inspection = backup.run(&["inspect", &dir.display().to_string()]);
+    if version.number < (3, 7, 0) {
+        inspection.assert_code(20);
+    } else {
+        inspection.assert_ok();
+        crate::boot_restored(version, members).ctl(&["get", "/a"]);
+    }
+}
+test_each_version!(lost_raft_snapshot_is_damage_only_for_an_etcd_that_reads_it);

@@ -524,6 +524,26 @@ fn etcd_version_that_is_incompatible_with_the_data_is_not_started() {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
+fn restored_data_of_any_version_is_started() {
+    let (backup, id) = crate::backup_with_snapshot(&versions::versions()[0]);
+    let version = versions::newest();
+    for target in ["3.4", &versions::versions()[0].minor(), &version.minor()] {
+        let mut node = Node::new_cluster(&backup, version, &[&target.replace('.', "-")]).remove(0);
+        let flags = &node.config["node"]["flags"];
+        let members = flags["initial-cluster"].as_str().unwrap();
+        let dir = node.data_dir().display().to_string();
+        let member = ["--name", &node.name, "--initial-cluster", members, "--data-dir", &dir];
+        let restore = ["restore", &id, "--warnings-ok", "--target-version", target];
+        backup.run(&[&restore[..], &member].concat()).assert_ok();
+
+        node.start(&backup);
+        node.wait_for_phase("running", "");
+        node.stop();
+    }
+}
+
+#[test]
 fn operator_can_replace_a_member_and_remove_another() {
     let backup = BackupFixture::new();
     let version = versions::newest();

@@ -12,6 +12,7 @@ mod salvage;
 mod second_day;
 mod several_hosts;
 mod single_host;
+mod source_check;
 mod sweep;
 
 use std::path::Path;

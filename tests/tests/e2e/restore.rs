@@ -2,7 +2,7 @@
 
 mod data_dir_layouts;
 mod from_files;
-mod malformed_snapshots;
+pub(crate) mod malformed_snapshots;
 mod moving_names;
 mod preflight;
 mod rebuild;

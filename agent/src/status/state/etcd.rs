@@ -205,6 +205,8 @@ impl ObservedState {
 
 /// The remaining time below which the quota warning reads "within an hour".
 const QUOTA_IMMINENT_THRESHOLD: Duration = Duration::from_secs(3600);
+/// The share of the quota from which the database is nearly full, however slowly it grows.
+const NEARLY_FULL_PERCENT: u64 = 90;
 
 impl ObservedState {
     pub(super) fn update_quota(
@@ -227,6 +229,13 @@ impl ObservedState {
             let text = format!(
                 "The database is projected to reach its quota {when}. etcd will then refuse \
                  writes."
+            );
+            self.active_warnings.raise(&kinds::QUOTA_NEAR, "", text, now);
+        } else if let Some(percent) = size.saturating_mul(100).checked_div(quota)
+            && percent >= NEARLY_FULL_PERCENT
+        {
+            let text = format!(
+                "The database has reached {percent}% of its quota. At 100%, etcd refuses writes."
             );
             self.active_warnings.raise(&kinds::QUOTA_NEAR, "", text, now);
         }

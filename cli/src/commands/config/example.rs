@@ -45,7 +45,7 @@ const EXAMPLE_VALUES: [(&str, &str); 44] = [
     ("maintenance.quota", "8GiB"),
     ("drills.cron", "\"15 4 * * *\""),
     ("drills.sandbox", "/var/cache/etcdr"),
-    ("drills.target_version", "\"3.5\""),
+    ("drills.target_version", "\"3.6\""),
     ("drills.max_size", "8GiB"),
     ("drills.max_memory", "4GiB"),
     ("drills.signing_key", "/etc/etcdr/keys/drill.key"),

@@ -279,9 +279,17 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
 
     let others = OtherMembers::query(&connect, &endpoints, None).await;
     let others = others.map_err(|obstacle| promotion_error(obstacle.to_string()))?;
-    let Some(learner) = others.learner() else {
-        output::print_stderr("there is no learner to promote");
-        return Ok(ExitCode::Done);
+    let learner = match others.learners()[..] {
+        [] => {
+            output::print_stderr("there is no learner to promote");
+            return Ok(ExitCode::Done);
+        }
+        [learner] => learner,
+        _ => {
+            let error = promotion_error("the cluster has several learners".to_owned());
+            let next = "Choose one in `etcdctl member list`, and run `etcdctl member promote ID`.";
+            return Err(CliError { next: next.into(), ..error }.into());
+        }
     };
 
     others.promote(learner).await.map_err(|obstacle| promotion_error(obstacle.to_string()))?;

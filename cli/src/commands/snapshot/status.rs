@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use etcdr_schemas::report::inspect::{ClusterFacts, InspectReport, StatusFacts};
 use etcdr_schemas::report::{Severity, SnapshotStatusReport};
-use etcdr_schemas::{EtcdVersion, ExitCode, Subcommand, message};
+use etcdr_schemas::{Behavior, ExitCode, Subcommand, message};
 use serde::Serialize;
 
 use crate::commands::inspect;
@@ -84,18 +84,15 @@ struct EtcdutlSnapshotStatus {
 
 impl EtcdutlSnapshotStatus {
     fn new(status: &StatusFacts, cluster: &ClusterFacts) -> Self {
-        let parse_version = |text: &String| text.parse::<EtcdVersion>().ok();
-        let versions =
-            cluster.version.iter().chain(&cluster.storage_version).filter_map(parse_version);
-        let is_3_6_or_later =
-            versions.max().is_some_and(|version| (version.major, version.minor) >= (3, 6));
+        let mut versions = cluster.version.iter().chain(&cluster.storage_version);
+        let counts_live_keys = versions.any(|text| Behavior::StatusCountsLiveKeys.is_in(text));
 
         Self {
             hash: status.hash,
             revision: status.revision,
-            total_key: status.total_keys.filter(|_| is_3_6_or_later).unwrap_or(status.total_rows),
+            total_key: status.total_keys.filter(|_| counts_live_keys).unwrap_or(status.total_rows),
             total_size: status.total_size,
-            version: is_3_6_or_later.then(|| cluster.storage_version.clone().unwrap_or_default()),
+            version: counts_live_keys.then(|| cluster.storage_version.clone().unwrap_or_default()),
         }
     }
 

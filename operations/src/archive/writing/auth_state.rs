@@ -1,9 +1,9 @@
 //! Reads etcd's authentication state, if possible without appending to the Raft log.
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
-use etcdr_schemas::EtcdVersion;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::stream::AccountsState;
+use etcdr_schemas::{Behavior, EtcdVersion};
 
 /// A token that no member has issued.
 const PLACEHOLDER_TOKEN: &str = "etcdr-checks-if-authentication-is-enabled";
@@ -35,7 +35,8 @@ impl AuthStateSource<'_> {
 
     async fn rejects_anonymous_read(&self) -> Result<bool, NodeError> {
         // etcd takes the user from the client certificate, unless the request has a token.
-        let needs_token = self.options.cert.is_some() && ignores_token_without_auth(self.version);
+        let needs_token =
+            self.options.cert.is_some() && Behavior::IgnoresTokenWithoutAuth.is_in(self.version);
         let token = needs_token.then(|| PLACEHOLDER_TOKEN.to_owned());
         let anonymous =
             ConnectOptions { user: None, password: None, token, ..self.options.clone() };
@@ -63,15 +64,6 @@ impl AuthStateSource<'_> {
     }
 }
 
-/// Returns `true` if this etcd accepts any token while authentication is disabled. See
-/// `AuthInfoFromCtx` in etcd's `auth/store.go`.
-fn ignores_token_without_auth(version: &str) -> bool {
-    version.parse().is_ok_and(|EtcdVersion { major, minor, patch }| {
-        let version = (major, minor, patch);
-        ((3, 4, 28)..(3, 5, 0)).contains(&version) || version >= (3, 5, 10)
-    })
-}
-
 /// Returns `true` if a member's response to `GET /version` has a cluster version of at least 3.5.
 /// That is the lowest version among the members, so it is still 3.4 during a rolling upgrade.
 fn all_members_support_auth_status(response: &[u8]) -> bool {
@@ -79,27 +71,12 @@ fn all_members_support_auth_status(response: &[u8]) -> bool {
         let versions: serde_json::Value = serde_json::from_slice(response).ok()?;
         versions.get("etcdcluster")?.as_str()?.parse::<EtcdVersion>().ok()
     };
-    read_version().is_some_and(|version| (version.major, version.minor) >= (3, 5))
+    read_version().is_some_and(|version| version.has(Behavior::AppliesAuthStatus))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn placeholder_token_is_sent_only_to_versions_that_ignore_it() {
-        let cases = [
-            ("3.4.27", false),
-            ("3.4.28", true),
-            ("3.5.9", false),
-            ("3.5.10", true),
-            ("3.6.0", true),
-            ("", false),
-        ];
-        for (version, expected) in cases {
-            assert_eq!(ignores_token_without_auth(version), expected, "{version}");
-        }
-    }
 
     #[test]
     fn auth_status_needs_a_known_cluster_version_of_3_5() {

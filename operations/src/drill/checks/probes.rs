@@ -64,7 +64,6 @@ impl ScenarioRunner<'_> {
     ) {
         let mut environment = probes.environment.clone();
         let endpoints = live.cluster.endpoints().join(",");
-        environment.push(("ETCDCTL_API".into(), "3".into()));
         environment.push(("ETCDCTL_ENDPOINTS".into(), endpoints.into()));
         environment.extend(super::etcdctl_user_env_var(&live.cluster));
         let surroundings = SpawnOptions {

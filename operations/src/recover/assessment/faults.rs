@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use etcdr_schemas::Revision;
 
-use crate::platform::etcd_log::rejected_flag;
+use crate::platform::etcd_log::{NewerData, rejected_flag};
 use crate::platform::process_settings::flag_of_variable;
 use crate::platform::status::{Persistence, ProcessState, ServiceStatus, StartObstacle};
 use crate::recover::probe::facts::RecoveryFacts;
@@ -31,6 +31,8 @@ pub(crate) enum Fault {
         flag: String,
         error: String,
     },
+    /// etcd exits because a newer version has upgraded the data.
+    EtcdTooOld(NewerData),
     /// etcd exits with this error.
     Exited(String),
     Stopped,
@@ -64,6 +66,7 @@ impl Fault {
             Self::CertificatesExpired(_) => "certificates_expired",
             Self::DiskFull => "disk_full",
             Self::FlagRejected { .. } => "flag_rejected",
+            Self::EtcdTooOld(_) => "etcd_too_old",
             Self::Exited(_) => "exited",
             Self::Stopped => "stopped",
             Self::DatabaseLocked(..) => "database_locked",
@@ -91,6 +94,7 @@ impl Fault {
             | Self::CertificatesExpired(_)
             | Self::DiskFull
             | Self::FlagRejected { .. }
+            | Self::EtcdTooOld(_)
             | Self::Exited(_)
             | Self::Stopped
             | Self::DatabaseLocked(..)
@@ -121,6 +125,9 @@ impl Fault {
             Self::DiskFull => "the disk is full".to_owned(),
             Self::FlagRejected { error, .. } | Self::Exited(error) => {
                 format!("etcd fails to run: {error}")
+            }
+            Self::EtcdTooOld(data) => {
+                format!("etcd is older than its data, which needs {}", data.needed_etcd())
             }
             Self::Stopped => "etcd is stopped, and has not failed".to_owned(),
             Self::DatabaseLocked(pid, name) => {
@@ -225,6 +232,9 @@ fn fault_in_process(facts: &RecoveryFacts, process: ProcessState) -> Option<Faul
 
 /// Returns the fault of an etcd that has exited with `error`.
 fn fault_in_error(facts: &RecoveryFacts, error: String) -> Fault {
+    if let Some(data) = NewerData::from_error(&error) {
+        return Fault::EtcdTooOld(data);
+    }
     // A record has too few settings to show whether a flag has been corrected.
     if facts.manual_control().is_some() {
         return Fault::Exited(error);

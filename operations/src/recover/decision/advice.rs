@@ -14,7 +14,7 @@ use crate::recover::probe::backups::describe_deleted_objects;
 use crate::recover::probe::split::Split;
 use crate::recover::request::{Action, JoinOptions};
 use crate::recover::step::{Place, Step};
-use crate::restore::members::{MemberState, Peer};
+use crate::restore::members::Peer;
 
 const NO_SPACE_ADVICE: &str = "etcd has reached its quota and refuses writes. No data is lost. \
     Compact the history, defragment the members and disarm the alarm:";
@@ -158,8 +158,7 @@ impl Case<'_> {
         let is_any_down = failed_peers(facts).any(|peer| !peer.state.is_running());
         let mut steps = Vec::new();
         for peer in failed_peers(facts) {
-            let may_be_electing = is_any_down
-                && matches!(peer.state, MemberState::NoQuorum(_) | MemberState::NotReady);
+            let may_be_electing = is_any_down && peer.state.may_be_electing();
             if !may_be_electing {
                 steps.push(self.rejoin_peer(peer, why, peer_has_writes && facts.is_rival(peer)));
             }
@@ -295,13 +294,13 @@ impl Case<'_> {
     }
 
     fn recover_on_newer_peer(self) -> Option<Step> {
-        let (peer, status) = peer_with_newer_data(self.facts)?;
+        let (peer, revision) = peer_with_newer_data(self.facts)?;
         let why = format!(
             "{0} has newer data than {1} and the backups, up to revision {2}. Start the recovery \
              on {0}:",
             self.facts.label_of(&peer.member.name),
             self.facts.own_label(),
-            status.revision
+            revision
         );
         Some(Step::recover(Place::Member(peer.member.name.clone()), why, self.diagnosis()))
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::Case;
+use crate::platform::etcd_log::NewerData;
 use crate::platform::instructions::quote_paths;
 use crate::platform::status::{Removal, ServiceCommands, search_command};
 use crate::recover::assessment::Cause;
@@ -177,6 +178,7 @@ impl Case<'_> {
                 "Remove or correct the setting. To find it:",
                 search_command(&service.settings_files, flag),
             ),
+            Fault::EtcdTooOld(data) => Repair::Steps(self.return_to_newer_etcd(*data)),
             Fault::Exited(_) => Repair::Explained(
                 "The database is intact. Fix the error. To read the log:",
                 service.show_log,
@@ -187,6 +189,26 @@ impl Case<'_> {
                 service.show_log,
             ),
         }
+    }
+
+    /// Returns the steps after a rollback of etcd that its data has not followed.
+    fn return_to_newer_etcd(self, data: NewerData) -> Vec<Step> {
+        let needed = data.needed_etcd();
+        let ServiceCommands { start, start_delay, .. } = self.service();
+        let why = format!(
+            "{INTACT}An older etcd starts on it only after `etcdctl downgrade` on the running \
+             cluster. Go back to {needed} on this host, and start it{start_delay}:"
+        );
+        let mut steps = vec![Step::here(why, start)];
+
+        if self.facts.serving_peer().is_none() {
+            let why = format!(
+                "If {needed} cannot run, a restore converts the data for the older version. To \
+                 see its steps:"
+            );
+            steps.push(Step::recover(Place::ThisHost, why, self.diagnosis().forced(true)));
+        }
+        steps
     }
 
     /// Returns the steps that point etcd at its data in `directory` again.

@@ -156,7 +156,7 @@ pub(crate) async fn wait_out_obstacle(
         }
         Obstacle::AnotherLearner(id) => (
             LEARNER_CATCH_UP_TIMEOUT,
-            format!("member {id} to finish joining; etcd admits only one learner at a time"),
+            format!("member {id} to finish joining; etcd admits no further learner until then"),
         ),
         _ => (timeout, format!("the cluster to accept this member: {obstacle}")),
     };

@@ -14,6 +14,7 @@ use crate::lookup::key_reader::KeySource;
 use crate::recover::plan::RestoreSource;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::{LeaseChoice, Request};
+use crate::restore::members::MemberState;
 
 /// The maximum number of leased keys that are counted.
 const MAX_LEASED_KEYS: usize = 100_000;
@@ -219,7 +220,7 @@ fn member_label(facts: &RecoveryFacts) -> Option<&'static str> {
 /// alone proves nothing, because the cluster may have continued after it.
 fn is_last_state(facts: &RecoveryFacts, source: &RestoreSource) -> bool {
     let local = facts.local_restorable_revision();
-    let running = facts.member_states().filter_map(|state| Some(state.status()?.revision)).max();
+    let running = facts.member_states().filter_map(MemberState::revision).max();
     local.is_some()
         && source.revision >= local
         && local >= facts.backup_revision().max(running)

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use etcdr_repository::{Identities, SnapshotName};
 use etcdr_restore_engine::Error as EngineError;
-use etcdr_restore_engine::check::structure::is_damage_beyond_freelist;
 use etcdr_restore_engine::semantic::kinds;
-use etcdr_schemas::report::{Finding, FindingKind, History, Level, VerifyReport};
-use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind};
+use etcdr_schemas::report::{FindingKind, History, Level, SalvageBase, VerifyReport};
+use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, SnapshotId};
 use tokio::sync::OnceCell;
 
 use super::clients::ClientImpact;
@@ -36,6 +35,7 @@ use crate::restore::{Fallback, OpenedSource, previous_snapshot};
 use crate::support::file_stamp::{FileStamp, changed_file_error};
 use crate::support::skipped::{SkipReason, SkippedData};
 use crate::support::wait::PollTimer;
+use crate::verify::restorable::{require_intact, require_intact_output};
 
 /// The history of a restored point in time: only the current version of each key. The restore marks
 /// all revision history as compacted, and replaying that history could exceed etcd's quota.
@@ -392,7 +392,7 @@ async fn verify_source(
         None => source.location.clone(),
     };
 
-    let report = verify_records(context, source, &built, &new_file).await?;
+    let report = verify_records(context, source, &built, replayed.as_ref(), &new_file).await?;
     let revision = match source.location {
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
@@ -467,17 +467,71 @@ fn to_reference(source: &RestoreSource, replayed: Option<&OpenedSource>) -> Refe
     }
 }
 
+/// Where the database of a source comes from.
+enum Origin<'a> {
+    Stored,
+    /// etcdr has replayed changes on this snapshot, on this database file, or on another base.
+    Built {
+        snapshot: Option<SnapshotId>,
+        file: Option<&'a Path>,
+    },
+}
+
+impl<'a> Origin<'a> {
+    fn of(
+        source: &'a RestoreSource,
+        built: &lookup::Source<BuiltPoint>,
+        replayed: Option<&OpenedSource>,
+    ) -> Self {
+        if let lookup::Source::PointInTime(_, built) = built {
+            return Self::Built { snapshot: Some(built.found.base), file: None };
+        }
+        if let SourceLocation::Database { file, replay: Some(replay), .. } = &source.location
+            && let Some(replayed) = replayed
+            && replayed.written_database_path().is_some()
+            && let Some(salvage) = replayed.salvage()
+        {
+            return match salvage.base {
+                SalvageBase::Snapshot => Self::Built { snapshot: replay.snapshot, file: None },
+                SalvageBase::Empty | SalvageBase::SnapDb => {
+                    Self::Built { snapshot: None, file: None }
+                }
+                _ => Self::Built { snapshot: None, file: Some(file) },
+            };
+        }
+        Self::Stored
+    }
+}
+
 async fn verify_records(
     context: &Context<'_>,
     source: &RestoreSource,
     built: &lookup::Source<BuiltPoint>,
+    replayed: Option<&OpenedSource>,
     new_file: &MakeFile<'_>,
 ) -> Result<VerifyReport, Error> {
     let resolver = context.resolver(context.settings);
     let report = resolver.verify_borrowed(built, Level::Semantic, new_file, &context.stop).await?;
-    if let Some(Finding { code, place, message, .. }) = first_corruption(&report) {
-        let finding = format!("{code}: {place}: {message}");
-        return Err(RecoverError::CorruptSource { name: source.name(), finding }.into());
+    match Origin::of(source, built, replayed) {
+        Origin::Stored => require_intact(&source.name(), &report)?,
+        Origin::Built { snapshot, file } => {
+            let verify_base = async {
+                let base = match (snapshot, file) {
+                    (Some(id), _) => Reference::Name(id.into()),
+                    (None, Some(file)) => Reference::Path(file.to_owned()),
+                    (None, None) => return Ok(None),
+                };
+                let options = BuildOptions {
+                    purpose: Purpose::Restore,
+                    history: RESTORED_HISTORY,
+                    file: new_file,
+                    progress: &resolver.progress,
+                };
+                let base = resolver.look_up(&base, options).await.into_resolution().result?;
+                resolver.verify(base, Level::Semantic, new_file, &context.stop).await.map(Some)
+            };
+            require_intact_output(&source.name(), &report, snapshot, Box::pin(verify_base)).await?;
+        }
     }
 
     if let Some(description) = finding_message(&report, kinds::CONTENTS_UNKNOWN) {
@@ -523,10 +577,6 @@ async fn replay_wal(
         replay::build_database_from_wal(context, replay, facts.spare_dir.as_deref()).await?;
     context.report_warnings(&replay::wal_replay_warnings(&opened));
     Ok(Some(opened))
-}
-
-fn first_corruption(report: &VerifyReport) -> Option<&Finding> {
-    report.findings.iter().find(|finding| is_damage_beyond_freelist(finding))
 }
 
 fn finding_message(report: &VerifyReport, kind: FindingKind) -> Option<String> {

@@ -62,10 +62,10 @@ pub(crate) async fn wait_for_election(
 ) -> bool {
     let Some(limit) = election_wait(facts) else { return false };
     // The diagnosis depends on this host's member if that takes part.
-    let watched = if may_be_electing(&facts.own_member_state) {
+    let watched = if facts.own_member_state.may_be_electing() {
         vec![connect.clone()]
     } else {
-        let peers = facts.current_peers().filter(|peer| may_be_electing(&peer.state));
+        let peers = facts.current_peers().filter(|peer| peer.state.may_be_electing());
         peers.map(|peer| connect.with_endpoint(peer.client_url())).collect()
     };
 
@@ -100,15 +100,11 @@ pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
     }
 
     let has_leader = states.iter().any(|state| state.status_if_serving().is_some());
-    if has_leader && may_be_electing(own) {
+    if has_leader && own.may_be_electing() {
         return Some(LEADER_CONTACT_TIMEOUT);
     }
-    if !has_leader && states.into_iter().any(may_be_electing) {
+    if !has_leader && states.into_iter().any(MemberState::may_be_electing) {
         return Some(ELECTION_TIMEOUT);
     }
     None
-}
-
-const fn may_be_electing(state: &MemberState) -> bool {
-    matches!(state, MemberState::NoQuorum(_) | MemberState::NotReady)
 }

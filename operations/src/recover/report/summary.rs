@@ -129,9 +129,9 @@ fn describe_newest_data(facts: &RecoveryFacts) -> String {
     if facts.is_archive_advancing {
         return "Data is at risk in a restore: the cluster is taking writes elsewhere.".to_owned();
     }
-    if let Some((peer, status)) = peer_with_newer_data(facts) {
+    if let Some((peer, revision)) = peer_with_newer_data(facts) {
         let label = facts.label_of(&peer.member.name);
-        return format!("The newest data is on {label}, up to revision {}.", status.revision);
+        return format!("The newest data is on {label}, up to revision {revision}.");
     }
 
     let has_silent_peers = facts.current_peers().any(|peer| peer.state.status().is_none());

@@ -14,6 +14,7 @@ use crate::platform::systemd::obstacles::{masked_unit, missing_user};
 
 pub(super) const FLAGS: &str =
     "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";
+pub(super) const NEWER_DATA: &str = r#"version "3.7.0" is not supported"#;
 pub(super) const UNKNOWN_FLAG: &str = "flag provided but not defined: -new";
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -103,7 +104,8 @@ const RESTORED_LATER: FactsChange =
     |f| f.backups.highest_revision = Some(Revision(RESTORED_REVISION));
 
 /// Each cause, the changes that produce it, and a part of its first command.
-const CAUSES: [(&str, &[FactsChange], &str); 25] = [
+const CAUSES: [(&str, &[FactsChange], &str); 26] = [
+    ("etcd_too_old", &[|f| fail_with(f, NEWER_DATA)], "systemctl"),
     ("stopped", &[], "systemctl"),
     ("stopped", &[|f| fail_with(f, "flag provided but not defined: -removed")], "systemctl"),
     ("not_mounted", &[NO_DATA, |f| f.host_health.unmounted_disk = Some("/d".into())], "mount /d"),

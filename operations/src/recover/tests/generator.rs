@@ -9,8 +9,8 @@ use proptest::sample::select;
 use super::super::host::relocation::{MoveRecord, Proposal, Relocation};
 use super::super::probe::split::Holder;
 use super::causes::{
-    self, DUPLICATE, FLAGS, HELD, LOCKED, MASKED, NO_IMAGE, NO_RUNTIME, NO_USER, READ_ONLY,
-    UNKNOWN_FLAG, set_expired, set_process,
+    self, DUPLICATE, FLAGS, HELD, LOCKED, MASKED, NEWER_DATA, NO_IMAGE, NO_RUNTIME, NO_USER,
+    READ_ONLY, UNKNOWN_FLAG, set_expired, set_process,
 };
 use super::identity::{NEIGHBORS_BACKUPS, PLAIN_ETCD};
 use super::lineages::{split_from_backups, split_from_cp3, this_host};
@@ -116,7 +116,7 @@ pub(super) enum Machine {
 }
 
 /// The faults of a host, each with the only platform that can have it.
-const FAULTS: [(Option<Platform>, FactsChange); 18] = [
+const FAULTS: [(Option<Platform>, FactsChange); 19] = [
     (None, |f| f.host_health.free_disk_bytes = Some(1)),
     (None, READ_ONLY),
     (None, HELD),
@@ -130,6 +130,7 @@ const FAULTS: [(Option<Platform>, FactsChange); 18] = [
     (None, |f| f.former_database = f.database.is_none().then(|| database("/old", 100))),
     (None, |f| stop_with(f, ProcessState::Failed(UNKNOWN_FLAG.into()))),
     (None, |f| stop_with(f, ProcessState::Failed("permission denied".into()))),
+    (None, |f| stop_with(f, ProcessState::Failed(NEWER_DATA.into()))),
     (None, |f| stop_with(f, ProcessState::Killed("by signal 9".into()))),
     (Some(Platform::Kubeadm), LOST_FILES),
     (Some(Platform::Kubeadm), NO_KUBELET),

@@ -161,7 +161,7 @@ fn first_step_spares_intact_data(run: &Run) -> Judgment {
         .is_some_and(|data| data.corruption.is_none() && data.revision == Some(Revision(100)));
     let could_start = facts.member_states().all(|state| match state {
         Serving(_) | Unqueryable(_) => false,
-        NoQuorum(_) | NotReady | ConnectionRefused | Unreachable => true,
+        NoQuorum(_) | NoLogin(_) | NotReady | ConnectionRefused | Unreachable => true,
     });
     let is_in_place = run.world.machine == Machine::Same && !facts.is_held;
     if !(run.is_plain_diagnosis() && is_intact && could_start && is_in_place) {

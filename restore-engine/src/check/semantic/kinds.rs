@@ -42,8 +42,11 @@ kinds! {
         "No action is needed. etcd finishes the compaction the next time it starts.";
     /// The last finished compaction is newer than the last scheduled compaction.
     COMPACTION_ORDER = "mvcc.compaction.order", Damage, CORRUPT_SNAPSHOT_ADVICE;
-    /// The compact revision is higher than any revision that the database reached.
-    COMPACTION_BEYOND = "mvcc.compaction.beyond", Damage, CORRUPT_SNAPSHOT_ADVICE;
+    /// The compact revision is higher than the last record, although this etcd version keeps the
+    /// final tombstones. That proves no loss, because another version may have compacted.
+    COMPACTION_BEYOND = "mvcc.compaction.beyond", Warning,
+        "No action is needed if the cluster has had no write since it was upgraded or restored. \
+         Otherwise, compare the members with `etcdctl endpoint hashkv --cluster`.";
     /// The compact revision is higher than the last record, because the compaction removed the
     /// final tombstones.
     COMPACTION_TAIL = "mvcc.compaction.tail", Notice, NO_ACTION_ADVICE;

@@ -8,7 +8,7 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::disk;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{AuthSummary, Finding, FindingKind, OfflineHash};
-use etcdr_schemas::{EtcdVersion, ReadAt, Revision};
+use etcdr_schemas::{Behavior, EtcdVersion, ReadAt, Revision};
 use prost::Message as _;
 use serde::Deserialize;
 
@@ -110,7 +110,8 @@ fn read_with_lease_limit<R: ReadAt>(
     }
 
     if member_count == 0 {
-        let message = "the database lists no members, so etcd 3.6 will fail to start".to_owned();
+        let message =
+            "the database lists no members, so etcd 3.6 and later will fail to start".to_owned();
         small_buckets.findings.push(kinds::MEMBER_NONE.at("bucket members", message));
     }
 
@@ -207,15 +208,6 @@ fn check_removed_member(key: &[u8]) -> Option<RecordProblem> {
     id.is_none().then(|| (kinds::MEMBER_ROW, "the key is not a valid member ID".to_owned()))
 }
 
-/// The JSON value of the downgrade record in the `cluster` bucket.
-#[derive(Deserialize)]
-struct DowngradeJson {
-    #[serde(rename = "target-version", default)]
-    target: String,
-    #[serde(default)]
-    enabled: bool,
-}
-
 fn check_cluster_record(key: &[u8], value: &[u8]) -> Option<RecordProblem> {
     let invalid = |message: &str| Some((kinds::CLUSTER_ROW, message.to_owned()));
     match key {
@@ -226,13 +218,13 @@ fn check_cluster_record(key: &[u8], value: &[u8]) -> Option<RecordProblem> {
                 None => invalid("the value is not a valid version"),
             }
         }
-        buckets::cluster::DOWNGRADE => match serde_json::from_slice::<DowngradeJson>(value) {
-            Ok(DowngradeJson { target, enabled: true }) => {
+        buckets::cluster::DOWNGRADE => match schema::Downgrade::parse(value) {
+            Some(schema::Downgrade { target, enabled: true }) => {
                 let target: String = target.chars().take(40).collect();
                 Some((kinds::DOWNGRADE, format!("a downgrade to {target} was in progress")))
             }
-            Ok(_) => None,
-            Err(_) => invalid("the value is not valid downgrade JSON"),
+            Some(_) => None,
+            None => invalid("the value is not valid downgrade JSON"),
         },
         _ => None,
     }
@@ -504,18 +496,12 @@ impl MetaBucketChecker<'_> {
     }
 
     /// Returns `true` if the etcd version that wrote the database keeps a tombstone at exactly the
-    /// compact revision. Such a database always has a record at that revision (FORMATS.md 2.3).
+    /// compact revision (FORMATS.md 2.3). The compaction may still have been an older version's.
     fn keeps_tombstones_at_compact_revision(&self) -> bool {
         let server_version =
             self.manifest.and_then(|manifest| manifest.source.server_version.as_deref());
-        let server_version = server_version.and_then(|text| text.parse::<EtcdVersion>().ok());
-        let server_keeps_tombstones = server_version.is_some_and(|version| match version.minor {
-            ..4 => false,
-            4 => version.patch >= 34,
-            5 => version.patch >= 16,
-            6.. => true,
-        });
-        server_keeps_tombstones || self.facts.storage_version.is_some()
+        server_version.is_some_and(|text| Behavior::KeepsLastTombstones.is_in(text))
+            || self.facts.storage_version.is_some()
     }
 
     /// Reports each value in the snapshot manifest that differs from the database, except for the

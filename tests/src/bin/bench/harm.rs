@@ -80,7 +80,7 @@ fn scenario_command(
         "etcdctl" => {
             let mut command = Command::new(settings.tool("etcdctl"));
             let flags = ["--endpoints", endpoint, "--command-timeout", "600s", "snapshot", "save"];
-            command.env("ETCDCTL_API", "3").args(flags).arg(repo.dir.join("plain.db"));
+            command.args(flags).arg(repo.dir.join("plain.db"));
             Some(command)
         }
         "etcdr" => {

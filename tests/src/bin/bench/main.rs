@@ -298,7 +298,7 @@ fn measure_saves(
 
         let mut baseline = Command::new(settings.tool("etcdctl"));
         let flags = ["--endpoints", endpoint, "--command-timeout", "600s", "snapshot", "save"];
-        etcdctl.push(measure(baseline.env("ETCDCTL_API", "3").args(flags).arg(plain_file))?);
+        etcdctl.push(measure(baseline.args(flags).arg(plain_file))?);
 
         let mut command = repo.etcdr(settings);
         save.push(measure(command.args(["snapshot", "save", "--endpoints", endpoint]))?);
@@ -452,7 +452,7 @@ impl UsedEtcd {
     fn save_plain(&self, settings: &Settings, file: &Path) -> anyhow::Result<()> {
         let mut etcdctl = Command::new(settings.tool("etcdctl"));
         let flags = ["--endpoints", &self.endpoint, "--command-timeout=600s", "snapshot", "save"];
-        measure(etcdctl.env("ETCDCTL_API", "3").args(flags).arg(file)).map(drop)
+        measure(etcdctl.args(flags).arg(file)).map(drop)
     }
 }
 

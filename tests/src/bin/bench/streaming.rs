@@ -300,13 +300,7 @@ fn start_etcdctl_watch(
     config: &AgentConfig,
 ) -> anyhow::Result<WatcherProcess> {
     let mut command = Command::new(settings.tool("etcdctl"));
-    command.env("ETCDCTL_API", "3").args([
-        "--endpoints",
-        &config.endpoint,
-        "watch",
-        "--prefix",
-        "",
-    ]);
+    command.args(["--endpoints", &config.endpoint, "watch", "--prefix", ""]);
     Ok(WatcherProcess(command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn()?))
 }
 

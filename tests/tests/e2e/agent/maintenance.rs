@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
-use etcdr_tests::etcd::Cluster;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
 use etcdr_tests::fleet::{Agent, finished_runs, wait_until};
 use etcdr_tests::process::BackgroundProcess;
 use etcdr_tests::test_each_version;
@@ -25,6 +25,22 @@ fn start_cluster(backup: &mut BackupFixture) -> Cluster {
     cluster.ctl(&["put", "/a", "1"]);
     backup.use_cluster(&cluster);
     cluster
+}
+
+#[test]
+fn quota_is_known_without_metrics() {
+    let Some(version) = versions::of_minor(7) else { return };
+    let backup = BackupFixture::new();
+    let http = format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port());
+    let server_args = vec![http, "--quota-backend-bytes=4000000".to_owned()];
+    let settings = ClusterSettings { server_args, ..ClusterSettings::default() };
+    let cluster = Cluster::with_settings(version, 1, &backup.dir().join("live"), settings);
+
+    let mut agent = Agent::new(&backup, "a", cluster.endpoint(), "@yearly");
+    agent.config["maintenance"] = json!({"every": "1s"});
+    agent.write_config();
+    agent.start(&backup);
+    agent.wait_for_status("the quota", |status| status["quota"]["quota"] == 4_000_000);
 }
 
 /// After a restore or a long downtime, every schedule has missed a run.

@@ -74,7 +74,7 @@ fn wait_until_serving(running: &mut [BackgroundProcess], client_url: &str, extra
     let started = Instant::now();
     loop {
         let mut ctl = command(versions::newest().tool("etcdctl"));
-        ctl.env("ETCDCTL_API", "3").args(["--endpoints", client_url]).args(extra_args);
+        ctl.args(["--endpoints", client_url]).args(extra_args);
         if run_to_exit(ctl.args(["put", "a", "b"]), &[]).code == 0 {
             return;
         }
@@ -237,7 +237,7 @@ fn printed_start_command_configures_tls() {
 
     // Like the original cluster, the restored member rejects a client without a certificate.
     let mut ctl = command(versions::newest().tool("etcdctl"));
-    ctl.env("ETCDCTL_API", "3").args(["--endpoints", client_url, "--cacert", &ca, "get", "a"]);
+    ctl.args(["--endpoints", client_url, "--cacert", &ca, "get", "a"]);
     assert_ne!(run_to_exit(&mut ctl, &[]).code, 0);
 }
 
@@ -368,7 +368,7 @@ fn printed_join_command_adds_a_member_to_a_restored_member() {
     let started = Instant::now();
     loop {
         let mut ctl = command(version.tool("etcdctl"));
-        ctl.env("ETCDCTL_API", "3").args(["--endpoints", &client_url, "get", "/a"]);
+        ctl.args(["--endpoints", &client_url, "get", "/a"]);
         let output = run_to_exit(ctl.args(["--consistency", "s"]), &[]);
         if output.stdout_text().contains('1') {
             return;

@@ -27,7 +27,7 @@ fn etcd_tools_restore_an_exported_file(version: &EtcdVersion) {
 
     let members = one_member_layout(&backup);
     let mut tool = command(version.restore_tool());
-    tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
+    tool.args(["snapshot", "restore", &file, "--name", "m0"]);
     tool.arg("--data-dir").arg(&members[0].data_dir);
     tool.args(["--initial-cluster", &initial_cluster(&members)]);
     tool.args(["--initial-advertise-peer-urls", &members[0].peer_url]);

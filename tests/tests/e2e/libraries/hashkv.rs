@@ -22,7 +22,7 @@ use etcdr_schemas::{NoProgress, Revision};
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::oracle::keys_at;
 use etcdr_tests::process::{command, run_to_exit};
-use etcdr_tests::versions::{EtcdVersion, all_releases};
+use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::workload::Rng;
 use etcdr_tests::{rounds, test_each_version};
 use serde_json::Value;
@@ -204,7 +204,7 @@ fn compare_key_spaces(cluster: &Cluster, file: &Path, rng: &mut Rng, context: &s
 /// Compares the engine's status of `file` with `snapshot status` from every installed etcd version.
 fn compare_status(file: &Path, context: &str) {
     let offline = status(&open_db(file), 2).unwrap();
-    for version in all_releases() {
+    for version in versions() {
         let output = status_from_etcd_tool(version, file);
         let number =
             |name: &str| output[name].as_u64().unwrap_or_else(|| panic!("{name} in {output}"));
@@ -220,7 +220,7 @@ fn compare_status(file: &Path, context: &str) {
 fn status_from_etcd_tool(version: &EtcdVersion, file: &Path) -> Value {
     let tool: PathBuf = version.restore_tool();
     let mut tool = command(tool);
-    tool.env("ETCDCTL_API", "3").args(["snapshot", "status", "-w", "json"]).arg(file);
+    tool.args(["snapshot", "status", "-w", "json"]).arg(file);
     run_to_exit(&mut tool, &[]).assert_ok().json()
 }
 

@@ -25,7 +25,7 @@ use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::trees::remove_tree;
-use etcdr_tests::versions::{EtcdVersion, all_releases, versions};
+use etcdr_tests::versions::{EtcdVersion, versions};
 use etcdr_tests::{test_each_version, workload};
 use tempfile::TempDir;
 
@@ -133,7 +133,7 @@ impl EtcdProcess {
 
     fn ctl(&self, args: &[&str]) -> CommandOutput {
         let mut ctl = self.version.etcdctl();
-        ctl.env("ETCDCTL_API", "3").args(["--endpoints", &self.client]).args(args);
+        ctl.args(["--endpoints", &self.client]).args(args);
         run_to_exit(&mut ctl, &[])
     }
 
@@ -203,7 +203,7 @@ test_each_version!(restore_rolls_back_if_etcd_starts_during_the_swap);
 #[test]
 #[ignore = "extended: needs several etcd versions"]
 fn members_form_a_cluster_only_if_restored_from_the_same_snapshot() {
-    for version in all_releases() {
+    for version in versions() {
         let source = SourceSnapshot::for_version(version);
         let dir = TempDir::new().unwrap();
         let other_snapshot = dir.path().join("other.db");

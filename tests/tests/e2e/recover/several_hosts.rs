@@ -68,6 +68,27 @@ fn assert_one_cluster(hosts: &[Host], value: &str) {
     assert!(hosts.iter().all(|host| state(host) == state(&hosts[0])));
 }
 
+/// Without quorum, a member can check no password, and so does not report its status.
+#[test]
+#[ignore = "extended: waits for timeouts"]
+fn newer_survivor_is_found_although_it_cannot_check_the_password() {
+    on_three_hosts(|hosts, _| {
+        for args in ["user add root:secret", "user grant-role root root", "auth enable"] {
+            hosts[0].ctl(&args.split(' ').collect::<Vec<_>>()).assert_ok();
+        }
+        hosts[0].hold_containers(true);
+        hosts[0].power_off();
+        let put = || hosts[2].ctl(&["--user=root:secret", "put", "a", "two"]).code == 0;
+        wait_until("the others take a write", put, || hosts[2].log());
+        hosts[1].power_off();
+        hosts[0].power_on();
+        hosts[0].reconnect();
+
+        hosts[0].backup.set_env("ETCDCTL_USER", "root:secret");
+        assert_eq!(hosts[0].report(&[], 3)["situation"], "peer_is_newer");
+    });
+}
+
 #[test]
 #[ignore = "extended: slow"]
 fn rollback_and_undo_each_take_one_command_per_host() {

@@ -117,7 +117,7 @@ fn mount_and_restore_script(mounts: &str, member: &TestMember, etcd_bin_dir: &st
     let client = format!("http://127.0.0.1:{}", etcdr_tests::etcd::free_port());
     format!(
         "
-        PATH={etcd_bin_dir}:$PATH; export ETCDCTL_API=3
+        PATH={etcd_bin_dir}:$PATH
         put_back() {{ cp -a kept/. \"$1\"/ || exit 98; }}
         disk() {{
             rm -rf kept; cp -a \"$1\" kept; find \"$1\" -mindepth 1 -delete

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The contents of a database: a map from each bucket name to that bucket's keys and values.
-pub(super) type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
+pub(crate) type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 /// Writes a copy of the source's snapshot with `change` applied and a valid checksum, and returns
 /// its path.
@@ -35,7 +35,7 @@ fn write_modified_snapshot(
     write_modified_copy(backup, source.bytes(), change)
 }
 
-pub(super) fn write_modified_copy(
+pub(crate) fn write_modified_copy(
     backup: &BackupFixture,
     snapshot: Vec<u8>,
     change: impl Fn(&mut Buckets),
@@ -69,7 +69,7 @@ pub(super) fn write_modified_copy(
     file
 }
 
-pub(super) fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
+pub(crate) fn put_record(buckets: &mut Buckets, bucket: &[u8], key: &[u8], value: &[u8]) {
     buckets.entry(bucket.to_vec()).or_default().insert(key.to_vec(), value.to_vec());
 }
 
@@ -126,7 +126,7 @@ fn keys_with_a_missing_lease_crash_a_cluster_restored_by_etcdutl() {
 
     let members = one_member_layout(&backup);
     let mut tool = command(version.restore_tool());
-    tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", "m0"]);
+    tool.args(["snapshot", "restore", &file, "--name", "m0"]);
     tool.arg("--data-dir").arg(&members[0].data_dir);
     tool.args(["--initial-cluster", &etcdr_tests::etcd::initial_cluster(&members)]);
     tool.args(["--initial-advertise-peer-urls", &members[0].peer_url]);

@@ -114,7 +114,7 @@ fn a_lagging_follower_is_recovered_and_reported() {
 /// Restores a snapshot file with etcd's own tool, which keeps the member and cluster IDs.
 pub(super) fn restore_with_etcd_tool(version: &EtcdVersion, snapshot: &str, member: &TestMember) {
     let mut restorer = command(version.restore_tool());
-    restorer.env("ETCDCTL_API", "3").args(["snapshot", "restore", snapshot, "--name", "m0"]);
+    restorer.args(["snapshot", "restore", snapshot, "--name", "m0"]);
     restorer.args(["--initial-cluster", &initial_cluster(std::slice::from_ref(member))]);
     restorer
         .args(["--initial-advertise-peer-urls", &member.peer_url, "--data-dir"])

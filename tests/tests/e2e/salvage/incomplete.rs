@@ -6,7 +6,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::trees::remove_tree;
-use etcdr_tests::versions::{newest, oldest};
+use etcdr_tests::versions::{newest, of_minor, oldest};
 
 use super::clusters::restore_with_etcd_tool;
 use super::{DATABASE_PATH, RestoreOutcome, put_keys};
@@ -27,6 +27,26 @@ fn kubespray_backup_directory_is_restored_from_its_snapshot() {
 
     cluster.ctl(&["snapshot", "save", &backup.path("etcd-backup/snapshot.db")]);
     assert_eq!(RestoreOutcome::from_dir(&backup, &directory).live_keys(), 20);
+}
+
+#[test]
+fn writes_after_a_transaction_that_every_member_rejects_are_replayed() {
+    let Some(version) = of_minor(7) else { return };
+    let backup = BackupFixture::without_repository();
+    let cluster = Cluster::new(version, 1, backup.dir());
+    cluster.wait_for_cluster_version();
+    put_keys(&cluster, "early", 5);
+    cluster.ctl(&["compaction", "4"]);
+    let mut txn = version.etcdctl();
+    txn.args(["--endpoints", cluster.endpoint(), "txn"]);
+    let rejected = run_to_exit(&mut txn, b"\nput /rejected 1\nget /early/1 --rev 2\n\n\n");
+    rejected.assert_stderr("has been compacted");
+    put_keys(&cluster, "late", 3);
+
+    let directory = cluster.members[0].data_dir.clone();
+    drop(cluster);
+    fs::remove_file(directory.join(DATABASE_PATH)).unwrap();
+    assert_eq!(RestoreOutcome::from_dir(&backup, &directory).live_keys(), 8);
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn restore_each(
 
     for member in members {
         let mut tool = command(version.restore_tool());
-        tool.env("ETCDCTL_API", "3").args(["snapshot", "restore", &file, "--name", &member.name]);
+        tool.args(["snapshot", "restore", &file, "--name", &member.name]);
         tool.arg("--data-dir").arg(&member.data_dir);
         tool.args(["--initial-cluster", initial_members, "--initial-cluster-token", "one-cluster"]);
         tool.args(["--initial-advertise-peer-urls", &member.peer_url]);

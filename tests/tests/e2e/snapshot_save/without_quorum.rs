@@ -67,11 +67,8 @@ pub(crate) fn leader_index(cluster: &Cluster) -> usize {
     cluster.endpoints.iter().position(is_leader).expect("a leader")
 }
 
-fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
-    let backup = BackupFixture::new();
-    let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
-    cluster.ctl(&["put", "/a", "1"]);
-
+/// Adds a learner to a cluster at revision 2, and returns its process and its client URL.
+fn start_learner(backup: &BackupFixture, cluster: &Cluster) -> (BackgroundProcess, String) {
     let client_url = format!("http://127.0.0.1:{}", free_port());
     let learner = TestMember::new("m9", PathBuf::from(backup.path("live/m9.etcd")));
     cluster.wait_for_cluster_version();
@@ -89,12 +86,32 @@ fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
     ]);
     etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
     etcd.args(["--initial-cluster", &initial_cluster(&all_members)]);
-    let _etcd = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
+    let process = BackgroundProcess::start(&mut etcd, &backup.dir().join("m9.log"));
     let has_caught_up = || {
         let output = cluster.ctl_at(&client_url, &["endpoint", "status", "-w", "json"]);
         output.code == 0 && output.json()[0]["Status"]["header"]["revision"] == 2
     };
     wait_until("the learner has caught up", has_caught_up, String::new);
+    (process, client_url)
+}
+
+fn learner_is_reachable_with_a_password(version: &EtcdVersion) {
+    let mut backup = BackupFixture::new();
+    let mut cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
+    cluster.ctl(&["put", "/a", "1"]);
+    let _learner = start_learner(&backup, &cluster);
+    etcdr_tests::workload::enable_auth(&mut cluster);
+    backup.use_cluster(&cluster);
+
+    backup.run(&["snapshot", "save"]).assert_ok();
+}
+test_each_version!(learner_is_reachable_with_a_password);
+
+fn save_from_learner_behaves_like_etcdctl(version: &EtcdVersion) {
+    let backup = BackupFixture::new();
+    let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
+    cluster.ctl(&["put", "/a", "1"]);
+    let (_learner, client_url) = start_learner(&backup, &cluster);
 
     let save = ["snapshot", "save", "--stall-timeout", "5s", "-o", "json"];
     let output = backup.run(&[&save[..], &["--endpoints", &client_url]].concat());

@@ -190,7 +190,7 @@ fn small_database_is_restored_and_runs_on_100_mb_volume() {
     let file = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
     let [peer, client] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
     let script = format!(
-        "PATH={}:$PATH; export ETCDCTL_API=3
+        "PATH={}:$PATH
          \"$1\" snapshot restore {file} --data-dir small/d || exit 98
          etcd --data-dir small/d --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} \
              --initial-cluster default={peer} --listen-client-urls {client} \

@@ -307,7 +307,7 @@ fn hashed_revisions(backup: &BackupFixture) -> Vec<i64> {
 #[test]
 #[ignore = "extended: slow"]
 fn cached_compaction_hashes_verify_change_archive() {
-    for version in versions::all_releases() {
+    for version in versions::versions() {
         let mut backup = BackupFixture::new();
         let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
         cluster.put("/a", "1");

@@ -6,6 +6,7 @@ use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::EtcdVersion;
+use etcdr_tests::versions::of_minor;
 use serde_json::{Value, json};
 
 use super::{
@@ -123,11 +124,7 @@ fn enabling_authentication_triggers_a_snapshot_for_an_agent_with_a_certificate()
 #[test]
 #[ignore = "extended: older etcd versions"]
 fn without_metrics_auth_status_waits_for_the_end_of_an_upgrade_from_3_4() {
-    let versions = etcdr_tests::versions::versions();
-    let of_minor = |minor| versions.iter().rfind(|version| version.number.1 == minor);
-    let Some((old, new)) = of_minor(4).zip(of_minor(5)) else {
-        return etcdr_tests::skip::record("needs etcd 3.4 and 3.5");
-    };
+    let (Some(old), Some(new)) = (of_minor(4), of_minor(5)) else { return };
 
     let backup = BackupFixture::new();
     let mut cluster = Cluster::new(old, 3, backup.path("live").as_ref());
