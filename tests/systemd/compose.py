@@ -23,7 +23,8 @@ APP = """services:
   data:"""
 # The stages of the Dockerfile that have a shell and etcd, made of this host's programs.
 PLAYGROUND = """programs=$(type -P etcd etcdctl etcdr sh chown); mkdir -p /data
-    tar -chf /root/files.tar /bin/sh /data $programs $(ldd $programs | grep -o '/lib[^ :]*' | sort -u)
+    sh /shared/copy-libraries /root/libraries $programs
+    tar -chf /root/files.tar /bin/sh /data $programs -C /root/libraries $(ls /root/libraries)
     podman import --change WORKDIR=/data /root/files.tar docker.io/library/etcd:playground
     tar --delete -f /root/files.tar data
     podman import --change USER=65532:65532 --change 'ENTRYPOINT=["etcdr"]' /root/files.tar \
@@ -87,6 +88,7 @@ def container_sidecar_guide():
 def container_examples():
     prepare_host()
     shutil.copytree(PROJECT / "examples/compose", SHARED / "playground")
+    shutil.copy(PROJECT / "scripts/copy-libraries", SHARED)
     run("e1", PLAYGROUND)
 
     agents = "cd /shared/playground; exec </dev/null; podman compose"
