@@ -46,7 +46,7 @@ impl Repository {
         Ok(refused as u64)
     }
 
-    /// Sends one batch, and returns the keys that were deleted.
+    /// Sends one batch, and returns the keys whose deletion the storage backend confirmed.
     async fn try_batch(&self, keys: &[Path]) -> Result<BTreeSet<Path>> {
         let Some(first) = keys.first() else { return Ok(BTreeSet::new()) };
         let store = self.batch_store.as_ref().unwrap_or(&self.store);
@@ -61,7 +61,7 @@ impl Repository {
             }
         }
 
-        // A response that names no failure counts as a success, even if the backend did nothing.
+        // A backend can confirm every deletion of a batch and still apply none.
         if let Some(key) = deleted.last()
             && self.head_object(key).await?.is_some()
         {

@@ -214,13 +214,14 @@ impl Repository {
         was_created(self.create_without_precheck(&key, &record.encode(&key)?).await)
     }
 
-    /// Deletes a lock record. Only the agent that wrote the record may call this.
+    /// Deletes a lock record, and verifies that it is gone. Only the agent that wrote the record
+    /// may call this.
     ///
     /// # Errors
-    /// Returns [`Error::Store`] if the request fails.
+    /// Returns [`Error::Store`] if a request fails or the record still exists.
     pub async fn delete_claim(&self, slot: &Slot, number: u32) -> Result<()> {
         let key = layout::claim(&slot.lineage, &slot.schedule, slot.tick, number);
-        self.delete_object(&key).await.map(drop)
+        self.delete_and_verify(&key).await.map(drop)
     }
 }
 

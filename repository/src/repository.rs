@@ -642,31 +642,19 @@ impl Repository {
 
     /// Returns an object's metadata, or `None` if the object does not exist.
     pub(crate) async fn head_object(&self, key: &Path) -> Result<Option<ObjectMeta>> {
-        let head = with_retries(&self.retry_policy, || {
-            with_timeout(&self.retry_policy, "stat", key, self.store.head(key))
-        });
-        match head.await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
-            other => other.map(Some),
-        }
+        objects::head(self.store.as_ref(), key, &self.retry_policy).await
     }
 
-    /// Deletes an object. Returns `false` if the storage backend reports that it did not exist.
+    /// Deletes an object. Returns `false` if it did not exist.
     pub(crate) async fn delete_object(&self, key: &Path) -> Result<bool> {
         self.require_info()?;
-        let deleted = with_retries(&self.retry_policy, || {
-            with_timeout(&self.retry_policy, "delete", key, self.store.delete(key))
-        });
-        match deleted.await {
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(false),
-            other => other.map(|()| true),
-        }
+        objects::delete(self.store.as_ref(), key, &self.retry_policy).await
     }
 
     /// Deletes an object like [`Repository::delete_object`], then verifies that the object is gone.
     pub(crate) async fn delete_and_verify(&self, key: &Path) -> Result<bool> {
         self.require_info()?;
-        objects::remove(self.store.as_ref(), key, &self.retry_policy).await
+        objects::delete_and_verify(self.store.as_ref(), key, &self.retry_policy).await
     }
 
     /// Copies an object to a key that must not exist yet.

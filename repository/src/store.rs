@@ -2,6 +2,7 @@
 
 mod activity;
 mod azure;
+mod batch_request;
 pub(crate) mod confirmed_listing;
 pub(crate) mod fetch;
 mod gcs;
@@ -49,6 +50,7 @@ pub(crate) type Store = Arc<dyn ObjectStore>;
 
 /// An open storage backend, together with access to its incomplete uploads.
 pub(crate) struct OpenedStore {
+    /// A client that needs no batch request to delete one object.
     pub(crate) store: Store,
     pub(crate) uploads: IncompleteUploadBackend,
     /// A client that deletes in batches, if `store` does not.
@@ -122,8 +124,9 @@ fn connect(location: &Location, options: &StoreOptions) -> Result<OpenedStore> {
     if location.is_local() {
         return Ok(opened);
     }
-    let store = options.read_memory.wrap(opened.store, location.to_string(), &options.variables);
-    Ok(OpenedStore { store, ..opened })
+    let wrap = |store| options.read_memory.wrap(store, location.to_string(), &options.variables);
+    let (store, batch_store) = (wrap(opened.store), opened.batch_store.map(wrap));
+    Ok(OpenedStore { store, batch_store, ..opened })
 }
 
 fn open_backend(location: &Location, options: &StoreOptions) -> Result<OpenedStore> {
@@ -134,8 +137,8 @@ fn open_backend(location: &Location, options: &StoreOptions) -> Result<OpenedSto
             return Ok(OpenedStore { store, uploads, batch_store: None });
         }
         StoreKind::S3(bucket) => return open_s3(location, bucket, options),
+        StoreKind::Gcs(bucket) => return gcs::open_gcs(location, bucket, options),
         StoreKind::Memory => Arc::new(InMemory::new()),
-        StoreKind::Gcs(bucket) => gcs::open_gcs(location, bucket, options)?,
         StoreKind::Azure(bucket) => azure::open_azure(location, bucket, options)?,
     };
     Ok(OpenedStore { store, uploads: IncompleteUploadBackend::Unsupported, batch_store: None })

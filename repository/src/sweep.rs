@@ -491,8 +491,11 @@ impl Repository {
 
         for upload in uploads.into_iter().filter(|upload| grace.passed(objects, upload.started_at))
         {
-            let outcome =
-                if options.dry_run { None } else { Some(self.abort_upload(&upload).await?) };
+            let outcome = if options.dry_run {
+                None
+            } else {
+                Some(self.abort_upload(cluster, &upload).await?)
+            };
             swept.record_object(SweptObject {
                 key: upload.key.to_string(),
                 kind: SweptKind::Part,
@@ -503,10 +506,21 @@ impl Repository {
         Ok(())
     }
 
-    async fn abort_upload(&self, upload: &IncompleteUpload) -> Result<PruneOutcome> {
-        classify_deletion(
-            with_retries(&self.retry_policy, || self.incomplete_uploads.abort(upload)).await,
-        )
+    async fn abort_upload(
+        &self,
+        cluster: &ClusterName,
+        upload: &IncompleteUpload,
+    ) -> Result<PruneOutcome> {
+        let aborted = with_retries(&self.retry_policy, || self.incomplete_uploads.abort(upload));
+        let outcome = classify_deletion(aborted.await)?;
+        if outcome != PruneOutcome::Gone {
+            return Ok(outcome);
+        }
+
+        // An endpoint that cannot abort uploads may also respond with "not found".
+        let left = with_retries(&self.retry_policy, || self.incomplete_uploads.list(cluster));
+        let is_left = left.await?.iter().any(|it| it.key == upload.key && it.id == upload.id);
+        Ok(if is_left { PruneOutcome::Withheld } else { PruneOutcome::Gone })
     }
 }
 

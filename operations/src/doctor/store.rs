@@ -2,7 +2,7 @@
 //! writes and deletion.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error, Repository, SnapshotName};
+use etcdr_repository::{Error, Repository, SnapshotName, StoreFault};
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, UpkeepTask};
@@ -238,6 +238,12 @@ impl ConfigChecker<'_> {
         match deleted {
             Ok(()) => self.record_passed("store.delete", "objects can be deleted"),
             Err(error) if is_pruning_scheduled => self.record_failed("store.delete", &error),
+            Err(error) if error.store_fault() == Some(StoreFault::NotAsWritten) => {
+                let advice = "Check that the storage backend and any proxy in front of it apply \
+                              DELETE requests. Pruning frees no space until they do.";
+                let detail = format!("cannot delete objects: {error}");
+                self.record_result("store.delete", Checked::Warning, detail, Some(advice.into()));
+            }
             Err(error) => {
                 let advice = "This is fine for credentials that are only used to take backups. Use \
                             credentials with delete permission for pruning.";

@@ -94,7 +94,7 @@ pub(crate) struct IdentityFailure(#[source] pub(crate) object_store::Error);
 #[error("no response within {} s", .0.as_secs())]
 pub(crate) struct RequestTimeout(pub(crate) Duration);
 
-/// A write to a local repository, at the given path, that has disappeared since it was opened.
+/// A change to a local repository, at the given path, that has disappeared since it was opened.
 #[derive(Debug, thiserror::Error)]
 #[error("the directory was moved, deleted or unmounted while it was in use")]
 pub(crate) struct RepositoryGone(pub(crate) std::path::PathBuf);
@@ -166,7 +166,6 @@ impl StoreFault {
             .or_else(|| {
                 texts.iter().find_map(|text| classify_http_status(parse_http_status(text)?))
             })
-            .or_else(|| texts.iter().find_map(|text| classify_batch_delete_failure(text)))
             .or_else(|| {
                 causes.iter().any(|cause| cause.is::<RequestTimeout>()).then_some(Unanswered)
             })
@@ -305,16 +304,6 @@ fn parse_http_status(text: &str) -> Option<u16> {
     rest.get(..3)?.parse().ok()
 }
 
-/// Classifies one delete of an Azure batch, of which object_store reports only the status. For a
-/// delete, 409 means an immutability policy, a legal hold or existing blob snapshots.
-fn classify_batch_delete_failure(text: &str) -> Option<StoreFault> {
-    let (_, failure) = text.split_once("Bulk delete request failed")?;
-    match failure.rsplit_once("(code: ")?.1.get(..3)?.parse().ok()? {
-        409 => Some(Locked),
-        status => classify_http_status(status),
-    }
-}
-
 /// Classifies an error of an identity service, which would be `fault` if the backend had sent it.
 fn classify_identity_failure(fault: StoreFault, texts: &[String]) -> StoreFault {
     /// The codes that AWS STS and OAuth 2.0 services send with status 400, but expect a retry for.
@@ -438,6 +427,7 @@ const ERROR_CODES_BY_FAULT: &[(StoreFault, &[&str])] = &[
             "objectUnderActiveHold",
             "BlobImmutableDueToPolicy",
             "BlobImmutableDueToLegalHold",
+            "SnapshotsPresent",
         ],
     ),
     (Archived, &["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"]),
@@ -865,14 +855,6 @@ mod tests {
         let text = "Error performing PUT http://169.254.169.254/latest/api/token in 1.2ms - Server \
                     returned non-2xx status code: 403 Forbidden: ";
         assert_eq!(fault_for_message(text), NoCredentials);
-    }
-
-    #[test]
-    fn failed_delete_in_an_azure_batch_is_classified_by_its_status() {
-        for (status, fault) in [(403, Denied), (409, Locked), (412, Exists), (503, Unavailable)] {
-            let text = format!("Bulk delete request failed for key a/b: Reason. (code: {status})");
-            assert_eq!(fault_for_message(&text), fault, "{status}");
-        }
     }
 
     fn fault_for_message(text: &str) -> StoreFault {

@@ -1,7 +1,7 @@
 //! Opens Google Cloud Storage buckets. Requires the `gcp` feature.
 
 use super::location::{BucketPath, Location, StoreOptions};
-use super::{Result, Store};
+use super::{OpenedStore, Result};
 
 /// Opens a Google Cloud Storage bucket.
 ///
@@ -13,7 +13,7 @@ pub(super) fn open_gcs(
     location: &Location,
     bucket: &BucketPath,
     options: &StoreOptions,
-) -> Result<Store> {
+) -> Result<OpenedStore> {
     use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 
     let (mut settings, client_options) =
@@ -31,8 +31,16 @@ pub(super) fn open_gcs(
     let to_error = |source| super::store_settings_error(location, &source);
     let unmarked = builder.clone().build().map_err(to_error)?;
     let credentials = super::identity::with_marked_errors(unmarked.credentials());
-    let store = builder.with_credentials(credentials).build().map_err(to_error)?;
-    Ok(super::with_prefix(store, bucket))
+    let builder = builder.with_credentials(credentials);
+
+    // Batches belong to the JSON API, which some endpoints lack. All else uses the XML API.
+    let store = builder.clone().with_disable_bulk_delete(true).build().map_err(to_error)?;
+    let batch_store = builder.build().map_err(to_error)?;
+    Ok(OpenedStore {
+        store: super::with_prefix(store, bucket),
+        uploads: super::IncompleteUploadBackend::Unsupported,
+        batch_store: Some(super::with_prefix(batch_store, bucket)),
+    })
 }
 
 /// Replaces the path of a service account key with the key, because object_store rejects a file
@@ -60,6 +68,10 @@ fn inline_service_account(settings: &mut [(object_store::gcp::GoogleConfigKey, S
 }
 
 #[cfg(not(feature = "gcp"))]
-pub(super) fn open_gcs(location: &Location, _: &BucketPath, _: &StoreOptions) -> Result<Store> {
+pub(super) fn open_gcs(
+    location: &Location,
+    _: &BucketPath,
+    _: &StoreOptions,
+) -> Result<OpenedStore> {
     Err(super::missing_feature_error(location, "Google Cloud Storage"))
 }

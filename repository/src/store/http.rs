@@ -28,6 +28,7 @@ use object_store::{
     PutResult, Result,
 };
 
+use super::batch_request::{self, BatchFormat};
 use super::listing_page::{PageDefect, find_defect};
 use super::proxy::bypasses_proxy;
 use super::retry::RetryPolicy;
@@ -174,6 +175,8 @@ impl HttpService for TimeoutHttpClient {
             }
         } else if is_upload_completion(request.method(), request.uri()) {
             self.complete_upload(request).await
+        } else if let Some(format) = BatchFormat::of(&request) {
+            self.delete_batch(request, format).await
         } else if is_copy(request.headers()) {
             detect_error_in_success_body(self.send_once(request).await?).await
         } else {
@@ -201,6 +204,32 @@ impl TimeoutHttpClient {
         let expected_bytes = activity::requested_range_len(request.headers());
         let response = client.execute(activity::with_progress_reports(request).await).await?;
         Ok(activity::observe_response(response, expected_bytes, self.timeouts.transfer))
+    }
+
+    /// Sends a batch deletion. Returns an error response in place of a successful one that lacks
+    /// the result for an object.
+    async fn delete_batch(
+        &self,
+        request: HttpRequest,
+        format: BatchFormat,
+    ) -> Result<HttpResponse, HttpError> {
+        if let Some(deletion) = batch_request::unwrap_single_deletion(&request) {
+            return self.send_once(deletion).await.map(batch_request::wrap_single_result);
+        }
+
+        let requested = request.body().as_bytes().cloned().unwrap_or_default();
+        let response = self.send_once(request).await?;
+        if !response.status().is_success() {
+            return Ok(response);
+        }
+
+        let (parts, body) = response.into_parts();
+        let results = body.bytes().await?;
+        if format.is_complete(&requested, &results) {
+            return Ok(HttpResponse::from_parts(parts, HttpResponseBody::from(results)));
+        }
+        let message = "the response does not have a result for each object".to_owned();
+        Ok(error_response(http::StatusCode::BAD_REQUEST, "IncompleteBatchResponse", message))
     }
 
     /// Sends a request that completes a multipart upload, and retries it for a limited time.

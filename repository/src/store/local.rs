@@ -423,7 +423,19 @@ impl ObjectStore for LocalStore {
                     .await?
             }
         });
-        self.limit.stream(self.inner.delete_stream(checked.boxed()))
+
+        // Every file is missing from the mount point of an unmounted disk, but none is deleted.
+        let store = self.clone();
+        let confirmed = self.inner.delete_stream(checked.boxed()).then(move |deleted| {
+            let store = store.clone();
+            async move {
+                if matches!(deleted, Err(object_store::Error::NotFound { .. })) {
+                    blocking(move || store.check_present()).await??;
+                }
+                deleted
+            }
+        });
+        self.limit.stream(confirmed.boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {

@@ -408,6 +408,7 @@ const VARIABLE_FORMATS_BY_NAME: &[(&str, VariableFormat)] = &[
     ("GOOGLE_SERVICE_ACCOUNT_KEY", VariableFormat::Text),
     ("GOOGLE_BASE_URL", VariableFormat::Url),
     ("GOOGLE_SKIP_SIGNATURE", VariableFormat::Boolean),
+    ("GOOGLE_DISABLE_BULK_DELETE", VariableFormat::Boolean),
     ("AZURE_STORAGE_ACCOUNT_NAME", VariableFormat::DnsLabel),
     ("AZURE_STORAGE_ACCOUNT_KEY", VariableFormat::AsciiToken),
     ("AZURE_STORAGE_SAS_KEY", VariableFormat::AsciiToken),

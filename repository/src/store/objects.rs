@@ -243,33 +243,54 @@ pub(crate) async fn upload(
     .await
 }
 
-/// Deletes an object and verifies that it is gone. Returns `false` if the backend reports that the
-/// object did not exist.
-pub(crate) async fn remove(
+/// Deletes an object. Returns `false` if the object did not exist.
+///
+/// An endpoint or a proxy without deletions also responds with "not found", so that response counts
+/// only if the object is really absent. Otherwise, this fails with [`StoreFault::NotAsWritten`].
+pub(crate) async fn delete(
     store: &dyn ObjectStore,
     key: &Path,
     retry_policy: &RetryPolicy,
 ) -> Result<bool> {
-    let is_missing = |error: &Error| error.store_fault() == Some(StoreFault::Missing);
-    match with_retries(retry_policy, || {
-        with_timeout(retry_policy, "delete", key, store.delete(key))
-    })
-    .await
-    {
-        Err(error) if is_missing(&error) => return Ok(false),
-        other => other?,
+    let deleted =
+        with_retries(retry_policy, || with_timeout(retry_policy, "delete", key, store.delete(key)));
+    match deleted.await {
+        Err(error) if error.store_fault() == Some(StoreFault::Missing) => {}
+        other => return other.map(|()| true),
     }
 
-    match with_retries(retry_policy, || with_timeout(retry_policy, "stat", key, store.head(key)))
-        .await
-    {
-        Err(error) if is_missing(&error) => Ok(true),
-        Err(error) => Err(error),
-        Ok(_) => Err(write_not_applied_error(
-            "delete",
-            key,
-            "the object still exists after it was deleted",
-        )),
+    if head(store, key, retry_policy).await?.is_some() {
+        let reason = "the response was \"not found\", but the object still exists";
+        return Err(write_not_applied_error("delete", key, reason));
+    }
+    Ok(false)
+}
+
+/// Like [`delete`], but also verifies that the object is gone after the backend reported success.
+pub(crate) async fn delete_and_verify(
+    store: &dyn ObjectStore,
+    key: &Path,
+    retry_policy: &RetryPolicy,
+) -> Result<bool> {
+    let existed = delete(store, key, retry_policy).await?;
+    if existed && head(store, key, retry_policy).await?.is_some() {
+        let reason = "the object still exists after it was deleted";
+        return Err(write_not_applied_error("delete", key, reason));
+    }
+    Ok(existed)
+}
+
+/// Returns an object's metadata, or `None` if the object does not exist.
+pub(crate) async fn head(
+    store: &dyn ObjectStore,
+    key: &Path,
+    retry_policy: &RetryPolicy,
+) -> Result<Option<ObjectMeta>> {
+    let metadata =
+        with_retries(retry_policy, || with_timeout(retry_policy, "stat", key, store.head(key)));
+    match metadata.await {
+        Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(None),
+        other => other.map(Some),
     }
 }
 
@@ -313,14 +334,8 @@ impl ObjectWriter<'_> {
 
     /// Returns `true` if the object still has the ETag of `version`.
     async fn is_current(&self, version: &UpdateVersion) -> Result<bool> {
-        let current = with_retries(self.retry_policy, || {
-            with_timeout(self.retry_policy, "stat", self.key, self.store.head(self.key))
-        });
-        match current.await {
-            Ok(current) => Ok(current.e_tag.is_some() && current.e_tag == version.e_tag),
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let current = head(self.store, self.key, self.retry_policy).await?;
+        Ok(current.is_some_and(|it| it.e_tag.is_some() && it.e_tag == version.e_tag))
     }
 
     /// Verifies that the backend returns the bytes that were written.

@@ -46,6 +46,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("GOOGLE_APPLICATION_CREDENTIALS", "/nowhere"),
     ("GOOGLE_BASE_URL", "http://127.0.0.1:1"),
     ("GOOGLE_SKIP_SIGNATURE", "true"),
+    ("GOOGLE_DISABLE_BULK_DELETE", "true"),
     ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
     ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5"),
     ("AZURE_STORAGE_SAS_KEY", "sv=1&sig=x"),

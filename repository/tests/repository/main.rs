@@ -6,6 +6,7 @@
 mod chunks;
 mod conformance;
 mod copying;
+mod deletion;
 mod downloads;
 mod environment;
 mod faults;

@@ -185,6 +185,30 @@ fn snapshot_data_is_stored_once_without_delete_permission() {
     backup.run(&["verify", "latest", "--level", "content"]).assert_ok();
 }
 
+/// A gateway that does not route deletions responds with "not found", and keeps the object.
+#[test]
+fn config_check_warns_if_its_test_object_survives_the_deletion() {
+    let s3 = S3Server::start();
+    let mut backup = BackupFixture::with_repository(&s3.url(), &s3.env(&s3.address));
+    let cluster = one_member_cluster(&mut backup);
+    let config = json!({"etcd": {"endpoint": cluster.endpoint()}, "repository": {"url": s3.url()}});
+    let file = backup.path("check.yaml");
+    std::fs::write(&file, config.to_string()).unwrap();
+    s3.quirks.set_rejection(Some(RejectionRule {
+        method: Some(Method::DELETE),
+        uri_contains: "",
+        status: 404,
+        code: "NotFound",
+        extra_xml: "",
+    }));
+
+    let report = backup.run(&["config", "check", "--config", &file, "-o", "json"]).json();
+
+    let checks = report["checks"].as_array().unwrap();
+    let delete = checks.iter().find(|check| check["name"] == "store.delete");
+    assert_eq!(delete.map(|check| &check["result"]), Some(&json!("warning")), "{report}");
+}
+
 /// Ceph denies access to missing objects under the policies in `examples/s3`.
 #[test]
 fn denied_object_counts_as_missing_if_it_is_not_listed() {
