@@ -37,7 +37,7 @@ pub(crate) struct ArchivedRepository {
     held_id: &'static str,
 }
 
-const ARCHIVED_REPOSITORIES: [ArchivedRepository; 11] = [
+const ARCHIVED_REPOSITORIES: [ArchivedRepository; 12] = [
     // Signed, with an agent's locks, a hold, a prune and an audit.
     ArchivedRepository {
         dir_name: "snapshots",
@@ -92,6 +92,7 @@ const ARCHIVED_REPOSITORIES: [ArchivedRepository; 11] = [
     COMMIT_A8672EA4,
     COMMIT_2A36FDA4,
     WITH_ENCRYPTED_CHECKSUMS,
+    COMMIT_80F844F7,
 ];
 
 /// A signed repository with archived changes, host files and key indexes. Its hashes were reported
@@ -222,6 +223,24 @@ const WITH_ENCRYPTED_CHECKSUMS: ArchivedRepository = ArchivedRepository {
     held_id: "20270105T180455Z-r00000000000000000003-b4493f87",
 };
 
+/// Like [`WITH_ENCRYPTED_CHECKSUMS`], with host files. Every snapshot and every archived revision
+/// is listed, with the hash that the live member reported.
+const COMMIT_80F844F7: ArchivedRepository = ArchivedRepository {
+    dir_name: "80f844f7",
+    recovery_points: &[
+        ("20270108T185631Z-r00000000000000000002-261175ce", 930_324_479),
+        ("20270108T185635Z-r00000000000000000003-87b48232", 1_608_840_082),
+        ("@r4", 1_545_304_061),
+        ("@r5", 1_716_635_804),
+        ("@r6", 2_030_854_276),
+        ("latest", 2_211_051_841),
+        ("now", 3_451_272_343),
+    ],
+    snapshot_count: 3,
+    pruned_count: 2,
+    held_id: "20270108T185635Z-r00000000000000000003-87b48232",
+};
+
 /// Returns a fixture that uses a copy of the archived repository and its keys.
 pub(crate) fn open_archived_repository(archived: &ArchivedRepository) -> BackupFixture {
     open_copy_of(archived.dir_name)
@@ -348,6 +367,15 @@ fn host_files_of_an_earlier_version_are_exported() {
     assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let manifest = fs::read_to_string(backup.path("host/etc/kubernetes/manifests/etcd.yaml"));
     assert!(manifest.unwrap().contains("--name=cp1"));
+}
+
+#[test]
+fn host_files_are_exported_from_a_snapshot_with_encrypted_checksums() {
+    let backup = open_archived_repository(&COMMIT_80F844F7);
+    backup.run(&["snapshot", "export", "latest", "--files", &backup.path("host")]).assert_ok();
+
+    let key = fs::read_to_string(backup.path("host/srv/pki/ca.key")).unwrap();
+    assert_eq!(key, "not a real CA key\n");
 }
 
 /// `snapshot get` falls back to a full scan when it cannot read an index, so the index is also

@@ -12,8 +12,8 @@ use etcdr_tests::fleet::wait_until;
 use serde_json::json;
 
 use super::{
-    ArchivedRepository, COMMIT_2A36FDA4, COMMIT_4C0D6582, COMMIT_78A751FE, COMMIT_A8672EA4,
-    WITH_ENCRYPTED_CHECKSUMS, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS,
+    ArchivedRepository, COMMIT_2A36FDA4, COMMIT_4C0D6582, COMMIT_78A751FE, COMMIT_80F844F7,
+    COMMIT_A8672EA4, WITH_ENCRYPTED_CHECKSUMS, WITH_HOST_FILES, WITH_LINEAGES, WITH_POSITIONS,
     open_archived_repository,
 };
 use crate::stream::archiving_agent;
@@ -28,7 +28,7 @@ struct ArchivedState {
     verified: &'static [bool],
 }
 
-const ARCHIVED_STATES: [ArchivedState; 8] = [
+const ARCHIVED_STATES: [ArchivedState; 9] = [
     ArchivedState {
         repository: WITH_HOST_FILES,
         newest_id: "20261226T012751Z-r00000000000000000025-560432d7",
@@ -76,6 +76,12 @@ const ARCHIVED_STATES: [ArchivedState; 8] = [
         newest_id: "20270105T180506Z-r00000000000000000007-9bfde4ba",
         last_archived: 8,
         verified: &[true; 4],
+    },
+    ArchivedState {
+        repository: COMMIT_80F844F7,
+        newest_id: "20270108T185643Z-r00000000000000000007-aecb5e1a",
+        last_archived: 8,
+        verified: &[true; 3],
     },
 ];
 
