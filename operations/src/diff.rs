@@ -230,6 +230,7 @@ impl Differences {
             difference.revert = RevertState::Routine;
         }
         difference.encrypted = sides().any(|side| side.is_encrypted);
+        difference.undecoded = sides().any(|side| side.is_undecoded);
         let lacks_fields = change == ChangeKind::Changed && rules.detail == Detail::Fields;
         self.list(
             key,
@@ -297,6 +298,7 @@ fn new_difference(key: &[u8], change: ChangeKind) -> ObjectDifference {
         fields: Vec::new(),
         more_fields: 0,
         encrypted: false,
+        undecoded: false,
         writes: Vec::new(),
         revert: revert::initial_state(key, change),
     }

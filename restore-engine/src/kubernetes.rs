@@ -2,16 +2,18 @@
 //!
 //! The API server stores an object under `<prefix>/<resource>/[<namespace>/]<name>`. Custom and
 //! aggregated types have their API group before the resource, and a few resources use legacy names
-//! (FORMATS.md 7). A value is the object in a protobuf envelope, JSON or CBOR, or it is encrypted
-//! and has a prefix that names the provider and the encryption key.
+//! (FORMATS.md 7). A value is the object in a protobuf envelope, JSON or CBOR. It may be
+//! compressed, and then encrypted behind a prefix that names the provider and the encryption key.
 
 use std::fmt;
 
 use etcdr_schemas::report::EncryptionKey;
 use key_rules::kubectl_resource_name;
 
+mod cbor;
 mod checklist;
 mod compare;
+mod compression;
 mod decode;
 pub mod facts;
 mod fields;
@@ -23,6 +25,7 @@ mod message;
 mod metadata;
 mod selector;
 mod served;
+mod unreadable;
 mod value;
 
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
@@ -30,17 +33,19 @@ pub use compare::{
     ComparedState, Continuation, KeptVersion, KeyFilter, KeyState, PLAIN_KEYS, Summarize,
     VisitDifference, compare,
 };
+pub use compression::decompress;
 pub use decode::{DecodedObject, UnknownFields, decode};
-pub use key_rules::{PREFIXES, is_internal};
-pub(crate) use key_rules::{
-    api_server_lease_prefixes, is_api_server_lease_key, is_api_server_record,
-};
+pub use key_rules::{PREFIXES, is_api_server_record, is_internal};
+pub(crate) use key_rules::{api_server_lease_prefixes, is_api_server_lease_key};
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use labels::{InvalidLabelSelector, LabelSelector};
 pub use manifest::{LAST_APPLIED_ANNOTATION, ManifestMetadata, to_manifest};
 pub use metadata::Metadata;
 pub use selector::{AmbiguousKind, ObjectName, Selector};
-pub use value::{Encoding, encoding, has_service};
+pub use unreadable::Unreadable;
+pub use value::{
+    ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, encoding, has_service,
+};
 
 /// The Kubernetes object that an etcd key identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -105,7 +105,8 @@ pub(super) struct Args {
     ///   is a root user.
     ///
     /// - Each Kubernetes value is a well-formed protobuf envelope, JSON document, CBOR document or
-    ///   encrypted value. For encrypted values, the report lists the encryption providers and key
+    ///   encrypted value, with or without compression. A value in an unknown encoding is reported
+    ///   as not checked. For encrypted values, the report lists the encryption providers and key
     ///   names, because you cannot use the backup without those keys.
     ///
     /// At the `semantic` level, the report (`etcdr/verify/v1`) includes a `contents` field that

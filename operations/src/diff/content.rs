@@ -2,10 +2,10 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use etcdr_restore_engine::kubernetes::{ObjectKey, UnknownFields, decode};
+use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, ObjectKey, UnknownFields, decode};
 use serde_json::Value;
 
-use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+use crate::support::at_rest::EncryptionConfig;
 
 /// The metadata that the API server updates with other changes.
 const BOOKKEEPING_METADATA: [&str; 3] = ["managedFields", "resourceVersion", "generation"];

@@ -1,11 +1,11 @@
 //! Decides which keys a comparison reads, which it omits, and which values it may show.
 
-use etcdr_restore_engine::kubernetes::{KeyState, ObjectKey, Selector};
+use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, KeyState, ObjectKey, Selector};
 
 use super::content::Content;
 use super::fields::Visibility;
 use super::routine;
-use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+use crate::support::at_rest::EncryptionConfig;
 
 /// The options of a comparison.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use etcdr_restore_engine::kubernetes::{Encoding, KeptVersion, KeyState, encoding};
+use etcdr_restore_engine::kubernetes::{Encoding, KeptVersion, KeyState, ObjectKey, encoding};
 
 use super::content::{Content, Digest};
 use super::routine;
@@ -24,6 +24,8 @@ pub(super) struct Summary {
     pub(super) is_selected: bool,
     /// Whether it cannot be decrypted.
     pub(super) is_encrypted: bool,
+    /// Whether it has the key of a Kubernetes object, and a plaintext that cannot be decoded.
+    pub(super) is_undecoded: bool,
 }
 
 impl Summary {
@@ -52,10 +54,13 @@ impl<'a> Summarizer<'a> {
             is_routine: routine::is_routine(state, &content),
             is_selected: self.rules.selects_labels(&content),
             is_encrypted: matches!(content, Content::Encrypted(_)),
+            is_undecoded: matches!(content, Content::Bytes(_))
+                && ObjectKey::parse(&state.key).is_some(),
             digest: content.digest(),
         };
 
-        if summary.is_encrypted
+        // A wrong aescbc key can yield a plaintext too.
+        if (summary.is_encrypted || summary.is_undecoded)
             && !(summary.is_routine && self.rules.omits_routine(&state.key))
             && let Encoding::Encrypted { provider, key } = encoding(&state.value)
         {

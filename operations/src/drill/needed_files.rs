@@ -31,8 +31,8 @@ impl ScenarioRunner<'_> {
         }
 
         Ok(match search.provide(unsearched.needs.clone(), revision, scan).await {
-            Ok(Provision { missing, has_host_files, .. }) => {
-                NeededFiles { missing, has_host_files, ..unsearched }
+            Ok(Provision { missing, unchecked, has_host_files, .. }) => {
+                NeededFiles { missing, unchecked, has_host_files, ..unsearched }
             }
             Err(error) => NeededFiles { error: Some(error.to_string()), ..unsearched },
         })

@@ -100,6 +100,8 @@ pub(super) struct RestoredCluster {
 pub(super) struct NeededFiles {
     pub(super) needs: Vec<Need>,
     pub(super) missing: Vec<Need>,
+    /// The encryption keys that may be among the files, but that no value confirms.
+    pub(super) unchecked: Vec<Need>,
     /// `false` if none of the searched snapshots has host files.
     pub(super) has_host_files: bool,
     /// The reason why the search is incomplete.

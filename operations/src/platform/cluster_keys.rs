@@ -7,7 +7,7 @@ use super::layout::API_SERVER;
 use super::saved::{find_saved_file, regular_file_content};
 
 /// Returns `true` if `files` have the certificate and the key of the Kubernetes cluster's CA.
-/// `published` is an object that contains that certificate. Without it, the names decide.
+/// `published` is text that contains that certificate. Without it, the names decide.
 pub(crate) fn has_cluster_ca(files: &[HostFile], published: Option<&[u8]>) -> bool {
     let published = published.map(String::from_utf8_lossy);
     files.iter().any(|file| is_cluster_ca(file, published.as_deref()) && has_key_of(file, files))

@@ -11,10 +11,15 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::{aead, cipher};
+use aws_lc_rs::{aead, cipher, constant_time};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcdr_restore_engine::kubernetes::{Encoding, Metadata, ObjectKey, ObjectKind, encoding};
+use etcdr_restore_engine::kubernetes::{
+    ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, Metadata, ObjectKey, ObjectKind,
+    encoding,
+};
+use poly1305::Poly1305;
+use poly1305::universal_hash::KeyInit as _;
 use salsa20::XSalsa20;
 use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
 use serde::Deserialize;
@@ -24,14 +29,22 @@ use super::go_yaml;
 
 /// The maximum size of an `EncryptionConfiguration` file.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-/// The prefix of every encrypted value.
-pub(crate) const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// A Kubernetes `EncryptionConfiguration`, as passed to `--encryption-provider-config`. The default
 /// value represents an API server without encryption at rest.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 pub struct EncryptionConfig {
     resources: Vec<ResourceEncryptionRule>,
+}
+
+/// The answer to whether an API server has the key of a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyCheck {
+    /// The value is decrypted, needs no key, or names a configured KMS plugin.
+    Passed,
+    /// The value has an unknown provider, or its key cannot be told from a wrong one.
+    Unchecked,
+    Failed,
 }
 
 /// The providers that apply to a list of resources.
@@ -41,7 +54,8 @@ struct ResourceEncryptionRule {
     providers: Vec<EncryptionProvider>,
 }
 
-/// One entry of a provider list. A valid entry sets exactly one field.
+/// One entry of a provider list. A valid entry sets exactly one field, or none if its provider is
+/// newer than etcdr.
 #[derive(Clone, PartialEq, Deserialize)]
 struct EncryptionProvider {
     identity: Option<IgnoredAny>,
@@ -86,8 +100,8 @@ impl EncryptionConfig {
     }
 
     /// Decrypts the value of an etcd key as the API server would. Returns `None` if the API server
-    /// could not read the value. A value for a configured KMS plugin is returned still encrypted,
-    /// because only the plugin has the key.
+    /// could not read the value. A value for a configured KMS plugin or for an unknown provider is
+    /// returned still encrypted.
     #[must_use]
     pub fn open<'v>(&self, key: &[u8], value: &'v [u8]) -> Option<Cow<'v, [u8]>> {
         let providers = ObjectKey::parse(key).map(|object| self.providers_for(&object));
@@ -100,21 +114,29 @@ impl EncryptionConfig {
 
         // Under a custom etcd prefix the resource is unknown, so try every provider.
         let all_providers = || self.resources.iter().flat_map(|rule| &rule.providers).collect();
-        providers.unwrap_or_else(all_providers).into_iter().find_map(|provider| {
-            match &provider.kms {
-                Some(KmsPlugin { name, version, .. }) => {
-                    let prefix = format!("kms:{}:{name}:", version.as_deref().unwrap_or("v1"));
-                    ciphertext.starts_with(prefix.as_bytes()).then_some(Cow::Borrowed(value))
-                }
-                None => provider.decrypt(key, ciphertext).map(Cow::Owned),
-            }
-        })
+        let providers = providers.unwrap_or_else(all_providers);
+        if providers.iter().any(|provider| provider.may_read_opaque_value(value, ciphertext)) {
+            return Some(Cow::Borrowed(value));
+        }
+        let plaintexts = providers.iter().flat_map(|provider| provider.decrypt(key, ciphertext));
+        most_certain(value, plaintexts.map(Cow::Owned))
     }
 
-    /// Decrypts a value with the first of `configs` that can. Otherwise returns it unchanged.
+    /// Decrypts a value with one of `configs`. Otherwise returns it unchanged.
     #[must_use]
     pub fn open_with_any<'v>(configs: &[Self], key: &[u8], value: &'v [u8]) -> Cow<'v, [u8]> {
-        configs.iter().find_map(|config| config.open(key, value)).unwrap_or(Cow::Borrowed(value))
+        let plaintexts = configs.iter().filter_map(|config| config.open(key, value));
+        most_certain(value, plaintexts).unwrap_or(Cow::Borrowed(value))
+    }
+
+    /// Checks whether an API server with this configuration has the key of a value.
+    pub(crate) fn check_key(&self, key: &[u8], value: &[u8]) -> KeyCheck {
+        match self.open(key, value) {
+            None => KeyCheck::Failed,
+            Some(plaintext) if is_key_in_doubt(value, &plaintext) => KeyCheck::Unchecked,
+            Some(_) if has_unknown_provider(value) => KeyCheck::Unchecked,
+            Some(_) => KeyCheck::Passed,
+        }
     }
 
     /// Returns the sockets of the KMS plugins, as the API server sees them.
@@ -151,32 +173,76 @@ impl EncryptionConfig {
 }
 
 impl EncryptionProvider {
-    /// Decrypts a value with this provider's keys. `ciphertext` is the value without its `k8s:enc:`
-    /// prefix.
-    fn decrypt(&self, etcd_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
-        type Decrypt<'a> = &'a dyn Fn(&[u8], &[u8]) -> Option<Vec<u8>>;
-        let try_keys = |provider: &str, keys: Option<&EncryptionKeyList>, decrypt: Decrypt<'_>| {
-            keys?.keys.iter().find_map(|NamedEncryptionKey { name, secret }| {
-                let ciphertext =
-                    ciphertext.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
-                let plaintext = decrypt(&STANDARD.decode(secret.trim()).ok()?, ciphertext)?;
-                // A wrong key produces random bytes, which have no recognizable encoding.
-                (!matches!(encoding(&plaintext), Encoding::Unknown { .. })).then_some(plaintext)
-            })
-        };
+    /// Returns `true` if this provider may be able to read a value that etcdr cannot decrypt.
+    /// `ciphertext` is the value without its `k8s:enc:` prefix.
+    fn may_read_opaque_value(&self, value: &[u8], ciphertext: &[u8]) -> bool {
+        if let Some(KmsPlugin { name, version, .. }) = &self.kms {
+            let prefix = format!("kms:{}:{name}:", version.as_deref().unwrap_or("v1"));
+            return ciphertext.starts_with(prefix.as_bytes());
+        }
 
-        try_keys("aescbc", self.aescbc.as_ref(), &decrypt_aescbc)
-            .or_else(|| {
-                try_keys("aesgcm", self.aesgcm.as_ref(), &|key, data| {
-                    decrypt_aesgcm(key, data, etcd_key)
-                })
-            })
-            .or_else(|| try_keys("secretbox", self.secretbox.as_ref(), &decrypt_secretbox))
+        let may_be_own = match self.local_keys() {
+            Some((provider, ..)) => ciphertext.starts_with(provider.as_bytes()),
+            None => self.identity.is_none(),
+        };
+        may_be_own && has_unknown_provider(value)
+    }
+
+    /// Returns what each of this provider's keys decrypts a value to, unless it is a wrong key.
+    fn decrypt(&self, etcd_key: &[u8], ciphertext: &[u8]) -> Vec<Vec<u8>> {
+        let Some((provider, keys, decrypt)) = self.local_keys() else { return Vec::new() };
+        let plaintexts = keys.keys.iter().filter_map(|NamedEncryptionKey { name, secret }| {
+            let ciphertext =
+                ciphertext.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
+            decrypt(&STANDARD.decode(secret.trim()).ok()?, ciphertext, etcd_key)
+        });
+        plaintexts.collect()
+    }
+
+    fn local_keys(&self) -> Option<(&'static str, &EncryptionKeyList, Decrypt)> {
+        match self {
+            Self { aescbc: Some(keys), .. } => Some(("aescbc", keys, decrypt_aescbc)),
+            Self { aesgcm: Some(keys), .. } => Some(("aesgcm", keys, decrypt_aesgcm)),
+            Self { secretbox: Some(keys), .. } => Some(("secretbox", keys, decrypt_secretbox)),
+            _ => None,
+        }
     }
 }
 
+type Decrypt = fn(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>>;
+
+/// Returns `true` if `plaintext` may be the result of a wrong key as well as an unknown encoding.
+///
+/// `aescbc` has no authentication, and a wrong key yields valid padding for one value in 256. Only
+/// a known encoding then proves the key.
+pub(crate) fn is_key_in_doubt(stored: &[u8], plaintext: &[u8]) -> bool {
+    stored.starts_with(b"k8s:enc:aescbc:v1:")
+        && matches!(encoding(plaintext), Encoding::Unreadable(_))
+}
+
+/// Returns the first plaintext whose key is not in doubt, or else the first one.
+fn most_certain<'v>(
+    stored: &[u8],
+    plaintexts: impl Iterator<Item = Cow<'v, [u8]>>,
+) -> Option<Cow<'v, [u8]>> {
+    let mut doubtful = None;
+    for plaintext in plaintexts {
+        if !is_key_in_doubt(stored, &plaintext) {
+            return Some(plaintext);
+        }
+        doubtful.get_or_insert(plaintext);
+    }
+    doubtful
+}
+
+fn has_unknown_provider(value: &[u8]) -> bool {
+    let Some(ciphertext) = value.strip_prefix(ENCRYPTED_PREFIX) else { return false };
+    let mut known = LOCAL_PROVIDERS.iter().chain(&KMS_PROVIDERS);
+    !known.any(|provider| ciphertext.starts_with(provider.as_bytes()))
+}
+
 /// Decrypts an `aescbc` value: an IV, followed by blocks with PKCS #7 padding.
-fn decrypt_aescbc(secret: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
+fn decrypt_aescbc(secret: &[u8], ciphertext: &[u8], _etcd_key: &[u8]) -> Option<Vec<u8>> {
     let algorithm = match secret.len() {
         16 => &cipher::AES_128,
         24 => &cipher::AES_192,
@@ -206,13 +272,19 @@ fn decrypt_aesgcm(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<V
     Some(key.open_in_place(nonce, aead::Aad::from(etcd_key), &mut rest.to_vec()).ok()?.to_vec())
 }
 
-/// Decrypts a `secretbox` value: a nonce, a tag and the ciphertext. The tag is not verified,
-/// because the caller only checks that the key is correct.
-fn decrypt_secretbox(secret: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
-    let mut cipher = XSalsa20::new_from_slices(secret, ciphertext.get(..24)?).ok()?;
-    // Skip the first 32 bytes of the keystream, which form the key for the tag.
-    cipher.apply_keystream(&mut [0; 32]);
-    let mut plaintext = ciphertext.get(40..)?.to_vec();
+/// Decrypts a `secretbox` value: a nonce, a tag and the ciphertext.
+fn decrypt_secretbox(secret: &[u8], ciphertext: &[u8], _etcd_key: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, rest) = ciphertext.split_at_checked(24)?;
+    let (tag, encrypted) = rest.split_at_checked(16)?;
+    let mut cipher = XSalsa20::new_from_slices(secret, nonce).ok()?;
+
+    // The first 32 bytes of the keystream are the key for the tag.
+    let mut tag_key = [0; 32];
+    cipher.apply_keystream(&mut tag_key);
+    let expected = Poly1305::new(&tag_key.into()).compute_unpadded(encrypted);
+    constant_time::verify_slices_are_equal(tag, &expected).ok()?;
+
+    let mut plaintext = encrypted.to_vec();
     cipher.apply_keystream(&mut plaintext);
     Some(plaintext)
 }
@@ -252,6 +324,98 @@ mod tests {
         for (kind, value, readable) in cases {
             let opened = config.open(format!("/registry/{kind}/a/b").as_bytes(), value.as_bytes());
             assert_eq!(opened.is_some(), readable, "{kind} {value}");
+        }
+    }
+
+    const KEY: &[u8] = b"/registry/secrets/a/b";
+    const RIGHT: &[u8; 32] = b"0123456789abcdef0123456789abcdef";
+    const WRONG: &[u8; 32] = b"fedcba9876543210fedcba9876543210";
+    const INVENTED: &[u8] = b"\x01k9s an invented encoding";
+
+    fn config(providers: &str) -> EncryptionConfig {
+        let text = format!("resources: [{{resources: [secrets], providers: [{providers}]}}]");
+        EncryptionConfig::parse(&text).unwrap()
+    }
+
+    fn provider(name: &str, secret: &[u8]) -> String {
+        format!("{{{name}: {{keys: [{{name: a, secret: {}}}]}}}}", STANDARD.encode(secret))
+    }
+
+    fn encrypt(provider: &str, seed: u16, plaintext: &[u8]) -> Vec<u8> {
+        let nonce = |bytes: usize| seed.to_le_bytes().repeat(bytes / 2);
+        let mut data = plaintext.to_vec();
+        let header = match provider {
+            "aescbc" => {
+                let key = cipher::UnboundCipherKey::new(&cipher::AES_256, RIGHT).unwrap();
+                let key = cipher::PaddedBlockEncryptingKey::cbc_pkcs7(key).unwrap();
+                let iv = cipher::EncryptionContext::Iv128((*nonce(16)).try_into().unwrap());
+                key.less_safe_encrypt(&mut data, iv).unwrap();
+                nonce(16)
+            }
+            "aesgcm" => {
+                let key = aead::UnboundKey::new(&aead::AES_256_GCM, RIGHT).unwrap();
+                let unique = aead::Nonce::try_assume_unique_for_key(&nonce(12)).unwrap();
+                let key = aead::LessSafeKey::new(key);
+                key.seal_in_place_append_tag(unique, aead::Aad::from(KEY), &mut data).unwrap();
+                nonce(12)
+            }
+            _ => {
+                let mut cipher = XSalsa20::new_from_slices(RIGHT, &nonce(24)).unwrap();
+                let mut tag_key = [0; 32];
+                cipher.apply_keystream(&mut tag_key);
+                cipher.apply_keystream(&mut data);
+                let tag = Poly1305::new(&tag_key.into()).compute_unpadded(&data);
+                [nonce(24), tag.to_vec()].concat()
+            }
+        };
+        [format!("k8s:enc:{provider}:v1:a:").into_bytes(), header, data].concat()
+    }
+
+    #[test]
+    fn unknown_encoding_is_no_sign_of_a_wrong_key() {
+        for (name, expected) in [
+            ("aescbc", KeyCheck::Unchecked),
+            ("aesgcm", KeyCheck::Passed),
+            ("secretbox", KeyCheck::Passed),
+        ] {
+            let value = encrypt(name, 1, INVENTED);
+            let right = config(&provider(name, RIGHT));
+            assert_eq!(right.open(KEY, &value).as_deref(), Some(INVENTED), "{name}");
+            assert_eq!(right.check_key(KEY, &value), expected, "{name}");
+            assert_eq!(config(&provider(name, WRONG)).check_key(KEY, &value), KeyCheck::Failed);
+        }
+    }
+
+    #[test]
+    fn wrong_key_never_passes_and_never_hides_the_right_one() {
+        let [wrong, right] = [WRONG, RIGHT].map(|secret| provider("aescbc", secret));
+        let both = config(&format!("{wrong}, {right}"));
+        let each = [config(&wrong), config(&right)];
+
+        let mut valid_paddings = 0;
+        for seed in 0..2000 {
+            let value = encrypt("aescbc", seed, b"{}");
+            let check = each[0].check_key(KEY, &value);
+            assert_ne!(check, KeyCheck::Passed, "{seed}");
+            valid_paddings += usize::from(check == KeyCheck::Unchecked);
+            assert_eq!(&*both.open(KEY, &value).unwrap(), b"{}", "{seed}");
+            assert_eq!(&*EncryptionConfig::open_with_any(&each, KEY, &value), b"{}", "{seed}");
+        }
+        assert!(valid_paddings > 0);
+    }
+
+    #[test]
+    fn unknown_provider_is_unchecked_if_the_configuration_may_have_it() {
+        let aesgcm = provider("aesgcm", RIGHT);
+        let cases = [
+            ("{invented: {}}", "k8s:enc:invented:v1:a:x", KeyCheck::Unchecked),
+            (&aesgcm, "k8s:enc:aesgcm:v2:a:x", KeyCheck::Unchecked),
+            (&aesgcm, "k8s:enc:invented:v1:a:x", KeyCheck::Failed),
+            ("{identity: {}}", "k8s:enc:invented:v1:a:x", KeyCheck::Failed),
+            ("{invented: {}}", "k8s:enc:aesgcm:v1:a:x", KeyCheck::Failed),
+        ];
+        for (providers, value, expected) in cases {
+            assert_eq!(config(providers).check_key(KEY, value.as_bytes()), expected, "{value}");
         }
     }
 }

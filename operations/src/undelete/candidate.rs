@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner, Task};
-use etcdr_restore_engine::kubernetes::{Encoding, Metadata, ObjectKey, encoding};
+use etcdr_restore_engine::kubernetes::{
+    Encoding, Metadata, ObjectKey, ObjectKind, Unreadable, decompress, encoding,
+};
 use etcdr_schemas::Sha256Digest;
 
 use super::Object;
 use super::keys::RegistryRoot;
 use crate::archive::reading::incidents::removals::recorded_release;
-use crate::support::at_rest::EncryptionConfig;
+use crate::support::at_rest::{EncryptionConfig, is_key_in_doubt};
 
 /// The workload resources, whose controllers create pods or other workloads.
 const WORKLOAD_RESOURCES: [&str; 7] = [
@@ -59,16 +61,49 @@ impl<'a> UndeleteCandidate<'a> {
 /// A summary of a stored value: its checksum and its decoded fields.
 #[derive(Debug, Clone)]
 pub(super) struct ObjectContent {
-    /// The checksum of the plaintext. Ciphertexts cannot be compared, because they differ each
-    /// time.
+    /// The checksum of the decompressed plaintext. Ciphertexts cannot be compared, because they
+    /// differ each time.
     pub(super) checksum: Sha256Digest,
-    /// Whether the value is a Kubernetes object that etcdr cannot decode (KMS-encrypted or CBOR).
-    pub(super) is_undecodable: bool,
+    /// The reason why the value of a Kubernetes object cannot be decoded, if it cannot.
+    pub(super) obstacle: Option<DecodingObstacle>,
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) decoded_fields: Option<Box<ObjectFacts>>,
     pub(super) task: Option<Box<Task>>,
     /// The metadata, if the value is Helm's record of a release.
     release_record: Option<Box<Metadata>>,
+}
+
+/// The reason why the value of a Kubernetes object cannot be decoded.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DecodingObstacle {
+    /// A lowercase clause.
+    pub(super) cause: &'static str,
+    /// Whether there is evidence that the API server cannot read the value either.
+    pub(super) may_break_lists: bool,
+}
+
+impl DecodingObstacle {
+    /// Classifies a value that could not be decoded. Returns `None` if it belongs to another
+    /// application, such as a service registry under `/registry/`.
+    fn of(name: &ObjectKey<'_>, stored: &[u8], plaintext: &[u8]) -> Option<Self> {
+        let (cause, may_break_lists) = match encoding(plaintext) {
+            _ if is_key_in_doubt(stored, plaintext) => {
+                ("the value has an unknown encoding, which cannot confirm its aescbc key", true)
+            }
+            Encoding::Unreadable(_) if is_text_of_another_application(name, stored) => return None,
+            Encoding::Unreadable(Unreadable::Malformed(problem)) => (problem, true),
+            Encoding::Unreadable(Unreadable::Unknown(reason)) => (reason, false),
+            Encoding::Encrypted { .. } => ("etcdr cannot decrypt the value", false),
+            _ => ("the value is too large or too deeply nested to decode", false),
+        };
+        Some(Self { cause, may_break_lists })
+    }
+}
+
+fn is_text_of_another_application(name: &ObjectKey<'_>, value: &[u8]) -> bool {
+    let is_kubernetes_type = name.group.is_some() || ObjectKind::group_of(name.resource).is_some();
+    let is_binary = |character: char| character.is_control() && !character.is_whitespace();
+    !is_kubernetes_type && str::from_utf8(value).is_ok_and(|text| !text.contains(is_binary))
 }
 
 impl ObjectContent {
@@ -83,19 +118,27 @@ impl ObjectContent {
             release_record = Some(Box::new(Metadata::parse(plaintext)));
         }
 
-        let is_kubernetes_object = || !matches!(encoding(plaintext), Encoding::Unknown { .. });
+        let obstacle = match (name, &facts) {
+            (Some(name), None) => DecodingObstacle::of(&name, value, plaintext),
+            _ => None,
+        };
         Self {
-            checksum: Sha256Digest::of(plaintext),
-            is_undecodable: name.is_some() && facts.is_none() && is_kubernetes_object(),
+            checksum: Sha256Digest::of(decompress(plaintext).as_deref().unwrap_or(plaintext)),
+            obstacle,
             decoded_fields: facts.map(Box::new),
             task: name.and_then(|name| Task::decode(&name, plaintext)).map(Box::new),
             release_record,
         }
     }
 
+    /// Returns `true` for a Kubernetes object that etcdr cannot decode.
+    pub(super) const fn is_undecodable(&self) -> bool {
+        self.obstacle.is_some()
+    }
+
     /// Returns `true` if the key and the value both belong to a Kubernetes object.
     pub(super) const fn is_kubernetes_object(&self) -> bool {
-        self.decoded_fields.is_some() || self.is_undecodable
+        self.decoded_fields.is_some() || self.is_undecodable()
     }
 
     /// Returns the object's UID, or an empty string if the UID is unknown.
@@ -125,6 +168,6 @@ impl ObjectContent {
 
     /// Returns `true` if the UIDs are equal and neither value is opaque.
     pub(super) fn has_same_uid(&self, other: &Self) -> bool {
-        !self.is_undecodable && !other.is_undecodable && self.uid() == other.uid()
+        !self.is_undecodable() && !other.is_undecodable() && self.uid() == other.uid()
     }
 }

@@ -187,7 +187,7 @@ impl LiveClusterState {
             let keys = list_keys(client, root.prefix().into(), may_be_dependent).await?;
             get_each_key(client, keys, |stored| {
                 let content = ObjectContent::new(&stored.key, &stored.value, encryption);
-                self.undecodable_dependent_count += usize::from(content.is_undecodable);
+                self.undecodable_dependent_count += usize::from(content.is_undecodable());
                 for uid in dependency_uids(&content).filter(|uid| replaced_uids.contains(uid)) {
                     let key = || Bytes::copy_from_slice(&stored.key);
                     self.dependent_key_by_uid.entry(uid.to_owned()).or_insert_with(key);

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_node::{Client, Error};
 use etcdr_restore_engine::kubernetes::facts::Details;
-use etcdr_restore_engine::kubernetes::{Encoding, ObjectKey, PLAIN_KEYS, encoding};
+use etcdr_restore_engine::kubernetes::{
+    ENCRYPTED_PREFIX, Encoding, ObjectKey, PLAIN_KEYS, Unreadable, encoding,
+};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, UndeleteVerdict};
@@ -181,7 +183,8 @@ impl Plan {
             if encryption.open(key, value).is_none() {
                 let cause = match encoding(value) {
                     Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
-                    Encoding::Unknown { .. } => "malformed values".to_owned(),
+                    Encoding::Unreadable(Unreadable::Malformed(_)) => "malformed values".to_owned(),
+                    _ if value.starts_with(ENCRYPTED_PREFIX) => "an unknown provider".to_owned(),
                     _ => "unencrypted values without the provider `identity`".to_owned(),
                 };
                 *counts.entry(cause).or_default() += 1;

@@ -211,7 +211,7 @@ impl<'a> UndeletePreflight<'a> {
         let is_managed = match candidate.object.inclusion_reason {
             InclusionReason::SkippedAsManaged => true,
             InclusionReason::BulkSelection
-                if candidate.content.is_undecodable && managed::usually_has_controller(&name) =>
+                if candidate.content.is_undecodable() && managed::usually_has_controller(&name) =>
             {
                 let text = "etcdr cannot decode it to check whether a controller recreates it; to \
                             restore it, specify it by name";
@@ -308,10 +308,11 @@ impl<'a> UndeletePreflight<'a> {
         findings.remarks.extend(leases::remark(&self.candidates[index]));
         let Some(subject) = self.checked_object(index) else { return findings };
 
-        if subject.content.is_undecodable {
-            let text = "it cannot be decoded (KMS or CBOR), so it was not checked";
+        if let Some(obstacle) = subject.content.obstacle {
+            let text = format!("it was not checked: {}", obstacle.cause);
             // Writing a PersistentVolume or a Job without checking it can destroy data.
-            if matches!(subject.name.resource, "persistentvolumes" | "jobs") {
+            let may_destroy_data = matches!(subject.name.resource, "persistentvolumes" | "jobs");
+            if may_destroy_data || obstacle.may_break_lists {
                 findings.block(ReasonCode::Unchecked, text);
             } else {
                 findings.warn(ReasonCode::Unchecked, text);

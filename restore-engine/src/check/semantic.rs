@@ -422,7 +422,8 @@ fn build_content_stats(
         without_id: encodings.without_id,
     };
 
-    let kubernetes = is_kubernetes_data(&encodings);
+    let class_names = into_interned_names(names.resources_and_prefixes);
+    let kubernetes = is_kubernetes_data(&encodings, &class_names);
     let encryption_keys =
         list_encryption_keys(&encrypted, &into_interned_names(names.encryption_keys));
     if kubernetes {
@@ -434,9 +435,9 @@ fn build_content_stats(
         // Another application may use keys that look like Kubernetes keys for other kinds of
         // values.
         tally.record_findings.remove_kind(kinds::KUBERNETES_VALUE);
+        tally.record_findings.remove_kind(kinds::KUBERNETES_UNCHECKED);
     }
 
-    let class_names = into_interned_names(names.resources_and_prefixes);
     let (resources, prefixes) = split_resources_and_prefixes(
         std::mem::take(&mut tally.by_resource_or_prefix),
         &class_names,
@@ -473,12 +474,21 @@ fn sum_tallies(tallies: &KeyTallyByNameId) -> Tally {
     total
 }
 
+/// Counts the values that are malformed or have an unknown encoding.
+fn tally_unreadable(encodings: &KeyTallyByNameId) -> Tally {
+    let mut tally = tally_for_encoding(encodings, encoding_label::UNKNOWN);
+    tally.add(tally_for_encoding(encodings, encoding_label::MALFORMED));
+    tally
+}
+
 /// Returns `true` if at least half of the values under Kubernetes keys have a Kubernetes encoding.
-fn is_kubernetes_data(encodings: &KeyTallyByNameId) -> bool {
-    let unknown = tally_for_encoding(encodings, encoding_label::UNKNOWN).keys;
+/// Namespaces are evidence too, because a later Kubernetes may encode all values in a new way.
+fn is_kubernetes_data(encodings: &KeyTallyByNameId, class_names: &[String]) -> bool {
+    let has_namespaces = class_names.iter().any(|name| name == "namespaces");
+    let unreadable = tally_unreadable(encodings).keys;
     let non_kubernetes = tally_for_encoding(encodings, encoding_label::NONE).keys;
     let candidates = sum_tallies(encodings).keys.saturating_sub(non_kubernetes);
-    candidates > 0 && unknown <= candidates / 2
+    candidates > 0 && (has_namespaces || unreadable <= candidates / 2)
 }
 
 /// Returns the counts for each value encoding that is in use.
@@ -491,7 +501,7 @@ fn list_value_encodings(
         ("json", tally_for_encoding(encodings, encoding_label::JSON)),
         ("cbor", tally_for_encoding(encodings, encoding_label::CBOR)),
         ("encrypted", sum_tallies(encrypted)),
-        ("unknown", tally_for_encoding(encodings, encoding_label::UNKNOWN)),
+        ("unknown", tally_unreadable(encodings)),
     ];
     let present = tallies.into_iter().filter(|(_, tally)| tally.keys > 0);
     present.map(|(name, tally)| named_count(name.to_owned(), tally)).collect()

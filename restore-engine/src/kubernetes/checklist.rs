@@ -9,7 +9,7 @@ use etcdr_schemas::{Notice, NoticeKind};
 
 use super::key_rules::{self, COMPACT_REV_KEY, PREFIXES, RestoreKeyAction};
 use super::value::has_service;
-use super::{Encoding, encoding, merge_misparsed_key_names};
+use super::{ENCRYPTED_PREFIX, Encoding, encoding, merge_misparsed_key_names};
 
 /// The maximum number of encryption-at-rest keys to count separately. Real clusters have only a
 /// few.
@@ -33,7 +33,7 @@ impl ChecklistCounter {
         let name = match key_rules::restore_action_for_key(key) {
             Some(RestoreKeyAction::CountForChecklist(name)) => Some(name),
             Some(RestoreKeyAction::CountIfAggregatedApi(name)) => {
-                has_service(value).then_some(name)
+                (has_service(value) == Some(true)).then_some(name)
             }
             Some(RestoreKeyAction::Exclude) | None => None,
         };
@@ -52,7 +52,7 @@ impl ChecklistCounter {
         }
 
         // Skip unencrypted values, which `encoding` would needlessly parse in full.
-        if !value.starts_with(b"k8s:enc:") {
+        if !value.starts_with(ENCRYPTED_PREFIX) {
             return;
         }
         if let Encoding::Encrypted { provider, key } = encoding(value) {

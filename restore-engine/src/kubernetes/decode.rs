@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use chrono::{DateTime, SecondsFormat};
 use serde_json::{Map, Value as Json};
 
+use super::cbor;
 use super::fields::{Field, Message, Omit, Shape, ValueType};
 use super::message::StoredObject;
 use crate::format::fields::{ProtobufFields, ProtobufValue};
@@ -40,7 +41,7 @@ pub struct DecodedObject {
     pub is_unknown_kind: bool,
 }
 
-/// Decodes a plaintext value. Returns `None` unless it is an intact object in JSON or protobuf.
+/// Decodes a plaintext value. Returns `None` unless it is an intact object in a known encoding.
 #[must_use]
 pub fn decode(value: &[u8], unknown: UnknownFields) -> Option<DecodedObject> {
     let (api_version, kind, object) = match StoredObject::parse(value)? {
@@ -54,9 +55,9 @@ pub fn decode(value: &[u8], unknown: UnknownFields) -> Option<DecodedObject> {
         StoredObject::Protobuf { api_version, kind, object } => (api_version, kind, object),
     };
 
-    let message = Message::of_kind(api_version, kind);
+    let message = Message::of_kind(&api_version, &kind);
     let mut decoder = Decoder { unknown, unknown_fields: Vec::new(), path: Vec::new(), fields: 0 };
-    let mut json = decoder.message(message.unwrap_or_else(Message::metadata_only), object)?;
+    let mut json = decoder.message(message.unwrap_or_else(Message::metadata_only), &object)?;
     json.insert("apiVersion".into(), api_version.into());
     json.insert("kind".into(), kind.into());
     Some(DecodedObject {
@@ -173,7 +174,7 @@ impl Decoder {
             },
             ValueType::Json => match numbered_fields(stored)? {
                 [None | Some(EMPTY)] => Json::Null,
-                [Some(json)] => serde_json::from_slice(json.as_bytes()?).ok()?,
+                [Some(json)] => embedded_document(json.as_bytes()?)?,
             },
             ValueType::Strings => {
                 let mut items = Vec::new();
@@ -260,6 +261,15 @@ fn numbered_fields<const N: usize>(
 
 fn text(stored: ProtobufValue<'_>) -> Option<String> {
     Some(String::from_utf8_lossy(stored.as_bytes()?).into_owned())
+}
+
+/// Parses the bytes of a `RawExtension` or `FieldsV1`, which Kubernetes accepts as JSON or CBOR.
+fn embedded_document(bytes: &[u8]) -> Option<Json> {
+    if bytes.first()?.is_ascii() {
+        serde_json::from_slice(bytes).ok()
+    } else {
+        serde_json::from_slice(&cbor::to_json(bytes).ok()?).ok()
+    }
 }
 
 fn time(stored: ProtobufValue<'_>, format: SecondsFormat) -> Option<Json> {

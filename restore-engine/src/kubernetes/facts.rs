@@ -207,7 +207,7 @@ pub struct Definition {
 }
 
 impl ObjectFacts {
-    /// Decodes a plaintext value. Returns `None` unless it is an object in JSON or protobuf.
+    /// Decodes a plaintext value. Returns `None` unless it is an object in a known encoding.
     #[must_use]
     pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
         let document = StoredObject::parse(value)?;

@@ -1,7 +1,7 @@
 //! Reads the table of the protobuf fields of Kubernetes' built-in kinds.
 //!
-//! `scripts/kubernetes-fields` generates `fields.txt`. A line without indentation starts a message,
-//! and has its API version and name. Each indented line is one field:
+//! `tests/kubernetes` generates `fields.txt`. A line without indentation starts a message, and
+//! has its API version and name. Each indented line is one field:
 //!
 //! ```text
 //! apps/v1.DeploymentSpec
@@ -76,7 +76,7 @@ pub(super) enum ValueType {
     MicroTime,
     Quantity,
     IntOrString,
-    /// A message whose field 1 contains JSON.
+    /// A message whose field 1 contains JSON or CBOR.
     Json,
     /// A message whose field 1 is a list of strings.
     Strings,

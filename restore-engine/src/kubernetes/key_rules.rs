@@ -1,6 +1,9 @@
 //! Lists the Kubernetes keys that a restore treats specially. Review this table whenever a
 //! Kubernetes release changes what API servers store.
 
+use super::compression::COMPRESSED_PREFIX;
+use super::value::{ENCRYPTED_PREFIX, PROTOBUF_PREFIX};
+
 /// The key prefixes that API servers use: the Kubernetes default, and OpenShift's two prefixes with
 /// and without a leading slash.
 pub const PREFIXES: [&str; 5] =
@@ -43,9 +46,10 @@ pub(crate) const COMPACT_REV_KEY: &str = "compact_rev_key";
 
 /// Returns `true` if only an API server writes such a record, under any `--etcd-prefix`. A prefix
 /// proves nothing, because service registries use `/registry/` too.
-pub(crate) fn is_api_server_record(key: &[u8], value: &[u8]) -> bool {
-    value.starts_with(b"k8s\0")
-        || value.starts_with(b"k8s:enc:")
+#[must_use]
+pub fn is_api_server_record(key: &[u8], value: &[u8]) -> bool {
+    let prefixes = [PROTOBUF_PREFIX, ENCRYPTED_PREFIX, COMPRESSED_PREFIX];
+    prefixes.iter().any(|prefix| value.starts_with(prefix))
         || key.ends_with(b"/namespaces/kube-system")
         || key == COMPACT_REV_KEY.as_bytes()
 }

@@ -4,7 +4,8 @@ use serde::Deserialize;
 
 use super::ObjectKey;
 use super::key_rules::stored_resource_name;
-use super::metadata::{MAX_OBJECT_BYTES, deserialize_bounded_list};
+use super::metadata::deserialize_bounded_list;
+use super::value::Document;
 
 /// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.
 pub const CRD_KEY_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions/";
@@ -111,9 +112,9 @@ impl ObjectKind {
             short: Vec<String>,
         }
 
-        let value = Some(value).filter(|value| value.len() <= MAX_OBJECT_BYTES)?;
+        let Document::Json { text, .. } = Document::open_for_parsing(value)? else { return None };
         let CrdSpec { group, names } =
-            serde_json::from_slice::<CustomResourceDefinition>(value).ok()?.spec;
+            serde_json::from_slice::<CustomResourceDefinition>(&text).ok()?.spec;
         let aliases = names.short.into_iter().chain(names.singular).chain(names.kind);
         let aliases: Vec<_> = aliases.map(|name| name.to_lowercase()).collect();
         let bytes: usize = aliases.iter().chain([&group, &names.plural]).map(String::len).sum();

@@ -22,7 +22,7 @@ pub enum ManifestMetadata {
 }
 
 /// Returns the manifest of a plaintext value. Returns `None` unless it is an object of a built-in
-/// kind, or is stored as JSON.
+/// kind, or is stored as JSON or CBOR.
 #[must_use]
 pub fn to_manifest(
     key: &ObjectKey<'_>,

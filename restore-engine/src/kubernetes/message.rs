@@ -1,11 +1,12 @@
 //! Reads the fields of a stored object through one interface for both JSON and protobuf.
 
+use std::borrow::Cow;
+
 use chrono::{DateTime, Utc};
 use serde_json::Value as Json;
 
 use super::fields::Message;
-use super::metadata::MAX_OBJECT_BYTES;
-use super::value::{Encoding, PROTOBUF_PREFIX, encoding, protobuf_bytes_field};
+use super::value::{Document, protobuf_bytes_field};
 use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The length at which text fields are truncated. Kubernetes names have at most 253 characters.
@@ -17,21 +18,18 @@ const MAX_LIST_ITEMS: usize = 4096;
 /// A stored Kubernetes object, with its JSON or protobuf envelope parsed.
 pub(super) enum StoredObject<'a> {
     Json(Json),
-    Protobuf { api_version: &'a str, kind: &'a str, object: &'a [u8] },
+    Protobuf { api_version: Cow<'a, str>, kind: Cow<'a, str>, object: Cow<'a, [u8]> },
 }
 
 impl<'a> StoredObject<'a> {
-    /// Parses a stored value. Returns `None` if the value is encrypted, CBOR, malformed or too
-    /// large.
+    /// Parses a stored value. Returns `None` if the value is encrypted, unreadable or too large.
     pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
-        if value.len() > MAX_OBJECT_BYTES {
-            return None;
+        match Document::open_for_parsing(value)? {
+            Document::Json { text, .. } => serde_json::from_slice(&text).ok().map(Self::Json),
+            Document::Protobuf { api_version, kind, object } => {
+                Some(Self::Protobuf { api_version, kind, object })
+            }
         }
-        let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) else {
-            return serde_json::from_slice(value).ok().filter(Json::is_object).map(Self::Json);
-        };
-        let Encoding::Protobuf { api_version, kind } = encoding(value) else { return None };
-        Some(Self::Protobuf { api_version, kind, object: protobuf_bytes_field(envelope, 2)? })
     }
 
     pub(super) fn root(&self) -> FieldValue<'_> {

@@ -8,15 +8,13 @@ use chrono::{DateTime, Utc};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::value::{PROTOBUF_PREFIX, protobuf_bytes_field};
+use super::value::{Document, protobuf_bytes_field};
 use crate::format::fields::ProtobufFields;
 
-/// The maximum size of a value to parse. An API server accepts requests of up to 3 MiB.
-pub(super) const MAX_OBJECT_BYTES: usize = 4 << 20;
 /// The maximum number of items to keep from a list, such as owner references or field managers.
 const MAX_LIST_ITEMS: usize = 64;
 
-/// The metadata of a Kubernetes object. It is empty if the value is encrypted, malformed or not an
+/// The metadata of a Kubernetes object. It is empty if the value is encrypted, unreadable or not an
 /// object.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -64,20 +62,20 @@ impl Metadata {
             metadata: Metadata,
         }
 
-        let metadata = match value.strip_prefix(PROTOBUF_PREFIX) {
-            _ if value.len() > MAX_OBJECT_BYTES => None,
-            Some(envelope) => Self::from_protobuf(envelope),
-            None => serde_json::from_slice::<ObjectWithMetadata>(value)
-                .ok()
-                .map(|object| object.metadata),
+        let metadata = match Document::open_for_parsing(value) {
+            Some(Document::Protobuf { object, .. }) => Self::from_protobuf(&object),
+            Some(Document::Json { text, .. }) => {
+                let object = serde_json::from_slice::<ObjectWithMetadata>(&text);
+                object.ok().map(|object| object.metadata)
+            }
+            None => None,
         };
         metadata.unwrap_or_default()
     }
 
-    fn from_protobuf(envelope: &[u8]) -> Option<Self> {
-        // Field 2 of `runtime.Unknown` is the object, and field 1 of every object is its
-        // `ObjectMeta`.
-        let meta = protobuf_bytes_field(protobuf_bytes_field(envelope, 2)?, 1)?;
+    fn from_protobuf(object: &[u8]) -> Option<Self> {
+        // Field 1 of every object is its `ObjectMeta`.
+        let meta = protobuf_bytes_field(object, 1)?;
         let text = |message, number| {
             String::from_utf8_lossy(protobuf_bytes_field(message, number).unwrap_or_default())
                 .into_owned()

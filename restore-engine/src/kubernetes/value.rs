@@ -1,31 +1,36 @@
-//! Detects how the API server encoded a value, and checks that the value is complete.
+//! Opens a stored value. Every reader of Kubernetes objects gets its input from here, so that all
+//! of them know the same encodings.
+
+use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
+use super::cbor::{self, CBOR_PREFIX};
+use super::compression::decompress;
+use super::unreadable::{MAX_OBJECT_BYTES, Unreadable};
 use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The magic bytes at the start of a protobuf envelope.
 pub(super) const PROTOBUF_PREFIX: &[u8] = b"k8s\0";
 /// The prefix of a value that is encrypted at rest.
-const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
-/// The self-described CBOR tag, which starts every CBOR value.
-const CBOR_PREFIX: &[u8] = &[0xd9, 0xd9, 0xf7];
+pub const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
+/// The providers whose keys are in the `EncryptionConfiguration`, and which etcdr can decrypt.
+pub const LOCAL_PROVIDERS: [&str; 3] = ["aescbc:v1", "aesgcm:v1", "secretbox:v1"];
+/// The providers whose keys only a plugin has.
+pub const KMS_PROVIDERS: [&str; 2] = ["kms:v1", "kms:v2"];
 /// The maximum length of the provider and key name in an encrypted value. Key names are short.
 const MAX_ENCRYPTION_HEADER_BYTES: usize = 512;
 
-/// The encoding of a value that the API server stored.
+const UNKNOWN_ENCODING: Unreadable = Unreadable::Unknown("the value has an unknown encoding");
+
+/// The encoding of a value that the API server stored. The first three may be compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding<'a> {
     /// An object in Kubernetes' protobuf envelope.
-    Protobuf {
-        /// The API version, such as `v1` or `apps/v1`. Empty if the envelope omits it.
-        api_version: &'a str,
-        /// The kind, such as `Pod`.
-        kind: &'a str,
-    },
+    Protobuf,
     /// A JSON object, as used for custom resources.
     Json,
-    /// A CBOR item that starts with the self-described CBOR tag.
+    /// A CBOR map that starts with the self-described CBOR tag.
     Cbor,
     /// A value that is encrypted at rest. The object cannot be recovered without the named key.
     Encrypted {
@@ -34,43 +39,94 @@ pub enum Encoding<'a> {
         /// The name of the encryption key or KMS plugin.
         key: &'a str,
     },
-    /// An unrecognized or malformed value.
-    Unknown {
-        /// A lowercase description of the problem, for use at the end of a sentence.
-        problem: &'static str,
-    },
+    /// A malformed value, or one in an unknown encoding.
+    Unreadable(Unreadable),
 }
 
 /// Detects the encoding of a value. A protobuf object is validated one level deep, whereas JSON and
 /// CBOR are validated completely.
 #[must_use]
 pub fn encoding(value: &[u8]) -> Encoding<'_> {
-    let detected = if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
-        parse_protobuf_envelope(envelope)
-    } else if let Some(rest) = value.strip_prefix(ENCRYPTED_PREFIX) {
-        parse_encryption_header(rest)
-    } else if let Some(item) = value.strip_prefix(CBOR_PREFIX) {
-        is_complete_cbor(item)
-            .then_some(Encoding::Cbor)
-            .ok_or("the value is truncated or malformed CBOR")
-    } else if value.trim_ascii_start().first() == Some(&b'{') {
-        validate_json(value)
-    } else {
-        Err("the value is not Kubernetes protobuf, JSON, CBOR or encrypted data")
+    let detected = match value.strip_prefix(ENCRYPTED_PREFIX) {
+        Some(rest) => parse_encrypted(rest),
+        None => Document::open(value).and_then(|document| document.validate()),
     };
-    detected.unwrap_or_else(|problem| Encoding::Unknown { problem })
+    detected.unwrap_or_else(Encoding::Unreadable)
 }
 
-fn validate_json(value: &[u8]) -> Result<Encoding<'_>, &'static str> {
-    // Only the syntax matters here, so discard the contents.
-    let is_valid = serde_json::from_slice::<IgnoredAny>(value).is_ok();
-    is_valid.then_some(Encoding::Json).ok_or("the value is truncated or malformed JSON")
+/// An unencrypted object without its compression and its envelope.
+pub(super) enum Document<'a> {
+    /// JSON text, whose syntax is not checked yet.
+    Json { text: Cow<'a, [u8]>, is_from_cbor: bool },
+    Protobuf {
+        /// The API version, such as `apps/v1`. Empty if the envelope omits it.
+        api_version: Cow<'a, str>,
+        kind: Cow<'a, str>,
+        object: Cow<'a, [u8]>,
+    },
+}
+
+impl<'a> Document<'a> {
+    /// Opens a value whose fields are to be parsed. Returns `None` if it is encrypted, unreadable
+    /// or too large.
+    pub(super) fn open_for_parsing(value: &'a [u8]) -> Option<Self> {
+        if value.len() > MAX_OBJECT_BYTES {
+            return None;
+        }
+        Self::open(value).ok()
+    }
+
+    fn open(value: &'a [u8]) -> Result<Self, Unreadable> {
+        match decompress(value)? {
+            Cow::Borrowed(plain) => Self::parse(plain),
+            Cow::Owned(plain) => Ok(Document::parse(&plain)?.into_owned()),
+        }
+    }
+
+    fn parse(plain: &'a [u8]) -> Result<Self, Unreadable> {
+        if let Some(envelope) = plain.strip_prefix(PROTOBUF_PREFIX) {
+            return parse_protobuf_envelope(envelope);
+        }
+
+        let is_from_cbor = plain.starts_with(CBOR_PREFIX);
+        let text = if is_from_cbor { cbor::to_json(plain)?.into() } else { Cow::Borrowed(plain) };
+        match text.trim_ascii_start().first() {
+            Some(b'{') => Ok(Self::Json { text, is_from_cbor }),
+            Some(_) => Err(UNKNOWN_ENCODING),
+            None => Err(Unreadable::Malformed("the value is empty")),
+        }
+    }
+
+    fn into_owned(self) -> Document<'static> {
+        match self {
+            Self::Json { text, is_from_cbor } => {
+                Document::Json { text: text.into_owned().into(), is_from_cbor }
+            }
+            Self::Protobuf { api_version, kind, object } => Document::Protobuf {
+                api_version: api_version.into_owned().into(),
+                kind: kind.into_owned().into(),
+                object: object.into_owned().into(),
+            },
+        }
+    }
+
+    fn validate(&self) -> Result<Encoding<'static>, Unreadable> {
+        match self {
+            Self::Protobuf { .. } => Ok(Encoding::Protobuf),
+            Self::Json { is_from_cbor: true, .. } => Ok(Encoding::Cbor),
+            Self::Json { text, .. } => match serde_json::from_slice::<IgnoredAny>(text) {
+                Ok(_) => Ok(Encoding::Json),
+                Err(_) => Err(Unreadable::Malformed("the value is truncated or malformed JSON")),
+            },
+        }
+    }
 }
 
 /// Parses a `runtime.Unknown` envelope. Its fields are 1: type (1: API version, 2: kind), 2: the
 /// object, 3: content encoding and 4: content type.
-fn parse_protobuf_envelope(envelope: &[u8]) -> Result<Encoding<'_>, &'static str> {
-    const MALFORMED: &str = "the protobuf envelope is truncated or malformed";
+fn parse_protobuf_envelope(envelope: &[u8]) -> Result<Document<'_>, Unreadable> {
+    const MALFORMED: Unreadable =
+        Unreadable::Malformed("the protobuf envelope is truncated or malformed");
     let (mut api_version, mut kind) = ("", "");
     let mut raw = None;
     let mut is_other_format = false;
@@ -89,12 +145,20 @@ fn parse_protobuf_envelope(envelope: &[u8]) -> Result<Encoding<'_>, &'static str
             _ => {}
         }
     }
-
-    let raw = raw.ok_or("the protobuf envelope contains no object")?;
-    if !is_other_format && !ProtobufFields::new(raw).all(|field| field.is_some()) {
-        return Err("the object in the protobuf envelope is truncated or malformed");
+    if is_other_format {
+        return Err(Unreadable::Unknown("the protobuf envelope contains an unknown encoding"));
     }
-    Ok(Encoding::Protobuf { api_version, kind })
+
+    let raw = raw.ok_or(Unreadable::Malformed("the protobuf envelope contains no object"))?;
+    if !ProtobufFields::new(raw).all(|field| field.is_some()) {
+        let problem = "the object in the protobuf envelope is truncated or malformed";
+        return Err(Unreadable::Malformed(problem));
+    }
+    Ok(Document::Protobuf {
+        api_version: api_version.into(),
+        kind: kind.into(),
+        object: raw.into(),
+    })
 }
 
 fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
@@ -107,6 +171,18 @@ fn parse_type_meta(message: &[u8]) -> Option<(&str, &str)> {
         }
     }
     Some((api_version, kind))
+}
+
+/// Parses what follows [`ENCRYPTED_PREFIX`]. Only the known providers have a known layout.
+fn parse_encrypted(rest: &[u8]) -> Result<Encoding<'_>, Unreadable> {
+    parse_encryption_header(rest).map_err(|problem| {
+        let mut providers = LOCAL_PROVIDERS.iter().chain(&KMS_PROVIDERS);
+        if providers.any(|provider| rest.starts_with(provider.as_bytes())) {
+            Unreadable::Malformed(problem)
+        } else {
+            Unreadable::Unknown("the value is encrypted by an unknown provider")
+        }
+    })
 }
 
 /// Parses `<provider>:<version>:<key>:<ciphertext>`.
@@ -167,10 +243,10 @@ fn is_valid_ciphertext_len(provider: &str, len: usize) -> bool {
     }
 }
 
-/// Returns `true` if an APIService is backed by a Service rather than by the API server itself.
-/// Returns `false` for a value that cannot be read, such as an encrypted one.
+/// Returns whether an APIService is backed by a Service rather than by the API server itself, or
+/// `None` if the value cannot be read.
 #[must_use]
-pub fn has_service(value: &[u8]) -> bool {
+pub fn has_service(value: &[u8]) -> Option<bool> {
     #[derive(serde::Deserialize)]
     struct ApiServiceSpec {
         service: Option<IgnoredAny>,
@@ -180,13 +256,16 @@ pub fn has_service(value: &[u8]) -> bool {
         spec: Option<ApiServiceSpec>,
     }
 
-    if let Some(envelope) = value.strip_prefix(PROTOBUF_PREFIX) {
-        let object = protobuf_bytes_field(envelope, 2).unwrap_or_default();
-        let spec = protobuf_bytes_field(object, 2).unwrap_or_default();
-        return protobuf_bytes_field(spec, 1).is_some();
-    }
-    let object = serde_json::from_slice::<ApiService>(value).ok();
-    object.and_then(|object| object.spec).is_some_and(|spec| spec.service.is_some())
+    Some(match Document::open_for_parsing(value)? {
+        Document::Protobuf { object, .. } => {
+            let spec = protobuf_bytes_field(&object, 2).unwrap_or_default();
+            protobuf_bytes_field(spec, 1).is_some()
+        }
+        Document::Json { text, .. } => {
+            let object = serde_json::from_slice::<ApiService>(&text).ok()?;
+            object.spec.is_some_and(|spec| spec.service.is_some())
+        }
+    })
 }
 
 /// Returns the contents of the first length-delimited protobuf field with the given number.
@@ -197,119 +276,16 @@ pub(super) fn protobuf_bytes_field(message: &[u8], number: u64) -> Option<&[u8]>
     })
 }
 
-// Validates that bytes are exactly one CBOR item (RFC 8949), without decoding the item.
-
-/// The maximum nesting depth of a CBOR item. Kubernetes' own decoder stops at 64.
-const MAX_CBOR_DEPTH: usize = 128;
-
-/// The remaining contents of an open CBOR container.
-#[derive(Clone, Copy)]
-enum CborContainer {
-    /// A fixed number of items.
-    RemainingItems(u64),
-    /// Any number of items, terminated by a break code.
-    IndefiniteItems,
-    /// Definite-length strings of this major type, terminated by a break code.
-    StringChunks(u8),
-}
-
-/// Returns `true` if `bytes` is exactly one complete CBOR item. Nesting is tracked in a vector
-/// instead of by recursion.
-fn is_complete_cbor(bytes: &[u8]) -> bool {
-    let mut reader = CborReader { remaining: bytes };
-    let mut containers = vec![CborContainer::RemainingItems(1)];
-    while let Some(container) = containers.last_mut() {
-        if let CborContainer::RemainingItems(remaining) = container {
-            if *remaining == 0 {
-                containers.pop();
-                continue;
-            }
-            *remaining -= 1;
-        }
-
-        let parent = *container;
-        let Some(token) = reader.read_token(parent) else { return false };
-        match token {
-            CborToken::Scalar => {}
-            CborToken::Break => {
-                containers.pop();
-            }
-            CborToken::Container(container) if containers.len() < MAX_CBOR_DEPTH => {
-                containers.push(container);
-            }
-            CborToken::Container(_) => return false,
-        }
-    }
-    reader.remaining.is_empty()
-}
-
-/// The kind of token that a [`CborReader`] read.
-enum CborToken {
-    Scalar,
-    Break,
-    Container(CborContainer),
-}
-
-struct CborReader<'a> {
-    remaining: &'a [u8],
-}
-
-impl CborReader<'_> {
-    /// Reads the next token inside `parent`. Returns `None` if the input is malformed or truncated.
-    fn read_token(&mut self, parent: CborContainer) -> Option<CborToken> {
-        let (&head, remaining) = self.remaining.split_first()?;
-        self.remaining = remaining;
-        let major = head >> 5;
-        let info = head & 31;
-        if head == 0xff {
-            return (!matches!(parent, CborContainer::RemainingItems(_)))
-                .then_some(CborToken::Break);
-        }
-        if let CborContainer::StringChunks(chunk_type) = parent
-            && (chunk_type != major || info == 31)
-        {
-            return None;
-        }
-        if info == 31 {
-            return match major {
-                2 | 3 => Some(CborToken::Container(CborContainer::StringChunks(major))),
-                4 | 5 => Some(CborToken::Container(CborContainer::IndefiniteItems)),
-                _ => None,
-            };
-        }
-
-        let argument = self.read_argument(info)?;
-        match major {
-            2 | 3 => {
-                self.remaining = self.remaining.get(usize::try_from(argument).ok()?..)?;
-                Some(CborToken::Scalar)
-            }
-            4 => Some(CborToken::Container(CborContainer::RemainingItems(argument))),
-            5 => {
-                Some(CborToken::Container(CborContainer::RemainingItems(argument.checked_mul(2)?)))
-            }
-            6 => Some(CborToken::Container(CborContainer::RemainingItems(1))),
-            _ => Some(CborToken::Scalar),
-        }
-    }
-
-    fn read_argument(&mut self, info: u8) -> Option<u64> {
-        let len = match info {
-            0..=23 => return Some(u64::from(info)),
-            24..=27 => 1usize << (info - 24),
-            _ => return None,
-        };
-        let (bytes, remaining) = self.remaining.split_at_checked(len)?;
-        self.remaining = remaining;
-        Some(bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::kubernetes::compression::encode::{compressed, frame};
+    use crate::kubernetes::facts::ObjectFacts;
+    use crate::kubernetes::{
+        LabelSelector, Metadata, ObjectKey, ObjectKind, UnknownFields, decode,
+    };
 
     const POD: &[u8] = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12\x05\x0a\x03abc\x1a\0\x22\0";
 
@@ -317,9 +293,13 @@ mod tests {
         [prefix.as_bytes(), &vec![b':'; len]].concat()
     }
 
+    fn is_malformed(value: &[u8]) -> bool {
+        matches!(encoding(value), Encoding::Unreadable(Unreadable::Malformed(_)))
+    }
+
     #[test]
     fn encodings_are_detected() {
-        assert_eq!(encoding(POD), Encoding::Protobuf { api_version: "v1", kind: "Pod" });
+        assert_eq!(encoding(POD), Encoding::Protobuf);
         assert_eq!(encoding(b"{\"kind\":\"X\"}\n"), Encoding::Json);
         assert_eq!(encoding(b"\xd9\xd9\xf7\xa1\x61a\x01"), Encoding::Cbor);
         let cases = [
@@ -336,37 +316,72 @@ mod tests {
             assert_eq!(encoding(&value), Encoding::Encrypted { provider, key });
             // Parts of a key name can be mistaken for ciphertext, which may hide the truncation.
             let truncated = encrypted_value(prefix, len.saturating_sub(8));
-            let unknown = matches!(encoding(&truncated), Encoding::Unknown { .. });
-            assert!(unknown || key.contains(':'), "{prefix}");
+            assert!(is_malformed(&truncated) || key.contains(':'), "{prefix}");
         }
     }
 
     #[test]
-    fn malformed_values_have_unknown_encoding() {
-        let cases: [&[u8]; 11] = [
+    fn broken_values_of_known_encodings_are_malformed() {
+        let cases: [&[u8]; 10] = [
             b"",
-            b"plain",
             b"{\"kind\":",
             b"{} trailing",
-            b"[1]",
             b"\xd9\xd9\xf7\xa1\x61a",
             b"k8s\0",
             b"k8s\0\x12\x05abc",
             b"k8s\0\x0a\x02\x0a\x09\x12\0",
             b"k8s\0\x12\x03\x0a\x05a",
             b"k8s:enc:aescbc:v1",
+            &compressed(b"{\"kind\":"),
         ];
         for value in cases {
-            let actual = encoding(value);
-            assert!(
-                matches!(actual, Encoding::Unknown { .. }),
-                "{}: {actual:?}",
-                value.escape_ascii()
+            assert!(is_malformed(value), "{}", value.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn unknown_encodings_are_neither_malformed_nor_read() {
+        let cases: [&[u8]; 9] = [
+            b"plain",
+            b"[1]",
+            b"\x01k9s\xff",
+            b"\xd9\xd9\xf7\x80",
+            b"k8s\0\x12\x02{}\x22\x10application/json",
+            b"k8s\0\x12\x00\x1a\x04zstd",
+            b"k8s:enc:invented",
+            &frame(7, b"{}"),
+            &compressed(&compressed(b"{}")),
+        ];
+        for value in cases {
+            let is_unknown =
+                matches!(encoding(value), Encoding::Unreadable(Unreadable::Unknown(_)));
+            assert!(is_unknown, "{}", value.escape_ascii());
+            assert!(Document::open_for_parsing(value).is_none(), "{}", value.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn every_reader_sees_through_compression_and_cbor() {
+        let json = br#"{"metadata": {"uid": "u", "labels": {"a": "b"}},
+            "spec": {"service": {}, "group": "a.io", "names": {"plural": "mice"}}}"#;
+        let cbor = b"\xd9\xd9\xf7\xa2\x48metadata\xa2\x43uid\x41u\x46labels\xa1\x41a\x41b\
+            \x44spec\xa3\x47service\xa0\x45group\x44a.io\x45names\xa1\x46plural\x44mice";
+        let key = ObjectKey::parse(b"/registry/things/a").unwrap();
+        let selector: LabelSelector = "a=b".parse().unwrap();
+
+        for value in [cbor.to_vec(), compressed(cbor), compressed(json), frame(0, json)] {
+            assert_eq!(Metadata::parse(&value).uid, "u");
+            assert_eq!(ObjectFacts::decode(&key, &value).unwrap().uid, "u");
+            assert_eq!(ObjectKind::defined_by(&value).unwrap().plural, "mice");
+            assert_eq!(selector.matches_object(&value), Some(true));
+            assert_eq!(has_service(&value), Some(true));
+            assert_eq!(
+                decode(&value, UnknownFields::Omitted),
+                decode(json, UnknownFields::Omitted)
             );
         }
-        // An envelope can contain formats other than protobuf.
-        let json = b"k8s\0\x12\x02{}\x22\x10application/json";
-        assert!(matches!(encoding(json), Encoding::Protobuf { .. }));
+        assert_eq!(encoding(&compressed(POD)), Encoding::Protobuf);
+        assert_eq!(encoding(&compressed(cbor)), Encoding::Cbor);
     }
 
     proptest! {
@@ -374,33 +389,7 @@ mod tests {
         fn arbitrary_values_do_not_panic(kind in 0usize..4, tail: Vec<u8>) {
             let start = [PROTOBUF_PREFIX, ENCRYPTED_PREFIX, CBOR_PREFIX, b"{"][kind];
             let _ = encoding(&[start, &tail].concat());
-        }
-    }
-
-    #[test]
-    fn only_complete_cbor_items_are_accepted() {
-        let complete: [&[u8]; 9] = [
-            b"\x00",
-            b"\xa1\x61a\x82\x01\x02",
-            b"\xbf\x61a\x01\xff",
-            b"\x5f\x41a\x42bc\xff",
-            b"\x9f\xff",
-            b"\xc1\x1a\x00\x00\x00\x01",
-            b"\xfb\0\0\0\0\0\0\0\0",
-            b"\xf6",
-            b"\xd9\xd9\xf7\x80",
-        ];
-        for bytes in complete {
-            assert!(is_complete_cbor(bytes), "{bytes:02x?}");
-            assert!(!is_complete_cbor(&[bytes, b"\0"].concat()), "{bytes:02x?} and more");
-            assert!(!is_complete_cbor(&bytes[..bytes.len() - 1]), "{bytes:02x?} cut");
-        }
-
-        let deep = vec![0x81; 200];
-        let invalid: [&[u8]; 5] =
-            [b"\xff", b"\x1c", b"\x5f\x61a\xff", b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff", &deep];
-        for bytes in invalid {
-            assert!(!is_complete_cbor(bytes), "{bytes:02x?}");
+            let _ = encoding(&frame(1, &tail));
         }
     }
 }

@@ -67,6 +67,8 @@ fn generated_corpus_files_are_up_to_date() {
         ver";
     check_corpus_file("objects", "own-pod", pod);
     check_corpus_file("objects", "own-json", br#"{"kind":"A","metadata":{"uid":"u"}}"#);
+    let cbor = b"\xd9\xd9\xf7\xa2\x44kind\x41A\x44spec\x84\xf9\x3e\x00\xd6\x41\xff\x20\xf6";
+    check_corpus_file("objects", "own-cbor", cbor);
     check_corpus_file("rows", "own-member", &member.json());
     check_corpus_file("rows", "own-put", &put_record(7, 1, "/key", b"value").1);
     check_corpus_file("rows", "own-key", &RowKey::put(Revision(7), 1).encode());

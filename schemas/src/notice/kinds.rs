@@ -289,6 +289,8 @@ notice_kinds! {
     RecoverFenceHost = "recover.fence_host", Warning;
     /// The data needs an encryption key that is not in the backups.
     RecoverKeysNotSaved = "recover.keys_not_saved", Note;
+    /// The encryption keys of values with an unknown encoding or provider cannot be checked.
+    RecoverKeysUnchecked = "recover.keys_unchecked", Warning;
     /// A preflight check failed and would block the recovery.
     RecoverPreflightFailed = "recover.preflight_failed", Warning;
     /// This host may still be recorded as stopped.

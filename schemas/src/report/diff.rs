@@ -59,6 +59,10 @@ pub struct ObjectDifference {
     /// Whether a value cannot be decrypted. The object may then differ only in its encryption.
     #[serde(default)]
     pub encrypted: bool,
+    /// Whether the value of a Kubernetes object cannot be decoded, so that its fields were not
+    /// compared. The object may then differ only in its encoding.
+    #[serde(default)]
+    pub undecoded: bool,
     /// The last ten writes that changed more than the omitted fields, oldest first. Absent unless
     /// the change archive covers the whole period.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

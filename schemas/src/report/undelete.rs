@@ -210,7 +210,8 @@ pub enum ReasonCode {
     /// skips it, unless you name it individually or pass `--skip-leased=false`.
     LeaseDropped,
     /// A rule could not be evaluated, for example because the object is encrypted by a KMS plugin
-    /// or stored as CBOR. etcdr blocks such a PV or Job, and restores other objects with a warning.
+    /// or has an unknown encoding. etcdr blocks such a PV or Job, and any value that is malformed
+    /// or whose `aescbc` key cannot be confirmed. It restores other objects with a warning.
     Unchecked,
     /// The object did not persist, or another client wrote it first.
     NotRestored,

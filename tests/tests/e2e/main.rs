@@ -17,6 +17,7 @@ mod demo;
 mod diff;
 mod docs;
 mod drill;
+mod encodings;
 mod etcdctl;
 mod examples;
 mod external_snapshots;

@@ -79,7 +79,7 @@ fn cluster_with_deleted_shop(backup: &mut BackupFixture) -> Cluster {
     backup.save();
 
     cluster.ctl(&["del", "/registry/", "--prefix"]);
-    put(&cluster, "/registry/secrets/blog/db", "changed");
+    put(&cluster, "/registry/secrets/blog/db", &object_json("changed", false));
     cluster
 }
 
@@ -147,7 +147,7 @@ fn selected_objects_are_restored_and_existing_ones_are_kept() {
 
     let output = undelete(&["secret/db", "-n", "blog", "--yes"]).assert_code(3);
     assert!(output.stdout_text().contains(wording("undelete.add-replace")), "{output:?}");
-    assert_eq!(get_value(&cluster, "/registry/secrets/blog/db"), "changed");
+    assert_eq!(get_value(&cluster, "/registry/secrets/blog/db"), object_json("changed", false));
     undelete(&["secret/db", "-n", "blog", "--replace", "--yes"]).assert_ok();
     assert_eq!(get_value(&cluster, "/registry/secrets/blog/db"), object_json("db", false));
 }

@@ -106,6 +106,8 @@ fn summary(object: &ObjectDifference, now: DateTime<Utc>) -> String {
 
     if object.encrypted && object.change == ChangeKind::Changed {
         text += " (cannot decrypt it, so perhaps only its encryption differs)";
+    } else if object.undecoded && object.change == ChangeKind::Changed && object.fields.is_empty() {
+        text += " (cannot decode it, so its fields were not checked)";
     }
     text
 }

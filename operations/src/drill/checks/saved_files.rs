@@ -58,7 +58,7 @@ impl ScenarioRunner<'_> {
     }
 
     fn check_needs(&mut self, files: &NeededFiles) {
-        let NeededFiles { needs, missing, has_host_files, error } = files;
+        let NeededFiles { needs, missing, unchecked, has_host_files, error } = files;
         if needs.is_empty() {
             return;
         }
@@ -73,6 +73,10 @@ impl ScenarioRunner<'_> {
             } else {
                 checks.record_skipped(FILES, EXPECTED_FILES, &reason);
             }
+        } else if missing.is_empty() && !unchecked.is_empty() {
+            let keys = describe(unchecked);
+            let reason = format!("cannot check {keys}: the encoding or the provider is unknown");
+            checks.record_skipped(FILES, EXPECTED_FILES, &reason);
         } else if missing.is_empty() {
             checks.record(FILES, true, EXPECTED_FILES, describe(needs));
         } else if is_serious && *has_host_files {

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use etcdr_node::Client;
-use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKind, PREFIXES, has_service};
+use etcdr_restore_engine::kubernetes::{
+    CRD_KEY_PREFIX, ObjectKind, PREFIXES, UnknownFields, decode, has_service,
+};
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::{Notice, NoticeKind};
 use serde_json::{Value, json};
@@ -173,14 +175,14 @@ impl<'a> SandboxKubernetesData<'a> {
         ))
     }
 
-    /// Deletes the APIServices that refer to a service or cannot be decrypted.
+    /// Deletes the APIServices that refer to a service or cannot be read.
     async fn remove_remote_api_services(&self) -> Result<(), Error> {
         let directory = "apiregistration.k8s.io/apiservices/";
         let mut page = self.read_page(directory, &[]).await?;
         while !page.is_empty() {
             for entry in &page {
                 let value = self.encryption.open(&entry.key, &entry.value);
-                if value.is_none_or(|value| has_service(&value)) {
+                if value.and_then(|value| has_service(&value)) != Some(false) {
                     self.client.writer().delete_range(entry.key.clone(), "").await?;
                 }
             }
@@ -197,7 +199,8 @@ impl<'a> SandboxKubernetesData<'a> {
                 let value = self.encryption.open(&entry.key, &entry.value).unwrap_or_default();
                 let Some(kind) = ObjectKind::defined_by(&value) else { continue };
                 self.api_groups.insert(kind.group);
-                let mut definition: Value = serde_json::from_slice(&value).unwrap_or_default();
+                let Some(decoded) = decode(&value, UnknownFields::Omitted) else { continue };
+                let mut definition = decoded.json;
                 let conversion = definition.pointer_mut("/spec/conversion");
                 if let Some(conversion) =
                     conversion.filter(|conversion| conversion["strategy"] == "Webhook")

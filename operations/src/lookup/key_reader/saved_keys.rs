@@ -9,7 +9,7 @@ use super::Error;
 use crate::platform::snapshot_files::SavedFileSearch;
 use crate::save::host_files::needs;
 use crate::setup::settings::Settings;
-use crate::support::at_rest::EncryptionConfig;
+use crate::support::at_rest::{EncryptionConfig, KeyCheck};
 
 /// Returns the saved configurations that decrypt the values which `known` cannot, as after a
 /// rotation of the key. `stored` has the key, the value and the revision of each.
@@ -21,9 +21,9 @@ pub async fn find_saved_encryption_configs(
     stored: &[(&[u8], &[u8], Revision)],
     known: &[EncryptionConfig],
 ) -> Result<Vec<EncryptionConfig>, Error> {
-    let unreadable = stored
-        .iter()
-        .filter(|(key, value, _)| known.iter().all(|config| config.open(key, value).is_none()));
+    let unreadable = stored.iter().filter(|(key, value, _)| {
+        known.iter().all(|config| config.check_key(key, value) != KeyCheck::Passed)
+    });
     let values: Arc<[_]> =
         unreadable.clone().map(|(key, value, _)| (key.to_vec(), value.to_vec())).collect();
     let mut needs = needs::of_values(&values, &[]);

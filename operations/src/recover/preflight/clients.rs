@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use etcdr_restore_engine::check::v2_store::v2_keys_warning;
+use etcdr_restore_engine::kubernetes::{decompress, is_api_server_record};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::message::quote;
@@ -233,7 +234,8 @@ fn is_server_without_member(record: &KeyValue<'_>, member_label: Option<&str>) -
         return false;
     }
 
-    let node = String::from_utf8_lossy(record.value);
+    let value = decompress(record.value).unwrap_or_default();
+    let node = String::from_utf8_lossy(&value);
     node.contains(CONTROL_PLANE_LABEL) && !node.contains(member_label)
 }
 
@@ -253,8 +255,7 @@ impl ScannedRecord {
         Self {
             key: record.key.to_vec(),
             is_leased: record.lease != 0 && !row_key.tombstone,
-            is_kubernetes: record.value.starts_with(b"k8s\0")
-                || record.value.starts_with(b"k8s:enc:"),
+            is_kubernetes: is_api_server_record(record.key, record.value),
             is_sync: record.key.ends_with(b"/sync")
                 && String::from_utf8_lossy(record.value).contains("\"sync_standby\""),
             is_server: is_server_without_member(record, member_label),

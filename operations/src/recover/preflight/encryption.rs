@@ -1,9 +1,10 @@
 //! Checks that the API servers can decrypt the data that is to be restored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use etcdr_restore_engine::kubernetes::{Encoding, encoding};
+use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, Encoding, encoding};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
@@ -14,7 +15,7 @@ use crate::platform::snapshot_files::SavedFileSearch;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::save::host_files::needs::{self, Need};
 use crate::setup::settings::Settings;
-use crate::support::at_rest::EncryptionConfig;
+use crate::support::at_rest::{EncryptionConfig, KeyCheck};
 
 /// The maximum number of undecryptable objects that are kept in memory.
 const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
@@ -67,67 +68,85 @@ pub(crate) async fn unsaved_keys_note(
 }
 
 /// Checks that `config` can decrypt every current value in `keys`. Each value is actually
-/// decrypted, because an encryption key with the right name may have the wrong secret.
+/// decrypted, because an encryption key with the right name may have the wrong secret. Returns a
+/// warning if that gives no answer for some values.
 ///
 /// # Errors
 /// Returns [`Error::UnknownKeys`] with the encryption keys that the unreadable values need.
 pub(crate) async fn check_decryptable(
     config: EncryptionConfig,
     keys: KeySource,
-) -> Result<(), Error> {
-    let unreadable = spawn_blocking(move || find_undecryptable(&config, &keys)).await??;
+) -> Result<Option<Notice>, Error> {
+    let unconfirmed = spawn_blocking(move || find_unconfirmed(&config, &keys)).await??;
     let mut counts = BTreeMap::<String, usize>::new();
-    for needed_key in unreadable.into_values() {
+    for needed_key in unconfirmed.undecryptable.into_values() {
         *counts.entry(needed_key).or_default() += 1;
     }
 
     let missing: Vec<_> =
         counts.iter().take(10).map(|(key, count)| format!("{key} ({count} values)")).collect();
-    if missing.is_empty() { Ok(()) } else { Err(Error::UnknownKeys(missing)) }
+    if !missing.is_empty() {
+        return Err(Error::UnknownKeys(missing));
+    }
+    if unconfirmed.unchecked.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(NoticeKind::RecoverKeysUnchecked.with(format!(
+        "the encryption keys of {} were not checked, because etcdr does not know the encoding or \
+         the provider. After the recovery, check that `kubectl get secrets -A` succeeds.",
+        counted(unconfirmed.unchecked.len() as u64, "value")
+    ))))
 }
 
-/// Returns the etcd keys whose current value `config` cannot decrypt, each with the encryption key
-/// that it needs.
-fn find_undecryptable(
+/// The etcd keys whose current values did not pass the check of their encryption keys.
+#[derive(Default)]
+struct UnconfirmedValues {
+    /// Each with the encryption key that it needs.
+    undecryptable: BTreeMap<Vec<u8>, String>,
+    unchecked: BTreeSet<Vec<u8>>,
+}
+
+fn find_unconfirmed(
     config: &EncryptionConfig,
     keys: &KeySource,
-) -> Result<BTreeMap<Vec<u8>, String>, Error> {
+) -> Result<UnconfirmedValues, Error> {
     let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
-        let needed_key = if row_key.tombstone {
-            None
+        // Secrets are the only unencrypted values that are checked, because the API server itself
+        // lists them.
+        let needs_check = record.value.starts_with(ENCRYPTED_PREFIX)
+            || record.key.starts_with(b"/registry/secrets/");
+        let check = if needs_check && !row_key.tombstone {
+            config.check_key(record.key, record.value)
         } else {
-            missing_encryption_key(config, record.key, record.value)
+            KeyCheck::Passed
         };
-        Some(((record.key.to_vec(), needed_key), record.key.len()))
+        let needed_key = match check {
+            KeyCheck::Failed => describe_needed_key(record.value),
+            _ => String::new(),
+        };
+        Some(((record.key.to_vec(), check, needed_key), record.key.len()))
     };
 
     // Records arrive in revision order, so a newer version of a key replaces an unreadable older
     // one.
-    let mut unreadable = BTreeMap::new();
-    keys.open_mvcc_records()?.select(&check_record, &mut |(key, needed_key)| {
-        let Some(needed_key) = needed_key else {
-            unreadable.remove(&key);
-            return;
-        };
-        if unreadable.len() < MAX_UNDECRYPTABLE_OBJECTS {
-            unreadable.insert(key, needed_key);
+    let mut found = UnconfirmedValues::default();
+    keys.open_mvcc_records()?.select(&check_record, &mut |(key, check, needed_key)| {
+        found.undecryptable.remove(&key);
+        found.unchecked.remove(&key);
+        if check == KeyCheck::Failed && found.undecryptable.len() < MAX_UNDECRYPTABLE_OBJECTS {
+            found.undecryptable.insert(key, needed_key);
+        } else if check == KeyCheck::Unchecked && found.unchecked.len() < MAX_UNDECRYPTABLE_OBJECTS
+        {
+            found.unchecked.insert(key);
         }
     })?;
-    Ok(unreadable)
+    Ok(found)
 }
 
-/// Returns the provider and the encryption key that a value needs, or `None` if `config` can read
-/// the value or the value is not checked.
-fn missing_encryption_key(config: &EncryptionConfig, key: &[u8], value: &[u8]) -> Option<String> {
-    // Secrets are the only unencrypted values that are checked, because the API server itself lists
-    // them.
-    let is_checked = value.starts_with(b"k8s:enc:") || key.starts_with(b"/registry/secrets/");
-    if !is_checked || config.open(key, value).is_some() {
-        return None;
-    }
-
-    Some(match encoding(value) {
+/// Returns the provider and the encryption key that a value needs.
+fn describe_needed_key(value: &[u8]) -> String {
+    match encoding(value) {
         Encoding::Encrypted { provider, key } => format!("{provider} {key}"),
         _ => "the identity provider".to_owned(),
-    })
+    }
 }

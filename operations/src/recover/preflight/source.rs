@@ -347,7 +347,10 @@ async fn check_keys(
         return Ok((Vec::new(), None));
     }
     let config = encryption::load_encryption_config(facts)?;
-    encryption::check_decryptable(config, data.await?).await?;
+    if let Some(warning) = encryption::check_decryptable(config, data.await?).await? {
+        context.report_notice(&warning);
+        return Ok((Vec::new(), None));
+    }
     Ok((vec!["the encryption keys"], None))
 }
 

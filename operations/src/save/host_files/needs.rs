@@ -8,7 +8,9 @@ use std::ops::ControlFlow;
 
 use etcdr_node::Client;
 use etcdr_repository::HostFile;
-use etcdr_restore_engine::kubernetes::{Encoding, encoding};
+use etcdr_restore_engine::kubernetes::{
+    ENCRYPTED_PREFIX, Encoding, UnknownFields, decode, encoding,
+};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::escape::escape;
@@ -21,7 +23,7 @@ use crate::Error;
 use crate::platform::cluster_keys::{has_cluster_ca, has_service_account_key};
 use crate::platform::saved::regular_file_content;
 use crate::platform::snapshot_files::{SavedFileSearch, Searched};
-use crate::support::at_rest::{ENCRYPTED_PREFIX, EncryptionConfig};
+use crate::support::at_rest::{EncryptionConfig, KeyCheck};
 
 /// Every Kubernetes cluster has this namespace.
 const NAMESPACE_KEY: &[u8] = b"/registry/namespaces/kube-system";
@@ -48,7 +50,7 @@ pub(crate) enum Need {
         sample: (Vec<u8>, Vec<u8>),
         value_count: usize,
     },
-    /// The cluster's CA. The data may have an object with its certificate.
+    /// The cluster's CA. The data may have its certificate.
     ClusterCa(Option<Vec<u8>>),
     ServiceAccountKey,
 }
@@ -86,6 +88,27 @@ impl Need {
             Self::ServiceAccountKey => has_service_account_key(files),
         }
     }
+
+    /// Like [`Self::is_met_by`], but `false` for an encryption key that may still be a wrong one.
+    fn is_proved_by(&self, files: &[HostFile]) -> bool {
+        match self {
+            Self::EncryptionKey { sample: (key, value), .. } if self.is_irreplaceable() => {
+                configs_in(files).any(|config| config.check_key(key, value) == KeyCheck::Passed)
+            }
+            _ => self.is_met_by(files),
+        }
+    }
+
+    fn is_unchecked_with(&self, configs: &[EncryptionConfig]) -> bool {
+        let Self::EncryptionKey { sample: (key, value), .. } = self else { return false };
+        configs.iter().any(|config| config.check_key(key, value) == KeyCheck::Unchecked)
+    }
+}
+
+/// Returns the certificates in the ConfigMap of the cluster's CA, or `None` if it is not readable.
+fn published_certificates(value: &[u8]) -> Option<Vec<u8>> {
+    let object = decode(value, UnknownFields::Omitted)?.json;
+    Some(object["data"]["ca.crt"].as_str()?.into())
 }
 
 fn configs_in(files: &[HostFile]) -> impl Iterator<Item = EncryptionConfig> {
@@ -140,7 +163,7 @@ impl NeedCollector {
         if key == NAMESPACE_KEY {
             self.is_kubernetes = value.is_some();
         } else if key == ROOT_CA_KEY {
-            self.root_ca = value.filter(|_| need.is_none()).map(<[u8]>::to_vec);
+            self.root_ca = value.and_then(published_certificates);
         }
 
         let object = Sha256Digest::of(key);
@@ -219,6 +242,8 @@ pub(crate) async fn of_cluster(client: &Client) -> Result<Vec<Need>, etcdr_node:
 /// What the host files of all hosts provide for some needs.
 pub(crate) struct Provision {
     pub(crate) missing: Vec<Need>,
+    /// The encryption keys that may be among the files, but that no value confirms.
+    pub(crate) unchecked: Vec<Need>,
     /// `false` if none of the searched snapshots has host files.
     pub(crate) has_host_files: bool,
     /// The distinct configurations among the searched files.
@@ -238,7 +263,12 @@ impl SavedFileSearch<'_> {
     ) -> Result<Provision, Error> {
         let has_encrypted_values = needs.iter().any(Need::is_irreplaceable);
         let ids = select_near(&self.list().await?, revision);
-        let mut found = Provision { missing: needs, has_host_files: false, configs: Vec::new() };
+        let mut found = Provision {
+            missing: needs,
+            unchecked: Vec::new(),
+            has_host_files: false,
+            configs: Vec::new(),
+        };
         let visit = |_, files: &[HostFile]| {
             found.add(files);
             if found.missing.is_empty() {
@@ -274,7 +304,7 @@ impl SavedFileSearch<'_> {
 
 impl Provision {
     fn add(&mut self, files: &[HostFile]) {
-        self.missing.retain(|need| !need.is_met_by(files));
+        self.missing.retain(|need| !need.is_proved_by(files));
         for config in configs_in(files) {
             if self.configs.len() < MAX_CONFIGS && !self.configs.contains(&config) {
                 self.configs.push(config);
@@ -288,6 +318,9 @@ impl Provision {
         F: Fn(&[EncryptionConfig]) -> ScanResult + Send + 'static,
     {
         let scan = move || {
+            let unchecked =
+                self.missing.iter().filter(|need| need.is_unchecked_with(&self.configs));
+            self.unchecked.extend(unchecked.cloned());
             let unmet = rescan(&self.configs)?.into_iter().filter(Need::is_irreplaceable);
             self.missing.retain(|need| !need.is_irreplaceable());
             self.missing.splice(..0, unmet);
@@ -353,6 +386,19 @@ mod tests {
             let mut collector = NeedCollector::default();
             records.iter().for_each(|(key, value)| collector.add(key, *value));
             assert_eq!(describe(&collector.finish()), expected);
+        }
+    }
+
+    #[test]
+    fn published_certificate_is_decoded_or_else_unknown() {
+        let cbor = b"\xd9\xd9\xf7\xa1\x44data\xa1\x46ca.crt\x43a\nb";
+        let json = br#"{"data": {"ca.crt": "a\nb"}}"#;
+        let cases: [(&[u8], _); 3] =
+            [(cbor, Some("a\nb")), (json, Some("a\nb")), (b"\x01k9s", None)];
+        for (value, expected) in cases {
+            let mut collector = NeedCollector::default();
+            collector.add(ROOT_CA_KEY, Some(value));
+            assert_eq!(collector.root_ca, expected.map(Vec::from));
         }
     }
 

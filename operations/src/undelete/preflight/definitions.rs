@@ -29,7 +29,7 @@ pub(super) fn check_crd_rules(
     let Some(content) = preflight.content_after_writes(&key) else { return };
     if let Details::Definition(definition) = content.details() {
         check_custom_resource(subject, definition, findings);
-    } else if content.is_undecodable {
+    } else if content.is_undecodable() {
         findings.warn(ReasonCode::Unchecked, format!("{} cannot be decoded", describe_key(&key)));
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn check_node_rules(
     let mut undecodable_count = 0;
     let nodes = preflight.live.objects_with_prefix(subject.registry_root.directory_prefix(NODES));
     for (key, content) in nodes {
-        undecodable_count += usize::from(content.is_undecodable);
+        undecodable_count += usize::from(content.is_undecodable());
         let Details::Node(used) = content.details() else { continue };
         for cidr in cidrs.iter().filter(|cidr| used.iter().any(|used| overlaps(cidr, used))) {
             let text = format!("pod CIDR {cidr} is now used by {}", describe_key(key));

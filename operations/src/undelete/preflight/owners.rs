@@ -110,7 +110,7 @@ fn owner_state(
         && matches!(backends, Some(Details::Backends(services)) if !services.is_empty());
 
     match future_owner {
-        Some((key, content)) if content.is_undecodable => match preflight.find_write_index(key) {
+        Some((key, content)) if content.is_undecodable() => match preflight.find_write_index(key) {
             Some(index) => OwnerState::WillBeWritten(index),
             None => OwnerState::Unknown("it cannot be decoded"),
         },
@@ -137,7 +137,7 @@ fn check_token_service_account(
 
     let problem = match preflight.content_after_writes(&key) {
         None => "does not exist",
-        Some(content) if content.is_undecodable => {
+        Some(content) if content.is_undecodable() => {
             let text = format!("its service account {} cannot be decoded", describe_key(&key));
             return findings.warn(ReasonCode::Unchecked, text);
         }

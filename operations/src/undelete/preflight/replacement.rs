@@ -101,7 +101,7 @@ pub(super) fn check_replacement_rules(
         return;
     }
 
-    let is_uid_unknown = live.content.is_undecodable || subject.content.is_undecodable;
+    let is_uid_unknown = live.content.is_undecodable() || subject.content.is_undecodable();
     let cause = if is_uid_unknown {
         "the UIDs cannot be compared"
     } else {
@@ -124,7 +124,7 @@ pub(super) fn check_replacement_rules(
     } else if let Some(dependent) = preflight.live.dependent_key_by_uid.get(live.content.uid()) {
         let text = format!("{cause}; replacing it would delete {}", describe_key(dependent));
         findings.block(ReasonCode::Recreated, text);
-    } else if live.content.is_undecodable && !subject.content.is_undecodable {
+    } else if live.content.is_undecodable() && !subject.content.is_undecodable() {
         findings.warn(ReasonCode::Unchecked, format!("{cause}: the live object is not readable"));
     } else if opaque_count > 0 && !is_unmodified_default {
         let text = format!("{cause}, and {opaque_count} possible dependents cannot be decoded");

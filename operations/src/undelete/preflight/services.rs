@@ -38,7 +38,7 @@ impl<'a> ServiceAllocations<'a> {
                 for port in &service.node_ports {
                     allocations.services_by_node_port.entry(*port).or_default().push(key);
                 }
-            } else if object.content.is_undecodable {
+            } else if object.content.is_undecodable() {
                 let is_service =
                     ObjectKey::parse(key).is_some_and(|name| name.resource == "services");
                 allocations.undecodable_service_count += usize::from(is_service);

@@ -30,11 +30,19 @@ struct TestObject {
     json: Value,
     origin: InclusionReason,
     version: i64,
+    /// Turns the JSON into the stored value.
+    encode: fn(Vec<u8>) -> Vec<u8>,
 }
 
 fn object(path: &str, uid: &str) -> TestObject {
     let json = json!({"metadata": {"uid": uid, "ownerReferences": []}});
-    TestObject { path: path.to_owned(), json, origin: InclusionReason::BulkSelection, version: 2 }
+    TestObject {
+        path: path.to_owned(),
+        json,
+        origin: InclusionReason::BulkSelection,
+        version: 2,
+        encode: |json| json,
+    }
 }
 
 impl TestObject {
@@ -61,6 +69,10 @@ impl TestObject {
         Self { json: format!("k8s:enc:kms:v2:vault:{}", self.json).into(), ..self }
     }
 
+    fn encoded(self, encode: fn(Vec<u8>) -> Vec<u8>) -> Self {
+        Self { encode, ..self }
+    }
+
     fn origin(self, origin: InclusionReason) -> Self {
         Self { origin, ..self }
     }
@@ -74,7 +86,7 @@ impl TestObject {
         let key = format!("/registry/{}", self.path);
         Object {
             key: key.into(),
-            value: value.into(),
+            value: (self.encode)(value.into()).into(),
             inclusion_reason: self.origin,
             had_lease: false,
             cause: None,
@@ -250,6 +262,42 @@ fn volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
     check(NO_FLAGS, &[(retained.clone(), "Create VolumeReclaim")], &[]);
     check(NO_FLAGS, &[(retained.clone().encrypted(), "Blocked Unchecked!")], &[]);
     check(REPLACE, &[(retained, "Blocked VolumeBinding!")], &[volume("Retain", "Bound", "new")]);
+}
+
+/// Wraps a value in Kubernetes' compression frame, as a single uncompressed DEFLATE block.
+fn compress(plain: Vec<u8>) -> Vec<u8> {
+    let length = u16::try_from(plain.len()).unwrap();
+    let [low, high] = (length << 1).to_le_bytes();
+    let varint = [low >> 1 | 0x80, high];
+    let body =
+        [&varint[..], &[1], &length.to_le_bytes(), &(!length).to_le_bytes(), &plain].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(b"\0k8s\x01"), &body);
+    [&b"\0k8s\x01"[..], &checksum.to_le_bytes(), &body].concat()
+}
+
+#[test]
+fn no_encoding_lets_an_object_bypass_the_rules() {
+    let invent = |json: Vec<u8>| [b"\x01k9s", &*json].concat();
+    let truncate = |json: Vec<u8>| json[..json.len() - 1].to_vec();
+    let text = |_| b"10.0.0.1:80".to_vec();
+    let disk = || volume("Delete", "Bound", "c");
+    let prices = || object("configmaps/shop/prices", "p");
+    let cases = [
+        (disk().encoded(compress), "Blocked VolumeReclaim!"),
+        (disk().encoded(invent), "Blocked Unchecked!"),
+        (disk().encoded(text), "Blocked Unchecked!"),
+        (object("jobs/shop/j", "j").encoded(invent), "Blocked Unchecked!"),
+        (prices().encoded(compress), "Create"),
+        (prices().encoded(invent), "Create Unchecked!"),
+        (prices().encoded(truncate), "Blocked Unchecked!"),
+        (object("futures/shop/a", "a").encoded(invent), "Create Unchecked!"),
+        // A service registry under the same prefix.
+        (object("orders/node-1", "").encoded(text), "Create"),
+    ];
+    for case in cases {
+        check(NO_FLAGS, &[case], &[]);
+    }
+    check(REPLACE, &[(prices().encoded(compress), "Present")], &[prices()]);
 }
 
 #[test]

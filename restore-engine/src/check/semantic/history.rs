@@ -140,8 +140,10 @@ impl KeyHistoryAnalyzer for KeyHistoryCheck {
             history.by_namespace.add(facts.namespace_label, tally);
         }
         history.by_encoding.add(facts.encoding_label, tally);
-        if facts.encoding_label == encoding_label::UNKNOWN {
+        if facts.encoding_label == encoding_label::MALFORMED {
             history.record_findings.add(kinds::KUBERNETES_VALUE, row, String::new);
+        } else if facts.encoding_label == encoding_label::UNKNOWN {
+            history.record_findings.add(kinds::KUBERNETES_UNCHECKED, row, String::new);
         }
 
         match facts.lease_label {

@@ -122,10 +122,13 @@ kinds! {
         "Upgrade etcdr. Until then, export the snapshot and restore it with the etcdutl of that \
          etcd release.";
 
-    /// The value of a Kubernetes key is not in any encoding that Kubernetes writes.
+    /// The value of a Kubernetes key breaks the rules of its encoding.
     KUBERNETES_VALUE = "kubernetes.value", Warning,
         "Repair or delete this object, because the API server cannot decode it. After a restore, \
          check that you can list objects of this type.";
+    /// The value of a Kubernetes key has an unknown encoding, or exceeds a limit of the decoder.
+    KUBERNETES_UNCHECKED = "kubernetes.unchecked", Notice,
+        "Upgrade etcdr to check this value. A restore preserves it, whatever its encoding is.";
     /// Kubernetes values are encrypted at rest.
     KUBERNETES_SEALED = "kubernetes.sealed", Notice,
         "Back up the EncryptionConfiguration (or the KMS key) separately, and store it as securely \

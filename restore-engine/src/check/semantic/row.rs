@@ -11,7 +11,7 @@ use crate::format::bolt::page::{LeafElement, Node};
 use crate::format::bolt::page_reader::LeafVisitor;
 use crate::format::bolt::{Bucket, Db};
 use crate::format::mvcc::{KeyValue, RowKey};
-use crate::kubernetes::{Encoding, ObjectKey, encoding};
+use crate::kubernetes::{Encoding, ObjectKey, Unreadable, encoding};
 use crate::scan::fingerprint::{InternCache, KeyFingerprint, NameInterner, NameInternerLimits};
 use crate::scan::rows::{LeafRecordSummary, ScanRevisionBounds};
 use crate::scan::table::{AnalyzerFields, NumericAnalyzerFields};
@@ -43,8 +43,9 @@ pub(super) mod encoding_label {
     pub(crate) const JSON: u16 = 2;
     pub(crate) const CBOR: u16 = 3;
     pub(crate) const UNKNOWN: u16 = 4;
+    pub(crate) const MALFORMED: u16 = 5;
     /// The label of the first encryption-at-rest key. Further keys have consecutive labels.
-    pub(crate) const FIRST_ENCRYPTION_KEY: u16 = 5;
+    pub(crate) const FIRST_ENCRYPTION_KEY: u16 = 6;
 }
 
 /// The labels that identify the lease status of a record.
@@ -315,10 +316,11 @@ impl KeyRecordChecker<'_> {
         });
 
         let value_encoding = match encoding(kv.value) {
-            Encoding::Protobuf { .. } => encoding_label::PROTOBUF,
+            Encoding::Protobuf => encoding_label::PROTOBUF,
             Encoding::Json => encoding_label::JSON,
             Encoding::Cbor => encoding_label::CBOR,
-            Encoding::Unknown { .. } => encoding_label::UNKNOWN,
+            Encoding::Unreadable(Unreadable::Unknown(_)) => encoding_label::UNKNOWN,
+            Encoding::Unreadable(Unreadable::Malformed(_)) => encoding_label::MALFORMED,
             Encoding::Encrypted { provider, key } => {
                 cache.name_buffer.clear();
                 cache.name_buffer.push_str(provider);
@@ -481,7 +483,7 @@ impl RecordFindings {
             for finding in group.earliest {
                 let (place, problem) = describe_record(db, bucket, finding.revision_key);
                 let message = match group.kind {
-                    kinds::KUBERNETES_VALUE => problem.to_owned(),
+                    kinds::KUBERNETES_VALUE | kinds::KUBERNETES_UNCHECKED => problem.to_owned(),
                     _ => finding.message,
                 };
                 findings.push(group.kind.at(place, message));
@@ -506,7 +508,7 @@ impl FindingsOfKind {
     }
 }
 
-/// Returns the location of a record for display, and the reason why its value is not a valid
+/// Returns the location of a record for display, and the reason why its value cannot be read as a
 /// Kubernetes value. The reason is empty if the encoding is recognized.
 fn describe_record<R: ReadAt>(db: &Db<R>, bucket: &Bucket, row: RowKey) -> (String, &'static str) {
     let revision = format_revision(row);
@@ -516,7 +518,7 @@ fn describe_record<R: ReadAt>(db: &Db<R>, bucket: &Bucket, row: RowKey) -> (Stri
     };
 
     let problem = match encoding(kv.value) {
-        Encoding::Unknown { problem } => problem,
+        Encoding::Unreadable(reason) => reason.text(),
         _ => "",
     };
     let key = kv.key.get(..MAX_DISPLAYED_KEY_BYTES).unwrap_or(kv.key).escape_ascii();

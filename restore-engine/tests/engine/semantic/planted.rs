@@ -316,7 +316,7 @@ const METADATA_DEFECTS: [Defect; 2] = [
     }),
 ];
 
-const RECORD_DEFECTS: [Defect; 14] = [
+const RECORD_DEFECTS: [Defect; 15] = [
     defect("etcd.row", Level::Semantic, || {
         change_bucket(buckets::KEY, |rows| rows[30].1 = b"\x0a\xff".to_vec())
     }),
@@ -385,6 +385,12 @@ const RECORD_DEFECTS: [Defect; 14] = [
         change_records(|rows| {
             let last = rows.iter_mut().rfind(|row| row.put.is_some()).unwrap();
             last.put.as_mut().unwrap().value = b"{\"kind\":".to_vec();
+        })
+    }),
+    defect("kubernetes.unchecked", Level::Semantic, || {
+        change_records(|rows| {
+            let last = rows.iter_mut().rfind(|row| row.put.is_some()).unwrap();
+            last.put.as_mut().unwrap().value = b"\x01k9s an invented encoding".to_vec();
         })
     }),
     defect("kubernetes.sealed", Level::Semantic, || {

@@ -6,6 +6,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::versions::newest;
 use serde_json::json;
 
+use crate::encodings::ENCRYPTED_INVENTED;
 use crate::one_member_cluster;
 
 const RIGHT: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
@@ -63,6 +64,11 @@ fn key_of_the_secrets_is_found_in_any_snapshot_or_reported_as_missing() {
     save_with_key(&backup, Some(RIGHT));
     save_with_key(&backup, Some(ROTATED));
     assert_eq!((drill(&first, 0), decode(&first)), ("passed".to_owned(), 0));
+
+    // A value in an unknown encoding neither proves nor disproves an aescbc key.
+    cluster.put("/registry/secrets/default/a", ENCRYPTED_INVENTED);
+    let invented = save_with_key(&backup, Some(RIGHT));
+    assert_eq!((drill(&invented, 0), decode(&invented)), ("unchecked".to_owned(), 2));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::wording::{wording, wording_with};
 
 use super::host::Host;
+use crate::encodings::ENCRYPTED_INVENTED;
 use crate::undelete::ENCRYPTED_OBJECT;
 
 #[test]
@@ -108,6 +109,12 @@ fn dry_run_checks_encryption_keys_by_their_secret_values() {
         assert_eq!(preview["instructions"], serde_json::json!([]));
         host.run(&["--restore", "--yes"]).assert_code(12).assert_stderr("aescbc:v1 old");
         assert!(host.manifest().exists());
+
+        // An unknown encoding is no sign of a wrong key.
+        host.ctl_with_input(&["put", secret], ENCRYPTED_INVENTED).assert_ok();
+        host.save();
+        fs::write(&config, yaml("old", correct_secret)).unwrap();
+        host.run(&["--dry-run"]).assert_code(3).assert_stderr(wording("recover.keys-unchecked"));
     });
 }
 

@@ -28,13 +28,14 @@ fn kubectl_style_names_are_resolved_and_completed() {
         ("secret/db", "secret/db"),
         ("plain", "plain"),
     ];
-    cases.iter().for_each(|(key, _)| cluster.put(key, key));
+    let value_of = |key| json!({"key": key}).to_string();
+    cases.iter().for_each(|(key, _)| cluster.put(key, value_of(*key)));
     let id = backup.save();
 
     let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
     let get = |args: &str| run(&format!("snapshot get latest {args}"));
     for (key, args) in cases {
-        assert_eq!(get(args).assert_ok().stdout_text(), key, "{args}");
+        assert_eq!(get(args).assert_ok().stdout_text(), value_of(key), "{args}");
     }
     for (args, count) in [("-n shop", 2), ("mice.example.com -A", 2), ("ms,svc -n blog", 1)] {
         assert_eq!(
@@ -67,19 +68,20 @@ fn kind_and_name_select_one_object_and_a_name_that_is_a_kind_is_refused() {
     cluster.put(definition, spec.to_string());
     backup.save();
     let keys = ["db", "mice", "tls"].map(|name| format!("/registry/secrets/default/{name}"));
-    keys.iter().for_each(|key| cluster.put(key, "old"));
+    let [old, new] = ["old", "new"].map(|data| json!({"data": data}).to_string());
+    keys.iter().for_each(|key| cluster.put(key, &old));
     cluster.put("/registry/example.com/mice/default/a", "{}");
     super::wait_for_archive(&cluster, &agents);
     agents[0].kill();
-    keys.iter().for_each(|key| cluster.put(key, "new"));
+    keys.iter().for_each(|key| cluster.put(key, &new));
 
     let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
-    assert_eq!(run("snapshot get now secret db").assert_ok().stdout_text(), "old");
+    assert_eq!(run("snapshot get now secret db").assert_ok().stdout_text(), old);
     let history = run("stream history secret db -o json").assert_ok().json();
     assert_eq!(history["changes"].as_array().unwrap().len(), 1, "{history}");
     run("undelete secret db --replace --yes --watch=0s").assert_ok();
     let values = cluster.ctl(&["get", "/registry/secrets/", "--prefix", "--print-value-only"]);
-    assert_eq!(values.trim(), "old\nnew\nnew");
+    assert_eq!(values.trim(), format!("{old}\n{new}\n{new}"));
 
     let commands = [
         ("snapshot get now", "keys"),

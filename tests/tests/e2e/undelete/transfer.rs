@@ -13,7 +13,7 @@ use super::{APPLY_FLAGS, SHOP_KEYS, cluster_with_deleted_shop, get_value, object
 fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
     let mut laptop = BackupFixture::new();
     let cluster = cluster_with_deleted_shop(&mut laptop);
-    put(&cluster, SHOP_KEYS[1], "edited");
+    put(&cluster, SHOP_KEYS[1], &object_json("edited", false));
     laptop.unset_env("ETCDCTL_ENDPOINTS");
     let mut pod = BackupFixture::without_repository();
     pod.unset_env("ETCDR_IDENTITY");
@@ -63,5 +63,5 @@ fn piped_input_is_verified_before_writing_and_receipt_is_printed() {
 
     let truncated = &applied.stdout[..applied.stdout.len() - 10];
     run_to_exit(&mut pod.command(&["undelete", "--undo", "-", "--yes"]), truncated).assert_ok();
-    assert_eq!(get_value(&cluster, SHOP_KEYS[1]), "edited");
+    assert_eq!(get_value(&cluster, SHOP_KEYS[1]), object_json("edited", false));
 }

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use etcdr_operations::lookup::key_reader::KeyMatches;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_restore_engine::kubernetes::{
-    DecodedObject, Encoding, ManifestMetadata, ObjectKey, encoding, to_manifest,
+    DecodedObject, Encoding, LOCAL_PROVIDERS, ManifestMetadata, ObjectKey, encoding, to_manifest,
 };
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -87,7 +87,7 @@ fn decode_kubernetes_object(
 
     let describe = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
     Err(match encoding(plaintext) {
-        Encoding::Encrypted { provider, .. } if !provider.starts_with("kms") => CliError {
+        Encoding::Encrypted { provider, .. } if LOCAL_PROVIDERS.contains(&provider) => CliError {
             code: ExitCode::Key,
             ..CliError::usage(
                 describe(
@@ -98,11 +98,14 @@ fn decode_kubernetes_object(
                  --encryption-provider-config file.",
             )
         },
-        _ => CliError::usage(
-            describe(
-                "only built-in kinds and JSON-encoded objects can be decoded, and only if they are \
-                 not encrypted with KMS",
-            ),
+        other => CliError::usage(
+            describe(match other {
+                Encoding::Unreadable(reason) => reason.text(),
+                Encoding::Encrypted { .. } => {
+                    "the value is encrypted by a KMS plugin or an unknown provider"
+                }
+                _ => "the object has an unknown kind or exceeds a limit of the decoder",
+            }),
             message!["Run ", Subcommand::Open, " to read objects of any kind with kubectl."],
         ),
     })
