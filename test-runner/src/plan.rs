@@ -18,6 +18,7 @@ const GATE_ROWS: [(&str, &[&str]); 6] = [
 ];
 const PACKAGING_FILES: &[&str] = &[
     "scripts/dist*",
+    "scripts/copy-libraries",
     "scripts/debian-systems",
     "scripts/needed-libc",
     "examples/config",
@@ -28,7 +29,9 @@ const KUBE_FILES: &[&str] = &[
     "tests/hosts.sh",
     "tests/kube",
     "charts",
+    "scripts/copy-libraries",
     "scripts/kube-packages",
+    "tests/etcd/3.6",
     "operations/src/platform*",
     "operations/src/recover/host*",
 ];
@@ -36,6 +39,7 @@ const SYSTEMD_FILES: &[&str] = &[
     "tests/hosts.sh",
     "tests/systemd",
     "examples/systemd",
+    "scripts/copy-libraries",
     "scripts/dist-deb",
     "scripts/dist-root",
     "operations/src/platform*",

@@ -291,7 +291,7 @@ fn no_forecast_is_shown_while_etcd_refuses_writes() {
 
         status.apply(&Event::Alarms(Vec::new()), noon());
         let report = status.report(noon());
-        assert_eq!(report.has_warning(&["quota.soon"]), left.is_some());
+        assert!(report.has_warning(&["quota.soon"]));
         assert_eq!(report.quota.unwrap().seconds_left, left.map(|left| left.as_secs()));
     }
 }

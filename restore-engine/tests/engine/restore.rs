@@ -881,9 +881,7 @@ fn a_new_cluster_inherits_no_membership_alarms_or_versions() {
         assert_eq!(read_bucket(&db, buckets::ALARM), []);
         assert_eq!(read_bucket(&db, buckets::MEMBERS_REMOVED), []);
         assert_eq!(read_bucket(&db, buckets::MEMBERS).len(), 1);
-        let cluster = read_bucket(&db, buckets::CLUSTER);
-        let kept = vec![(buckets::cluster::VERSION.to_vec(), b"3.6.0".to_vec())];
-        assert_eq!(cluster, if keeps_versions { kept } else { Vec::new() }, "{version}");
+        assert_eq!(read_bucket(&db, buckets::CLUSTER), [], "{version}");
 
         let meta: std::collections::BTreeMap<_, _> =
             read_bucket(&db, buckets::META).into_iter().collect();

@@ -48,8 +48,9 @@ fn a_replay_continues_where_the_cluster_version_removes_the_doubt() {
     let both_alarms = vec![alarm(true, NOSPACE), alarm(true, CORRUPT)];
     let auth_and_alarm = [enable_auth(), vec![alarm(true, NOSPACE)]].concat();
     let inverted = message_field(2, &[bytes_field(2, "b"), bytes_field(3, "a")]);
-    let grant = message_field(1203, &[bytes_field(1, "root"), inverted]);
-    let no_password = message_field(1103, &[bytes_field(1, "alice")]);
+    let grant = message_field(1203, &[bytes_field(1, "writer"), inverted]);
+    let add_bob = message_field(1100, &[bytes_field(1, "bob"), bytes_field(4, "YQ==")]);
+    let no_password = message_field(1103, &[bytes_field(1, "bob")]);
     let root = |request| as_user("root", AUTH_REVISION, request);
 
     // Each request, and the first minor version on which it certainly changes no key.
@@ -60,7 +61,7 @@ fn a_replay_continues_where_the_cluster_version_removes_the_doubt() {
         (enable_auth(), alice(txn(6, &[denied_read, put_operation("a")])), 7),
         (enable_auth(), alice(txn(6, &[txn(4, &[put_operation("b")])])), 7),
         (enable_auth(), root(grant), 7),
-        (enable_auth(), root(no_password), 7),
+        (vec![add_bob], no_password, 7),
     ];
     for (case, (setup, request, first_minor)) in cases.into_iter().enumerate() {
         for minor in 5..=8 {

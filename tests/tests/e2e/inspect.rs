@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
-use etcdr_tests::etcd::Cluster;
+use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::process::{command, run_to_exit};
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions::{EtcdVersion, newest};
@@ -318,23 +318,30 @@ fn text_report_matches_the_golden_file() {
     assert_eq!(overlong_lines.collect::<Vec<_>>(), Vec::<&str>::new());
 }
 
+/// A member that has received its data from the leader has no earlier entries in its WAL.
 fn lost_raft_snapshot_is_damage_only_for_an_etcd_that_reads_it(version: &EtcdVersion) {
     let (backup, id) = backup_with_snapshot(version);
     let members = crate::one_member_layout(&backup);
-    crate::restore(&backup, &[&id], &members, &["--target-version", &version.minor()]);
-    let dir = members[0].data_dir.clone();
+    crate::restore(&backup, &[&id], &members, &[]);
+    let mut cluster = Cluster::from_members(version, members, ClusterSettings::growing());
+    let dir = backup.dir().join("joined");
+    cluster.add_member(TestMember::new("joined", dir.clone()));
+    crate::node::wait_for_cluster_version(&cluster.endpoints[1], &version.minor());
+    // A clean stop commits the version to the database.
+    cluster.upgrade_member(1, version);
+    cluster.kill_member(1);
+
     for entry in dir.join("member/snap").read_dir().unwrap().flatten() {
         if entry.path().extension() == Some("snap".as_ref()) {
-            std::fs::write(entry.path(), "not a raft snapshot").unwrap();
+            std::fs::remove_file(entry.path()).unwrap();
         }
     }
-
     let inspection = backup.run(&["inspect", &dir.display().to_string()]);
     if version.number < (3, 7, 0) {
         inspection.assert_code(20);
     } else {
         inspection.assert_ok();
-        crate::boot_restored(version, members).ctl(&["get", "/a"]);
+        cluster.start_member(1);
     }
 }
 test_each_version!(lost_raft_snapshot_is_damage_only_for_an_etcd_that_reads_it);
