@@ -52,6 +52,19 @@ const BUILT_IN_RESOURCES: [(&str, &str); 18] = [
     ),
 ];
 
+/// The stored resource types that only recent releases have, or only with a feature gate. They take
+/// no precedence over custom resources, which often have names such as `workloads` and `podgroups`.
+const OPTIONAL_RESOURCES: [(&str, &str); 8] = [
+    ("admissionregistration.k8s.io", "mutatingadmissionpolicies mutatingadmissionpolicybindings"),
+    ("certificates.k8s.io", "clustertrustbundles podcertificaterequests"),
+    ("coordination.k8s.io", "leasecandidates"),
+    ("internal.apiserver.k8s.io", "storageversions"),
+    ("lifecycle.k8s.io", "evictionrequests evictions"),
+    ("resource.k8s.io", "devicetaintrules resourcepoolstatusrequests"),
+    ("scheduling.k8s.io", "compositepodgroups podgroups workloads"),
+    ("storagemigration.k8s.io", "storageversionmigrations"),
+];
+
 /// A Kubernetes resource type, with all the names that kubectl accepts for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectKind {
@@ -84,6 +97,7 @@ impl ObjectKind {
         let lists_plural = |kinds: &str| kinds.split([' ', ':']).any(|name| name == plural);
         BUILT_IN_RESOURCES
             .into_iter()
+            .chain(OPTIONAL_RESOURCES)
             .find(|(_, kinds)| lists_plural(kinds))
             .map(|(group, _)| group)
     }
