@@ -372,6 +372,16 @@ mod tests {
     }
 
     #[test]
+    fn group_wildcard_covers_the_newest_kinds() {
+        let config: EncryptionConfig = serde_json::from_value(serde_json::json!({"resources": [
+            {"resources": ["*.certificates.k8s.io"], "providers": [{"identity": {}}]}
+        ]}))
+        .unwrap();
+        let object = ObjectKey::parse(b"/registry/clustertrustbundles/a").unwrap();
+        assert_eq!(config.providers_for(&object).len(), 1);
+    }
+
+    #[test]
     fn unknown_encoding_is_no_sign_of_a_wrong_key() {
         for (name, expected) in [
             ("aescbc", KeyCheck::Unchecked),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Seek, Write};
 use std::ops::ControlFlow;
 
-use etcdr_schemas::report::{KubernetesFacts, PlannedRebuild, Rebuilt};
+use etcdr_schemas::report::{History, KubernetesFacts, PlannedRebuild, Rebuilt};
 use etcdr_schemas::stream::RowSum;
 use etcdr_schemas::{NoProgress, Progress, ReadAt, Revision};
 use filter::RebuildRecordFilter;
@@ -333,7 +333,9 @@ impl<'a, R: ReadAt, W: Write + Seek> DatabaseRebuilder<'a, R, W> {
         last_kept_revision: Revision,
     ) -> Result<()> {
         let is_bumped = self.patch.append.iter().any(|(bucket, ..)| bucket == buckets::KEY);
-        if last_kept_revision >= last_revision || is_bumped {
+        // No record is needed if the compaction marker is set to the last revision.
+        if last_kept_revision >= last_revision || is_bumped || self.plan.history == History::Current
+        {
             return Ok(());
         }
         self.summary.revision_held_at = Some(last_revision);

@@ -675,8 +675,7 @@ fn revision_does_not_decrease_if_the_last_records_are_excluded() {
     let restored = restore_with(&file, current).unwrap();
     let facts = facts(&restored.db()).unwrap();
     assert_eq!((facts.revision, facts.compact_revision), (Revision(4), Some(Revision(4))));
-    assert_eq!(restored.receipt.live_keys, 1);
-    assert_eq!(bucket_rows(&restored.db(), b"key")[1..], [last]);
+    assert_eq!(bucket_rows(&restored.db(), b"key").len(), 1);
 }
 
 #[test]

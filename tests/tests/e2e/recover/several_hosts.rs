@@ -84,8 +84,10 @@ fn newer_survivor_is_found_although_it_cannot_check_the_password() {
         hosts[0].power_on();
         hosts[0].reconnect();
 
-        hosts[0].backup.set_env("ETCDCTL_USER", "root:secret");
-        assert_eq!(hosts[0].report(&[], 3)["situation"], "peer_is_newer");
+        let password = hosts[0].backup.path("password");
+        fs::write(&password, "secret").unwrap();
+        let report = hosts[0].report(&["--user", "root", "--password-file", &password], 3);
+        assert_eq!(report["situation"], "peer_is_newer", "{report:#}");
     });
 }
 

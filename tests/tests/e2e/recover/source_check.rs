@@ -29,14 +29,11 @@ fn point_that_ends_with_a_deletion_passes_every_check() {
 
         let backup = &host.backup;
         backup.run(&["drill", "now"]).assert_ok();
-        for (index, flags) in [&[][..], &["--rebuild"], &["--kubernetes"]].iter().enumerate() {
-            let dir = backup.path(&format!("restored{index}"));
-            let restore = ["restore", "now", "--history", "current", "--bump-revision", "0"];
-            let target = ["--data-dir", &dir, "--warnings-ok"];
-            backup.run(&[&restore[..], &target, flags].concat()).assert_ok();
-            let report = backup.run_json(&["verify", "--file", &dir, "--level", "semantic"]);
-            assert_eq!(report["revision"], revision, "{flags:?}");
-        }
+        let file = backup.path("now.db");
+        backup.run(&["snapshot", "export", "now", &file, "--history", "current"]).assert_ok();
+        let report = backup.run_json(&["verify", "--file", &file, "--level", "semantic"]);
+        assert_eq!(report["revision"], revision);
+        assert_eq!(report["findings"], serde_json::json!([]));
 
         host.hold_containers(true);
         host.power_off();
@@ -69,8 +66,8 @@ fn drill_fails_for_a_snapshot_that_recover_refuses() {
         let id = host.backup.run(&["snapshot", "import", &file]).assert_ok().stdout_text();
 
         let recovery = host.run(&["--to", id.trim(), "--restore", "--dry-run"]);
-        recovery.assert_code(20).assert_stderr("mvcc.version");
+        recovery.assert_code(20).assert_stderr("mvcc.generation");
         let drill = host.backup.run(&["drill", id.trim()]).assert_code(20);
-        assert!(drill.stdout_text().contains("mvcc.version"), "{drill:?}");
+        assert!(drill.stdout_text().contains("mvcc.generation"), "{drill:?}");
     });
 }

@@ -489,9 +489,13 @@ fn stale_content_in_the_last_leaf_is_detected() {
 
 #[test]
 fn inspect_recommends_etcd_if_it_keeps_more_than_a_replay() {
+    // Since 3.7, a replay continues after this transaction.
+    let mut older = versions::all_releases().iter().filter(|version| version.number < (3, 7, 0));
+    let Some(version) = older.next_back() else {
+        return etcdr_tests::skip::record("needs an etcd before 3.7");
+    };
     let mut backup = BackupFixture::new();
-    let mut cluster =
-        Cluster::with_settings(versions::newest(), 1, backup.dir(), lagging_database(&[]));
+    let mut cluster = Cluster::with_settings(version, 1, backup.dir(), lagging_database(&[]));
     backup.use_cluster(&cluster);
     put_keys(&cluster, "first", 10);
     cluster.ctl(&["compact", "8", "--physical"]);
