@@ -227,6 +227,8 @@ mod tests {
             ("strict-reconfig-check", json!(false)),
             ("strict-reconfig-check", json!("false")),
             ("discovery", json!("https://discovery.example/1")),
+            ("discovery-token", json!("token")),
+            ("discovery-config", json!({"discovery-token": "token"})),
             ("data-dir", json!("relative")),
             ("data-dir", json!(null)),
         ];

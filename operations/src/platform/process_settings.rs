@@ -285,3 +285,23 @@ fn flatten_config_file(document: &Map<String, Value>) -> BTreeMap<String, String
     }
     values
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// etcd rejects a discovery token without endpoints, and any discovery beside a member list.
+    #[test]
+    fn join_drops_every_setting_of_the_discovery_service() {
+        let flags =
+            ["discovery-endpoints", "discovery-token"].map(|name| (name.into(), "x".into()));
+        let document = Map::from_iter([("discovery-config".to_owned(), Value::Object(Map::new()))]);
+        for settings in
+            [ProcessSettings::from_flags(flags.into()), ProcessSettings::from_document(document)]
+        {
+            let command = settings.join_command("a=u", Path::new("/c"));
+            let passed = command.config_file.unwrap_or(command.arguments.concat());
+            assert!(passed.contains("a=u") && !passed.contains("discovery"), "{passed}");
+        }
+    }
+}

@@ -1,5 +1,7 @@
 //! Tests that a deletion is reported only if it happened, and that it needs no batch requests.
 
+mod cloud;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -15,8 +17,8 @@ use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
 use object_store::multipart::MultipartStore as _;
 
-use crate::support::cloud::Handling::{Applies, Ignores, OmitsFirst, Responds};
-use crate::support::cloud::{CloudEndpoint, Handling, Provider};
+use self::cloud::Handling::{Applies, Ignores, OmitsFirst, Responds};
+use self::cloud::{CloudEndpoint, Handling, Provider};
 use crate::support::s3::S3Server;
 use crate::support::{
     AgeKeys, compressible_bytes, id_at_hour, init_test_repository, list_object_keys, save,

@@ -8,7 +8,7 @@ use std::fs;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use serde_json::{Value, json};
 
-use crate::one_member_cluster;
+use crate::{one_member_cluster, one_member_layout, restore};
 
 /// A value in an encoding that no Kubernetes has.
 const INVENTED: &[u8] = b"\x01k9s invented";
@@ -51,6 +51,11 @@ fn invented_encoding_is_not_checked_in_any_command() {
 
     let verified = backup.run_json(&["verify", &before, "--level", "semantic"]);
     assert_eq!(finding_codes(&verified), ["kubernetes.sealed", "kubernetes.unchecked"].into());
+
+    backup.run(&["audit", "--level", "semantic"]).assert_ok();
+    let members = one_member_layout(&backup);
+    let receipt = restore(&backup, &[&before], &members, &["--kubernetes"]);
+    assert_eq!(receipt["live_keys"], objects.len());
 
     // Exit code 12 would blame the key.
     for name in ["configmap/prices", "secret/db"] {

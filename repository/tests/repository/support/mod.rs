@@ -3,7 +3,6 @@
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-pub(crate) mod cloud;
 pub(crate) mod fault;
 pub(crate) mod link;
 pub(crate) mod s3;

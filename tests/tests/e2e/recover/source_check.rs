@@ -29,9 +29,10 @@ fn point_that_ends_with_a_deletion_passes_every_check() {
 
         let backup = &host.backup;
         backup.run(&["drill", "now"]).assert_ok();
-        let file = backup.path("now.db");
-        backup.run(&["snapshot", "export", "now", &file, "--history", "current"]).assert_ok();
-        let report = backup.run_json(&["verify", "--file", &file, "--level", "semantic"]);
+        let dir = backup.path("restored");
+        let restore = ["restore", "now", "--history", "current", "--bump-revision", "0"];
+        backup.run(&[&restore[..], &["--data-dir", &dir, "--warnings-ok"]].concat()).assert_ok();
+        let report = backup.run_json(&["verify", "--file", &dir, "--level", "semantic"]);
         assert_eq!(report["revision"], revision);
         assert_eq!(report["findings"], serde_json::json!([]));
 
