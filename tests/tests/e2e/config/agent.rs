@@ -234,17 +234,14 @@ fn agent_status(fixture: &ConfigFixture, patch: Value) -> Value {
 }
 
 fn check_maintenance_interval(fixture: &ConfigFixture) {
-    let metrics_server = StubHttpServer::start(Some(|_| String::new()));
-    let patch = json!({
-        "etcd": {"metrics_url": metrics_server.url()}, "maintenance": {"every": "100ms"},
-    });
-    let (mut agent, _) = start_agent(fixture, patch);
-    // With the default interval, this many requests would take minutes.
-    wait_until(
-        "it is asked again and again",
-        || metrics_server.request_count() > 8,
-        || agent.log(),
-    );
+    let (mut agent, _) = start_agent(fixture, json!({"maintenance": {"every": "100ms"}}));
+    // With the default interval, this many checks would take minutes.
+    let mut check_times = std::collections::BTreeSet::new();
+    let has_checked_often = || {
+        check_times.insert(agent.status()["quota"]["at"].to_string());
+        check_times.len() > 9
+    };
+    wait_until("it checks again and again", has_checked_often, || agent.log());
     agent.kill();
 }
 
