@@ -235,6 +235,7 @@ fn agent_status(fixture: &ConfigFixture, patch: Value) -> Value {
 
 fn check_maintenance_interval(fixture: &ConfigFixture) {
     let (mut agent, _) = start_agent(fixture, json!({"maintenance": {"every": "100ms"}}));
+    agent.wait_until_listening();
     // With the default interval, this many checks would take minutes.
     let mut check_times = std::collections::BTreeSet::new();
     let has_checked_often = || {
