@@ -165,7 +165,9 @@ impl CollectedHostFiles {
             // A field may also name a socket or a directory for logs.
             (_, Ok(metadata)) => metadata.is_file(),
             (Naming::AbsolutePath, Err(_)) => true,
-            (Naming::Word, Err(error)) => error.kind() == io::ErrorKind::PermissionDenied,
+            (Naming::Mention | Naming::Word, Err(error)) => {
+                error.kind() == io::ErrorKind::PermissionDenied
+            }
         };
         if is_needed {
             self.add_path_or_warn(path, metadata);

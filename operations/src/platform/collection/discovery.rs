@@ -138,6 +138,11 @@ fn is_hidden(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
+/// Returns `true` if the name is that of a file, such as `haproxy.cfg` but not `conf.d`.
+fn has_file_extension(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension != "d")
+}
+
 fn runs_etcdr(container: &StaticPod) -> bool {
     let Some(image) = container.image() else { return false };
     let name_and_tag = image.rsplit('/').next().unwrap_or_default();
@@ -176,7 +181,8 @@ impl Discovery<'_> {
         let is_certain = match naming {
             Naming::Flag => true,
             // A directory that the agent cannot see looks like a missing file.
-            Naming::AbsolutePath => path.extension().is_some(),
+            Naming::AbsolutePath => has_file_extension(path),
+            Naming::Mention => has_file_extension(path) && !path.parent().is_some_and(Path::is_dir),
             Naming::Word => false,
         };
         let metadata = match fs::metadata(path) {
@@ -266,7 +272,7 @@ mod tests {
         let cases = [
             ("args: [--config=/in/config]", "config key"),
             ("args: [-config-file-path, /in/key]", "key"),
-            ("args: [serve, /in/key, /in/absent, /in/large, /in]", "key"),
+            ("args: [serve, /in/key, /in/absent, /in/output.json, /in/large, /in]", "key"),
             ("env: [{name: CREDENTIALS, value: /in/key}]", "key"),
             ("volumeMounts: [{name: b, mountPath: /b}, {name: c, mountPath: /c}]", "key lost!"),
             ("args: [--config=/in/lost, --key=/in/large]", "large! lost!"),
@@ -289,6 +295,40 @@ mod tests {
         }
         let unmounted = format!("spec: {{containers: [args: [--config={}/key]]}}", root.display());
         assert_eq!(collect_with(root, "kms.yaml", &unmounted, Settings::default()), "");
+    }
+
+    #[test]
+    fn file_in_a_directory_that_cannot_be_seen_is_reported() {
+        // The volume's path below `lb`, its type, more of the mount, an argument, and whether they
+        // name the file `a.cfg`.
+        let cases = [
+            ("a.cfg", "File", "", "", true),
+            ("a.cfg", "FileOrCreate", "", "", true),
+            ("a.cfg", "", "", "", true),
+            ("", "", "subPath: a.cfg", "", true),
+            ("", "Directory", "", "/in/a.cfg", true),
+            ("", "", "", "/in/state", false),
+            ("conf.d", "", "", "", false),
+            ("v1.2", "DirectoryOrCreate", "", "", false),
+            ("a.log", "FileOrCreate", "", "", false),
+        ];
+        for (path, kind, mount, argument, is_named) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path();
+            let manifest = format!(
+                "spec:
+                  containers:
+                  - {{args: ['{argument}'], volumeMounts: [{{name: a, mountPath: /in, {mount}}}]}}
+                  volumes: [{{name: a, hostPath: {{path: {}, type: '{kind}'}}}}]",
+                root.join("lb").join(path).display()
+            );
+            let collect = || collect_with(root, "lb.yaml", &manifest, Settings::default());
+            assert_eq!(collect(), if is_named { "lb/a.cfg!" } else { "" }, "{manifest}");
+
+            fs::create_dir(root.join("lb")).unwrap();
+            fs::write(root.join("lb/a.cfg"), "x").unwrap();
+            assert_eq!(collect(), if is_named { "lb/a.cfg" } else { "" }, "{manifest}");
+        }
     }
 
     #[test]

@@ -20,8 +20,11 @@ const PATH_FIELD_ENDINGS: [&str; 8] =
 pub(crate) enum Naming {
     /// A flag, or another setting whose value is always a file.
     Flag,
-    /// A field has an absolute path within the pod's volumes.
+    /// A field has an absolute path within the pod's volumes, or a volume has no type.
     AbsolutePath,
+    /// An argument, a variable or a mount has the path. The file may be absent, but its directory
+    /// exists on the host.
+    Mention,
     /// A value that is the path of a needed file only if that file exists.
     Word,
 }
@@ -42,9 +45,14 @@ pub(crate) fn visit_container(
 ) -> Vec<PathBuf> {
     let mut paths = named_by_flags(container);
     for path in container.mentioned_paths() {
-        let is_file =
-            container.host_path(path).is_some_and(|host_path| container.mounts_file(&host_path));
-        paths.push((path.to_owned(), if is_file { Naming::Flag } else { Naming::Word }));
+        let Some(host_path) = container.host_path(path) else { continue };
+        let naming = match container.volume_type(&host_path) {
+            Some("File" | "FileOrCreate") => Naming::Flag,
+            Some("") => Naming::AbsolutePath,
+            Some(_) => Naming::Word,
+            None => Naming::Mention,
+        };
+        paths.push((path.to_owned(), naming));
     }
     follow(paths, |path| container.host_path(&normalize(path)), read)
 }

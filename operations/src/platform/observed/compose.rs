@@ -163,7 +163,7 @@ impl Project<'_> {
             let source = expanded.split(':').next().unwrap_or_default();
             let is_bind = volume["type"] == "bind" || source.starts_with(['.', '/']);
             if is_bind {
-                files.push((normalize(&base.join(source)), Naming::Word));
+                files.push((normalize(&base.join(source)), Naming::Mention));
             }
         }
 
@@ -356,7 +356,7 @@ mod tests {
                 if path.ends_with("c.yaml") {
                     return Some(text.into());
                 }
-                let mark = if naming == Naming::Word { "?" } else { "" };
+                let mark = if matches!(naming, Naming::Word | Naming::Mention) { "?" } else { "" };
                 found.push(format!("{}{mark}", path.display()));
                 others.iter().find(|(name, _)| path == Path::new(name)).map(|(_, it)| (*it).into())
             });

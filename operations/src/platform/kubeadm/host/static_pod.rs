@@ -220,11 +220,13 @@ impl StaticPod {
         self.flags.iter().any(|(name, value)| value == path && name.contains("log"))
     }
 
-    /// Returns `true` if the pod cannot start unless `host_path` is a regular file.
-    pub(crate) fn mounts_file(&self, host_path: &Path) -> bool {
-        self.volumes().map(|volume| &volume["hostPath"]).any(|volume| {
-            volume["type"] == "File" && volume["path"].as_str().map(Path::new) == Some(host_path)
-        })
+    /// Returns the type of the `hostPath` volume at `host_path`, which is empty if the volume has
+    /// none. Returns `None` if no volume has exactly that path.
+    pub(crate) fn volume_type(&self, host_path: &Path) -> Option<&str> {
+        let mut volumes = self.volumes().map(|volume| &volume["hostPath"]);
+        let volume =
+            volumes.find(|volume| volume["path"].as_str().map(Path::new) == Some(host_path))?;
+        Some(volume["type"].as_str().unwrap_or_default())
     }
 
     /// Like [`Self::referenced_paths`], as paths on the host.
