@@ -1,11 +1,12 @@
 //! Formats times, sizes and summaries for display.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    ClustersReport, DrillPeriod, DrillStatus, PeriodResult, ProblemKind, StoredStatus,
+    ClustersReport, DrillCheck, DrillPeriod, DrillStatus, PeriodResult, ProblemKind, StoredStatus,
     UpkeepOutcome, UpkeepRun,
 };
 use etcdr_schemas::units::format_bytes;
@@ -155,6 +156,43 @@ pub fn period_summary(period: &DrillPeriod) -> String {
         0 => format!("{text}."),
         _ => format!("{text}, but that is unverified for {}.", counted(unverified, "day")),
     }
+}
+
+/// Describes the longest time without protection: `at most 21 h, from 2026-11-03 … to …`.
+#[must_use]
+pub fn period_unprotected(period: &DrillPeriod) -> String {
+    match period.longest_unprotected() {
+        None => "unknown".to_owned(),
+        Some(time) if time.seconds() == 0 => "none".to_owned(),
+        Some(time) => {
+            let length = span(time.seconds());
+            format!("at most {length}, from {} to {}", moment(time.from), moment(time.to))
+        }
+    }
+}
+
+/// Describes each check that has warned in a period, with its last warning and the number of days.
+#[must_use]
+pub fn period_warnings(period: &DrillPeriod) -> Vec<String> {
+    let mut checks = BTreeMap::new();
+    for day in &period.days {
+        for warning in day.drills.iter().flat_map(|drill| &drill.warnings) {
+            let (days, last) = checks.entry(&warning.name).or_insert((BTreeSet::new(), warning));
+            days.insert(day.date);
+            *last = warning;
+        }
+    }
+
+    let mut texts = Vec::new();
+    for (days, last) in checks.into_values() {
+        texts.push(format!("{} (on {})", drill_warning(last), counted(days.len(), "day")));
+    }
+    texts
+}
+
+/// Describes a check that has the outcome `warning`, in one line.
+pub(crate) fn drill_warning(check: &DrillCheck) -> String {
+    format!("{}: {}", check.name, check.found.lines().next().unwrap_or_default())
 }
 
 /// Summarizes the audits of a period: `91 passed; 1 failed`.

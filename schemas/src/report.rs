@@ -67,7 +67,7 @@ pub use drill::{
 pub use drill_history::{DoubtfulReport, DrillHistory, DrillSummary, ProvenRestore};
 pub use drill_period::{
     AuditEvidence, AuditSummary, DrillDay, DrillEvidence, DrillPeriod, PeriodResult,
-    ReportSignature,
+    ReportSignature, UnprotectedTime,
 };
 pub use finding::{Finding, FindingKind, Severity};
 pub use health::{Health, HealthLevel, HealthState};

@@ -8,7 +8,10 @@ use etcdr_schemas::report::{
 
 use super::drill::{truncate_text, write_card};
 use super::html::Html;
-use crate::format::{moment, period_audits, period_result, period_summary, seconds, span};
+use crate::format::{
+    drill_warning, moment, period_audits, period_result, period_summary, period_unprotected,
+    period_warnings, seconds, span,
+};
 
 /// Renders the evidence for a period as a complete HTML document.
 #[must_use]
@@ -60,7 +63,7 @@ const fn style_of(result: PeriodResult) -> ResultStyle {
     ResultStyle { class, symbol, meaning }
 }
 
-/// Writes the overall result, followed by the days and the audits that did not pass.
+/// Writes the overall result, followed by everything that needs attention.
 fn write_verdict(html: &mut Html, period: &DrillPeriod) {
     let (class, label) = match period.result {
         PeriodResult::Failed => ("bad", "Bad backup found"),
@@ -82,6 +85,17 @@ fn write_verdict(html: &mut Html, period: &DrillPeriod) {
             html.push_text_between("<dt>", title, "</dt>").push_text_between("<dd>", days, "</dd>");
         }
     }
+    html.push_markup("<dt>Longest time without protection</dt>");
+    html.push_text_between("<dd>", period_unprotected(period), "</dd>");
+
+    let warnings = period_warnings(period);
+    if !warnings.is_empty() {
+        html.push_markup("<dt>Warnings of the drills</dt><dd>");
+        for warning in warnings {
+            html.push_text_between("<p>", truncate_text(&warning), "</p>");
+        }
+        html.push_markup("</dd>");
+    }
     html.push_text_between("<dt>Audits</dt><dd>", period_audits(period), "</dd></dl></section>");
 }
 
@@ -101,20 +115,16 @@ fn list_days(days: &[DrillDay], result: PeriodResult) -> String {
 }
 
 fn write_figures(html: &mut Html, period: &DrillPeriod) {
-    let restored = period.days.iter().filter(|day| day.recovery_seconds.is_some());
-    let longest = restored.clone().filter_map(|day| day.recovery_seconds).reduce(f64::max);
-    let greatest = restored.clone().filter_map(|day| day.data_loss_seconds).max();
-    let loss_detail = match restored.filter(|day| day.data_loss_seconds.is_none()).count() {
-        0 => "the oldest backup that a drill restored".to_owned(),
-        days => format!("the greatest known; unknown on {}", counted(days, "day")),
-    };
+    let longest = period.days.iter().filter_map(|day| day.recovery_seconds).reduce(f64::max);
+    let unprotected = period.longest_unprotected().map(|time| span(time.seconds()));
     let without_drill = period.days.iter().filter(|day| day.result == PeriodResult::NoDrill);
     let drills = format!("{} in the period", counted(period.drills().count(), "drill report"));
     let (valid, reports) = period.count_signatures();
 
     html.push_markup("<div class=\"cards\">");
     write_card(html, "Recovery time", &or_dash(longest.map(seconds)), "the longest of any drill");
-    write_card(html, "Potential data loss", &or_dash(greatest.map(span)), &loss_detail);
+    let detail = "the longest time for which the repository shows no backup";
+    write_card(html, "Without protection", &or_dash(unprotected), detail);
     write_card(html, "Days without a drill", &without_drill.count().to_string(), &drills);
     write_card(
         html,
@@ -176,29 +186,36 @@ fn write_days(html: &mut Html, days: &[DrillDay]) {
         "<section><h2>Drills</h2><div class=\"scroll\"><table><thead><tr>\
          <th scope=\"col\">Day</th><th scope=\"col\">Result</th>\
          <th scope=\"col\" class=\"num\">Recovery time</th>\
-         <th scope=\"col\" class=\"num\">Potential data loss</th>\
+         <th scope=\"col\" class=\"num\">Age of the backup</th>\
+         <th scope=\"col\" class=\"num\">Without protection</th>\
          <th scope=\"col\">Report and signature</th></tr></thead><tbody>",
     );
     for day in days {
         html.push_text_between("<tr><td class=\"date\">", day.date, "</td>");
         write_result_cell(html, day.result);
-        for figure in [day.recovery_seconds.map(seconds), day.data_loss_seconds.map(span)] {
+        let age = day.data_loss_seconds.map(span);
+        let unprotected = day.unprotected.map(|time| span(time.seconds()));
+        for figure in [day.recovery_seconds.map(seconds), age, unprotected] {
             html.push_text_between("<td class=\"num\">", or_dash(figure), "</td>");
         }
         html.push_markup("<td>");
         for drill in &day.drills {
             write_report(html, drill.drill, drill.signature, explain_drill(drill));
+            for warning in &drill.warnings {
+                write_detail(html, &drill_warning(warning));
+            }
         }
         html.push_markup("</td></tr>");
     }
     html.push_markup("</tbody></table></div></section>");
 }
 
-/// Returns the reason why a drill did not simply pass.
+/// Returns the reason why a drill did not simply pass, unless its warnings are that reason.
 fn explain_drill(drill: &DrillEvidence) -> Option<&str> {
     match &drill.report {
         None => drill.problem.as_deref(),
         Some(_) if drill.result == PeriodResult::Passed => None,
+        Some(_) if drill.result.is_success() && !drill.warnings.is_empty() => None,
         Some(report) => Some(&report.summary),
     }
 }
@@ -262,17 +279,25 @@ fn write_report(
     html.push_text_between("<span class=\"pill ", class, "\">");
     html.push_text_between("", label, "</span></p>");
     if let Some(detail) = detail {
-        html.push_text_between("<p class=\"soft why\">", truncate_text(detail), "</p>");
+        write_detail(html, detail);
     }
+}
+
+fn write_detail(html: &mut Html, detail: &str) {
+    html.push_text_between("<p class=\"soft why\">", truncate_text(detail), "</p>");
 }
 
 /// Writes the terms, the keys and the limits of the evidence.
 fn write_method(html: &mut Html, period: &DrillPeriod) {
     html.push_markup(
         "<section><h2>Method</h2><p>A drill restores a backup into a temporary etcd, and compares \
-         the result with what was saved. Its recovery time ends when that etcd is healthy. Its \
-         potential data loss is the age of the restored backup. A day with several drills shows \
+         the result with what was saved. Its recovery time ends when that etcd is healthy. The \
+         age of the backup is that at the start of the drill. A day with several drills shows \
          the worst values. An audit checks the stored backups without restoring them.</p>\
+         <p class=\"note\">A time without protection lies between two backups: snapshots, \
+         including pruned ones, archived changes, and the points that drills restored. It is an \
+         upper bound on the potential data loss, because an idle cluster and expired changes \
+         leave no evidence. It does not affect the results.</p>\
          <p class=\"note\">This page is not signed. It covers the reports that were in the \
          repository when it was generated, and cannot show that a report was deleted.</p><dl>",
     );

@@ -294,12 +294,17 @@ fn period_page_names_the_gaps_and_escapes_the_reports() {
     let mut passed = day(5, "passed", "valid");
     passed["recovery_seconds"] = 41.into();
     passed["data_loss_seconds"] = 120.into();
+    passed["unprotected"] = json!({"from": "2026-11-19T02:00:00Z", "to": "2026-11-19T23:00:00Z"});
+    let mut warned = day(1, "unverified", "not_checked");
+    let warning =
+        |name| json!({"name": name, "outcome": "warning", "expected": "", "found": "a<b"});
+    warned["drills"][0]["warnings"] = json!([warning("first"), warning("second")]);
     let period = json!({
         "cluster": "prod", "repository": hostile, "at": noon(), "result": "unknown",
         "from": "2026-11-19", "to": "2026-11-23", "drill_keys": [], "audit_keys": [],
         "days": [
             passed, day(4, "no_drill", ""), day(3, "no_drill", ""), day(2, "unknown", "invalid"),
-            day(1, "unverified", "not_checked"),
+            warned,
         ],
         "audits": [{"audit": "20261120T010000Z-00000001", "result": "unknown",
             "signature": "unsigned", "problem": hostile}],
@@ -313,6 +318,11 @@ fn period_page_names_the_gaps_and_escapes_the_reports() {
         "<b>1 of 4</b>",
         ">41 s</td>",
         ">2 min</td>",
+        ">21 h</td>",
+        "Without protection</h2><b>21 h</b>",
+        "at most 21 h, from 2026-11-19 02:00",
+        "<p>first: a&lt;b (on 1 day)</p><p>second: a&lt;b (on 1 day)</p>",
+        "why\">second: a&lt;b</p>",
         "head near",
     ] {
         assert!(page.contains(text), "no {text:?} in\n{page}");

@@ -1,12 +1,12 @@
 //! Reads all drill and audit reports of a period, as evidence that the backups could be restored.
 
-use chrono::{DateTime, NaiveDate, TimeDelta, Utc};
+use chrono::{DateTime, NaiveDate, NaiveTime, TimeDelta, Utc};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::reports::MAX_LISTED_REPORTS;
 use etcdr_repository::{AuditReportName, Error as RepositoryError, PublicKey, Repository, Work};
 use etcdr_schemas::report::{
-    AuditEvidence, AuditReport, AuditSummary, DrillEvidence, DrillPeriod, DrillReport,
-    ReportSignature, SignatureState,
+    AuditEvidence, AuditReport, AuditSummary, DrillEvidence, DrillOutcome, DrillPeriod,
+    DrillReport, ReportSignature, SignatureState,
 };
 use etcdr_schemas::{ClusterName, Diagnose as _, DrillId};
 use futures_util::TryStreamExt as _;
@@ -16,6 +16,7 @@ use crate::reports::drills::{self, DATED_IN_FUTURE, ListedDrill};
 use crate::reports::{self, PersistedReport, ReportReadError, upkeep};
 use crate::setup::settings::Settings;
 
+mod protection;
 mod results;
 
 /// The length of a period whose first day is not given.
@@ -82,6 +83,10 @@ impl Period {
         Self { from: first.clamp(self.from, self.to), ..self }
     }
 
+    fn start(self) -> DateTime<Utc> {
+        self.from.and_time(NaiveTime::MIN).and_utc()
+    }
+
     fn contains(self, time: DateTime<Utc>) -> bool {
         (self.from..=self.to).contains(&time.date_naive())
     }
@@ -123,9 +128,20 @@ pub async fn read(
     let first = oldest.into_iter().flatten().fold(repository.info().created_at, DateTime::min);
     let period = period.starting_by_default_at(first.date_naive());
 
+    let start = if period.has_chosen_start { period.start() } else { period.start().max(first) };
+    let backups = match protection::read_backup_times(repository, cluster, start, now).await {
+        Ok(backups) => Some(backups),
+        // An auditor's credentials may cover only the reports.
+        Err(error) if error.is_permanent() => None,
+        Err(error) => return Err(error.into()),
+    };
+
     let drills = drill_reader.read_drills(listed_drills, period).await?;
     let audits = audit_reader.read_audits(listed_audits, period).await?;
-    let days = results::group_by_day(drills, period, last_unlisted, now.date_naive());
+    let mut days = results::group_by_day(drills, period, last_unlisted, now.date_naive());
+    if let Some(backups) = backups {
+        protection::add_unprotected_times(&mut days, backups, start..now);
+    }
 
     let configured_key = settings.public_key()?;
     let key_ids =
@@ -195,16 +211,24 @@ impl<'a> ReportReader<'a> {
         (drill, stored_at): ListedDrill,
     ) -> Result<DrillEvidence, RepositoryError> {
         let (signature, report) = self.read_report::<DrillReport>(drill).await?;
-        let summary = report.and_then(|report| {
+        let report = report.and_then(|report| {
             match drills::reason_if_implausible(&report, stored_at, self.now) {
                 Some(reason) => Err(reason.to_owned()),
-                None => Ok(report.summarised()),
+                None => Ok(report),
             }
         });
 
-        let result = results::of_drill(summary.as_ref().ok(), signature);
-        let problem = summary.as_ref().err().cloned();
-        Ok(DrillEvidence { drill, result, signature, report: summary.ok(), problem })
+        let checks = report.iter().flat_map(|report| &report.scenarios).flat_map(|run| &run.checks);
+        let warnings = checks.filter(|check| check.outcome == DrillOutcome::Warning);
+        let summary = report.as_ref().ok().map(DrillReport::summarised);
+        Ok(DrillEvidence {
+            drill,
+            result: results::of_drill(summary.as_ref(), signature),
+            signature,
+            report: summary,
+            warnings: warnings.cloned().collect(),
+            problem: report.err(),
+        })
     }
 
     /// Reads the audits that ran in `period`, oldest first. `listed` is sorted newest first.

@@ -72,6 +72,14 @@ impl Fixture {
                 report["scenarios"][0]["rto_seconds"] = 99.into();
                 report["scenarios"][0]["rpo"] = json!({"age_seconds": 7});
             }
+            "warned" => {
+                report["verdict"] = "proven_with_warnings".into();
+                report["scenarios"][0]["checks"] = json!([
+                    {"name": "a", "outcome": "warning", "expected": "", "found": ""},
+                    {"name": "b", "outcome": "passed", "expected": "", "found": ""},
+                    {"name": "c", "outcome": "warning", "expected": "", "found": ""},
+                ]);
+            }
             verdict => report["verdict"] = verdict.into(),
         }
         let (cluster, key) = (ClusterName::default(), self.key(signer));
@@ -162,6 +170,27 @@ async fn whole_period_is_read_and_nothing_before_it() {
         |day: usize| (period.days[day].recovery_seconds, period.days[day].data_loss_seconds);
     assert_eq!([figures(0), figures(91)], [(Some(99.0), Some(7)), (Some(99.0), None)]);
     assert_eq!(fixture.read(93, CONFIGURED).await.unwrap().result, Failed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fresh_backup_at_each_drill_does_not_hide_the_time_between_the_drills() {
+    let fixture = Fixture::new().await;
+    for (days_ago, hour, kind, signer) in [
+        (3, 2, "slow", "drill"),
+        (2, 2, "slow", "drill"),
+        (2, 12, "slow", "other"),
+        (1, 2, "warned", "drill"),
+    ] {
+        fixture.write_drill(fixture.time(days_ago, hour), kind, signer).await;
+    }
+
+    let period = fixture.read(3, CONFIGURED).await.unwrap();
+    let seconds = period.days.iter().take(3).map(|day| day.unprotected.unwrap().seconds());
+    assert_eq!(seconds.collect::<Vec<_>>(), [22 * 3600 + 7, 24 * 3600, 46 * 3600 + 7]);
+    assert_eq!(period.longest_unprotected().unwrap().to, fixture.now);
+
+    let warnings = period.drills().flat_map(|drill| &drill.warnings);
+    assert_eq!(warnings.map(|check| check.name.as_str()).collect::<Vec<_>>(), ["a", "c"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use chrono::{DateTime, NaiveDate, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AuditTotals, DrillSummary, Level, UpkeepOutcome};
+use super::{AuditTotals, DrillCheck, DrillSummary, Level, UpkeepOutcome};
 use crate::ids::{AuditId, ClusterName, DrillId};
 
 /// The report of `etcdr drill history` for a period: the drills of each day, and the audits.
@@ -66,11 +66,27 @@ pub struct DrillDay {
     /// The longest recovery time of the drills that passed, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_seconds: Option<f64>,
-    /// The greatest potential data loss of those drills, in seconds; absent if one is unknown.
+    /// The greatest potential data loss at the start of those drills, in seconds; absent if one is
+    /// unknown. For the rest of the day, see `unprotected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_loss_seconds: Option<u64>,
+    /// The longest time without protection that includes a part of this day. It ends with the day
+    /// at the latest, and may start on an earlier day of the period. Absent if the backups cannot
+    /// be listed, or the repository is younger than the day.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unprotected: Option<UnprotectedTime>,
     /// The reports, oldest first.
     pub drills: Vec<DrillEvidence>,
+}
+
+/// A time in which the repository shows no backup. It is an upper bound on the potential data loss,
+/// because an idle cluster and expired changes leave no evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UnprotectedTime {
+    /// The start.
+    pub from: DateTime<Utc>,
+    /// The end.
+    pub to: DateTime<Utc>,
 }
 
 /// One stored drill report.
@@ -85,6 +101,9 @@ pub struct DrillEvidence {
     /// The contents of the report; absent if there is a `problem`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<DrillSummary>,
+    /// The report's checks that have the outcome `warning`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<DrillCheck>,
     /// The reason why the report cannot be read or is not trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -140,12 +159,26 @@ impl DrillPeriod {
         self.days.iter().flat_map(|day| &day.drills)
     }
 
+    /// Returns the longest time without protection, or `None` if it is unknown.
+    #[must_use]
+    pub fn longest_unprotected(&self) -> Option<UnprotectedTime> {
+        self.days.iter().filter_map(|day| day.unprotected).max_by_key(UnprotectedTime::seconds)
+    }
+
     /// Returns the number of reports with a valid signature, and the number of all reports.
     #[must_use]
     pub fn count_signatures(&self) -> (usize, usize) {
         let audits = self.audits.iter().map(|audit| audit.signature);
         let all: Vec<_> = self.drills().map(|drill| drill.signature).chain(audits).collect();
         (all.iter().filter(|signature| **signature == ReportSignature::Valid).count(), all.len())
+    }
+}
+
+impl UnprotectedTime {
+    /// Returns the length in seconds.
+    #[must_use]
+    pub fn seconds(&self) -> u64 {
+        (self.to - self.from).num_seconds().max(0).unsigned_abs()
     }
 }
 

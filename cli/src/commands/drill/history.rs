@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use chrono::NaiveDate;
-use etcdr_agent::format::{moment, period_audits, period_result, period_summary, seconds, span};
+use etcdr_agent::format::{
+    moment, period_audits, period_result, period_summary, period_unprotected, period_warnings,
+    seconds, span,
+};
 use etcdr_agent::pages;
 use etcdr_operations::exit_code;
 use etcdr_operations::reports::period::{self, Period};
@@ -25,8 +28,8 @@ const MAX_REPORT_WARNINGS: usize = 3;
 /// List past drills and their results
 ///
 /// Without flags, it lists the last 60 drills. With --from, --to or --html, it reads every drill
-/// and audit report of a period, and shows each day's result, recovery time and potential data
-/// loss. A period consists of whole days in UTC. That report has the schema
+/// and audit report of a period, and shows each day's result, recovery time and longest time
+/// without protection. A period consists of whole days in UTC. That report has the schema
 /// `etcdr/drill-period/v1`.
 ///
 /// Exit codes for a period: 0 if a drill passed on every past day, and every drill and audit passed
@@ -112,16 +115,20 @@ fn warn_about_unusable_reports(period: &DrillPeriod) {
 fn render_period(period: &DrillPeriod) -> String {
     let runs = period.days.chunk_by(|a, b| a.result == b.result && !details::are_enabled());
     let rows: Vec<_> = runs.filter_map(days_table_row).collect();
-    let columns = [("DAYS (UTC)", 0), ("RESULT", 0), ("RECOVERY TIME", 1), ("DATA LOSS", 2)];
+    let columns = [("DAYS (UTC)", 0), ("RESULT", 0), ("RECOVERY TIME", 1), ("UNPROTECTED", 2)];
 
     let (valid, reports) = period.count_signatures();
     let mut signatures = format!("Signatures: {valid} of {reports} valid");
     if reports > 0 && period.drill_keys.is_empty() {
         signatures.push_str("; to check them, pass --public-key keys/signing.pub");
     }
-    let audits = format!("Audits: {}", period_audits(period));
-    let summary = [period_summary(period), audits, signatures];
-    let summary = summary.map(|line| text_wrap::wrap_indented_for_stdout(&line, 2));
+
+    let mut summary = vec![period_summary(period)];
+    summary.push(format!("Longest time without protection: {}", period_unprotected(period)));
+    summary.extend(period_warnings(period).iter().map(|warning| format!("Warning: {warning}")));
+    summary.extend([format!("Audits: {}", period_audits(period)), signatures]);
+    let summary: Vec<_> =
+        summary.iter().map(|line| text_wrap::wrap_indented_for_stdout(line, 2)).collect();
     format!("{}\n\n{}", output::render_table(columns, &rows), summary.join("\n"))
 }
 
@@ -129,7 +136,7 @@ fn render_period(period: &DrillPeriod) -> String {
 fn days_table_row(days: &[DrillDay]) -> Option<[String; 4]> {
     let (first, last) = (days.first()?, days.last()?);
     let recovery = days.iter().filter_map(|day| day.recovery_seconds).reduce(f64::max);
-    let losses: Option<Vec<_>> = days.iter().map(|day| day.data_loss_seconds).collect();
+    let unprotected = days.iter().filter_map(|day| day.unprotected).map(|time| time.seconds());
     Some([
         if days.len() == 1 {
             first.date.to_string()
@@ -138,7 +145,7 @@ fn days_table_row(days: &[DrillDay]) -> Option<[String; 4]> {
         },
         period_result(first.result).to_lowercase(),
         recovery.map_or("-".to_owned(), seconds),
-        losses.into_iter().flatten().max().map_or("-".to_owned(), span),
+        unprotected.max().map_or("-".to_owned(), span),
     ])
 }
 

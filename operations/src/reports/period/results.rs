@@ -85,6 +85,7 @@ fn summarize_day(date: NaiveDate, drills: Vec<DrillEvidence>, today: NaiveDate) 
         result: result.unwrap_or(if_empty),
         recovery_seconds: restores.map(|restore| restore.rto_seconds).reduce(f64::max),
         data_loss_seconds: losses.into_iter().flatten().max(),
+        unprotected: None,
         drills,
     }
 }

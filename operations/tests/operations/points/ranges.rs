@@ -8,6 +8,7 @@ use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Finder, PointName};
 use etcdr_operations::list::timeline::read_backups;
 use etcdr_operations::lookup::{BuildOptions, Purpose, Query};
+use etcdr_operations::reports::period;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::outfile::OutFile;
@@ -104,6 +105,28 @@ async fn every_listed_point_has_a_plan() {
             assert!(selected.is_sorted(), "{name}: {selected:?}");
             assert_eq!((selected[0], selected[selected.len() - 1]), (first, last), "{name}");
         }
+    }
+}
+
+#[tokio::test]
+async fn catching_up_does_not_hide_a_time_without_protection() {
+    let caught_up = Archive(live(OLD, 0, 41..=45, 80));
+    // The steps after second 41, the current second, and the longest time without protection.
+    let cases = [
+        (vec![], 45, (0, 10)),
+        (vec![], 90, (41, 90)),
+        (vec![caught_up.clone()], 90, (41, 80)),
+        (vec![Save(OLD, 70, 42, 0), caught_up.clone()], 90, (41, 70)),
+        (vec![caught_up, Overwrite("/live/", 31)], 90, (21, 80)),
+    ];
+    for (steps, second, expected) in cases {
+        let world = TestRepository::build(&[one_timeline(), steps].concat()).await;
+        let (settings, now) = (Settings::default(), at_second(second));
+        let day = period::Period::new(Some(now.date_naive()), None, now.date_naive()).unwrap();
+        let read = period::read(&settings, &world.repository, &world.cluster, day, now).await;
+
+        let time = read.unwrap().longest_unprotected().unwrap();
+        assert_eq!((to_second(time.from), to_second(time.to)), expected);
     }
 }
 
