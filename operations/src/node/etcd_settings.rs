@@ -107,6 +107,11 @@ impl EtcdSettings {
         }
     }
 
+    /// Returns `true` if etcd is told to start although its raft snapshot has v2 keys.
+    pub(super) fn skips_v2_check(&self) -> bool {
+        self.process.get("v2-deprecation") == Some("write-only-skip-check")
+    }
+
     /// Validates `values`. The path of each reported problem starts with `path_prefix`.
     fn new(
         values: &Map<String, Value>,

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
+use etcdr_restore_engine::check::v2_store::v2_keys_warning;
 use etcdr_restore_engine::{Error as EngineError, findings, local};
 use etcdr_schemas::report::{Finding, Severity};
 use etcdr_schemas::{
@@ -24,6 +25,11 @@ const DISK_MARKER_FILE: &str = ".etcdr-disk";
 const COMPARE_MEMBERS_ADVICE: &str = "Compare the members at the same revision (--rev) with \
     `etcdctl endpoint hashkv --cluster`. If only this member differs, run `etcdr node leave \
     --yes` and then `etcdr node replace --yes` to rebuild it from the other members.";
+
+/// etcd replays its WAL from the last raft snapshot, so a new one must follow the deletion.
+const DELETE_V2_KEYS_ADVICE: &str = "Run etcd 3.5 again, with the settings `enable-v2: true` and \
+    `snapshot-count: 1`. Migrate the v2 keys, delete them with `ETCDCTL_API=2 etcdctl rm -r KEY`, \
+    and write two v3 keys. Then remove both settings, and upgrade.";
 
 /// The result of examining a member's data directory.
 #[derive(Debug)]
@@ -192,16 +198,35 @@ impl Examination<'_> {
             return unchecked_condition(reason, members_mismatch.advice.clone());
         }
 
-        match self.version_conflict(&checked) {
-            Some((data_version, rule)) => unchecked_condition(
+        if let Some((data_version, rule)) = self.version_conflict(&checked) {
+            return unchecked_condition(
                 format!(
                     "etcd {} cannot start on data from version {data_version}: {rule}",
                     self.etcd
                 ),
                 format!("Install etcd 3.{} or the next minor version.", data_version.minor),
-            ),
-            None => Condition::Sound { remark: non_fatal_finding(checked) },
+            );
         }
+
+        if self.rejects_v2_keys(&checked) {
+            let reason = format!("etcd {} cannot start on data that has v2 keys", self.etcd);
+            return unchecked_condition(reason, DELETE_V2_KEYS_ADVICE);
+        }
+        Condition::Sound { remark: non_fatal_finding(checked) }
+    }
+
+    /// Returns `true` if this etcd would exit because of v2 keys in the raft snapshot or the WAL.
+    /// Only an upgrade can meet them, so no other start reads the WAL again.
+    fn rejects_v2_keys(&self, data: &DataDir) -> bool {
+        let is_upgrade = self.etcd.has(Behavior::LacksV2Api)
+            && data.cluster_version.is_none_or(|version| !version.has(Behavior::LacksV2Api));
+        // etcd's switch covers the raft snapshot, but not the WAL.
+        let is_excused = self.settings.skips_v2_check()
+            && data.raft_snapshot.as_ref().is_some_and(|snapshot| snapshot.v2_keys);
+        if !is_upgrade || is_excused {
+            return false;
+        }
+        v2_keys_warning(self.settings.data_dir(), self.settings.wal_dir().as_deref()).is_some()
     }
 
     /// Returns the version of the data and the reason why this etcd cannot start on it, or `None`

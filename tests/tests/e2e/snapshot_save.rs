@@ -7,7 +7,7 @@ mod host_files;
 pub(crate) mod member_consistency;
 mod optional_requests;
 mod page_boundaries;
-mod v2_keys;
+pub(crate) mod v2_keys;
 pub(crate) mod without_quorum;
 
 /// Makes the saves of `backup` keep their priority. By default, a save yields the CPU to other

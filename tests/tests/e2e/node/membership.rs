@@ -14,9 +14,10 @@ use etcdr_tests::{skip, versions};
 use serde_json::json;
 
 use super::{
-    etcdctl, start_single_node, start_three_nodes, voter_ids, wait_for_member_id,
-    wait_until_serving,
+    etcdctl, start_single_node, start_three_nodes, voter_ids, wait_for_cluster_version,
+    wait_for_member_id, wait_until_serving,
 };
+use crate::snapshot_save::v2_keys::change_v2_key;
 
 /// Up to 3.5.19, etcd does not record the promotion of a learner in its database. etcd 3.6 reads
 /// the membership only from the database.
@@ -95,6 +96,46 @@ fn unrecorded_promotion_is_reported_and_blocks_an_upgrade_to_3_6() {
 }
 
 #[test]
+#[ignore = "extended: needs several etcd versions"]
+fn v2_keys_block_an_upgrade_to_3_6_until_the_advice_is_followed() {
+    let (Some(old), Some(new)) = (versions::of_minor(5), versions::of_minor(6)) else { return };
+    let backup = BackupFixture::new();
+    let mut node = start_single_node(&backup, old);
+    wait_for_cluster_version(&node.client_url, "3.5");
+    let plain_flags = node.config["node"]["flags"].clone();
+    // With a count of raft entries, the old version runs and gets a v2 request.
+    let restart = |node: &mut Node, v2: Option<(u32, &str)>| {
+        node.stop();
+        node.config["node"]["flags"] = plain_flags.clone();
+        node.config["node"]["etcd_bin_dir"] = json!(if v2.is_some() { &old.dir } else { &new.dir });
+        if let Some((snapshot_count, _)) = v2 {
+            node.config["node"]["flags"]["enable-v2"] = json!(true);
+            node.config["node"]["flags"]["snapshot-count"] = json!(snapshot_count);
+        }
+        node.write_config();
+        node.start(&backup);
+        if let Some((_, method)) = v2 {
+            wait_until_serving(old, node);
+            change_v2_key(&node.client_url, method);
+            etcdctl(old, node, &["put", "a", "1"]).assert_ok();
+            etcdctl(old, node, &["put", "b", "2"]).assert_ok();
+        }
+    };
+
+    // The key is in the WAL, and then in the raft snapshot.
+    for snapshot_count in [10_000, 1] {
+        restart(&mut node, Some((snapshot_count, "PUT")));
+        restart(&mut node, None);
+        node.wait_for_phase("waiting", wording("node.v2-keys"));
+        assert!(!node.log().contains("disallowed"), "etcd was started: {}", node.log());
+    }
+
+    restart(&mut node, Some((1, "DELETE")));
+    restart(&mut node, None);
+    wait_until_serving(new, &node);
+}
+
+#[test]
 fn adopt_accepts_the_data_of_another_member() {
     let backup = BackupFixture::new();
     let mut node = start_single_node(&backup, versions::newest());
@@ -143,4 +184,28 @@ fn promote_makes_a_learner_a_voting_member() {
         || learner.log(),
     );
     wait_until("it votes", || voter_ids(version, &node).len() == 2, || learner.log());
+}
+
+#[test]
+fn promote_does_not_choose_among_several_learners() {
+    let version = versions::newest();
+    if version.number < (3, 6, 0) {
+        return skip::record("several learners need etcd 3.6");
+    }
+    let backup = BackupFixture::new();
+    let mut node = Node::new_cluster(&backup, version, &["a"]).remove(0);
+    node.config["node"]["flags"]["max-learners"] = json!(2);
+    node.write_config();
+    node.start(&backup);
+    wait_until_serving(version, &node);
+    node.run_subcommand(&backup, &["promote"]).assert_ok();
+
+    for name in ["b", "c"] {
+        let peer = format!("http://127.0.0.1:{}", free_port());
+        let add = ["member", "add", name, "--learner", "--peer-urls", &peer];
+        etcdctl(version, &node, &add).assert_ok();
+    }
+    let refused = node.run_subcommand(&backup, &["promote"]).assert_code(1);
+    refused.assert_stderr("etcdctl member promote ID");
+    assert_eq!(voter_ids(version, &node).len(), 1);
 }

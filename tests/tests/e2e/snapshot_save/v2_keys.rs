@@ -26,12 +26,15 @@ fn start_v2_member(backup: &mut BackupFixture, snapshot_count: u32) -> Option<Cl
     Some(cluster)
 }
 
-fn put_v2_key(cluster: &Cluster) {
-    let mut stream = TcpStream::connect(cluster.endpoint().trim_start_matches("http://")).unwrap();
-    stream.write_all(b"PUT /v2/keys/service/config?value=x HTTP/1.0\r\n\r\n").unwrap();
+/// Sends a `PUT` or a `DELETE` for a v2 key.
+pub(crate) fn change_v2_key(endpoint: &str, method: &str) {
+    let mut stream = TcpStream::connect(endpoint.trim_start_matches("http://")).unwrap();
+    stream
+        .write_all(format!("{method} /v2/keys/config?value=x HTTP/1.0\r\n\r\n").as_bytes())
+        .unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
-    assert!(response.starts_with("HTTP/1.0 201"), "{response}");
+    assert!(response.starts_with("HTTP/1.0 20"), "{response}");
 }
 
 /// Runs a command that must exit with `code`, and returns its validated JSON report.
@@ -66,7 +69,7 @@ fn a_save_and_a_restore_report_v2_keys_and_an_empty_snapshot() {
     assert_eq!(missing_key_codes(&restore("empty", 0)["plan"]["notices"]), [EMPTY]);
 
     cluster.ctl(&["put", "a", "1"]);
-    put_v2_key(&cluster);
+    change_v2_key(cluster.endpoint(), "PUT");
     assert_eq!(missing_key_codes(&json_report(&backup, "snapshot save", 3)["notices"]), [V2_KEYS]);
     assert_eq!(missing_key_codes(&restore("v2", 3)["plan"]["notices"]), [V2_KEYS]);
     assert_eq!(
@@ -88,7 +91,7 @@ fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
         let Some(mut cluster) = start_v2_member(&mut backup, snapshot_count) else { return };
         cluster.put("a", "1");
         backup.save();
-        put_v2_key(&cluster);
+        change_v2_key(cluster.endpoint(), "PUT");
         (0..6).for_each(|_| cluster.put("a", "2"));
         // A snapshot makes etcd commit its database.
         cluster.ctl(&["snapshot", "save", &backup.path("flushed.db")]);
@@ -115,7 +118,7 @@ fn v2_keys_are_found_in_the_wal_and_in_the_raft_snapshot_of_a_data_directory() {
 fn drill_of_cluster_with_v2_keys_passes_with_warnings() {
     let mut backup = BackupFixture::new();
     let Some(cluster) = start_v2_member(&mut backup, 10_000) else { return };
-    put_v2_key(&cluster);
+    change_v2_key(cluster.endpoint(), "PUT");
     json_report(&backup, "snapshot save", 3);
 
     let drill = json_report(
