@@ -488,12 +488,6 @@ impl Members {
         None
     }
 
-    /// Returns the quota of one member, or `None` if it does not report one.
-    pub(crate) async fn quota(&self, member: MemberId) -> Option<u64> {
-        let (client, options, url) = self.connect_with_options(member).await.ok()?;
-        Metrics::quota(client.status().await.ok()?.quota, &options, url).await
-    }
-
     /// Reads the Prometheus metrics of one member.
     pub(crate) async fn metrics(&self, member: MemberId) -> Result<Metrics, ReachError> {
         let (_, options, url) = self.connect_with_options(member).await?;

@@ -145,8 +145,16 @@ async fn healthy_members(members: &Members) -> Result<Vec<ObservedMember>, Error
 
 /// Returns the quotas that the members report, skipping members that report none.
 async fn reported_quotas(members: &Members, statuses: &[ObservedMember]) -> Vec<u64> {
-    let quotas = join_all(statuses.iter().map(|member| members.quota(member.id))).await;
+    let quotas = join_all(statuses.iter().map(|member| reported_quota(members, member))).await;
     quotas.into_iter().flatten().collect()
+}
+
+/// Returns the quota in a member's status, or else the one in its metrics.
+async fn reported_quota(members: &Members, member: &ObservedMember) -> Option<u64> {
+    match member.state.as_ref().ok()?.quota {
+        Some(quota) => Some(quota),
+        None => members.metrics(member.id).await.ok()?.quota,
+    }
 }
 
 /// Returns the lowest configured or reported quota. The lowest quota applies, because any member
