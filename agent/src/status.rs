@@ -12,7 +12,7 @@ use chrono::{DateTime, Utc};
 use conditions::{BACKUP_BAD, DRILL_INCOMPLETE, DRILL_OVERDUE};
 use etcdr_operations::reports::drills::StoredDrills;
 use etcdr_schemas::ClusterName;
-use etcdr_schemas::config::Config;
+use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};
 use etcdr_schemas::units::Span;
 use state::ObservedState;
@@ -49,7 +49,7 @@ pub struct AgentInfo {
 }
 
 /// The thresholds for warnings and readiness. They are replaced when the configuration is reloaded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum acceptable age of the newest restorable snapshot.
     pub target_age: Duration,
@@ -64,6 +64,8 @@ pub struct Limits {
     pub member_timeout: Duration,
     /// The time without a response from the storage backend after which the agent is not ready.
     pub store_timeout: Duration,
+    /// The periods in the configuration that have two meanings, each of which is a warning.
+    pub ambiguous_periods: Vec<Problem>,
 }
 
 impl Limits {
@@ -79,6 +81,7 @@ impl Limits {
             drills: config.drills.are_expected(),
             member_timeout,
             store_timeout: STORE_RESPONSE_TIMEOUT,
+            ambiguous_periods: config.all_ambiguous_periods(),
         }
     }
 }
@@ -284,6 +287,7 @@ mod tests {
             drills: false,
             member_timeout: hour,
             store_timeout: hour,
+            ambiguous_periods: Vec::new(),
         };
         let status = AgentStatus::new(info(), limits);
 
@@ -312,6 +316,19 @@ mod tests {
         let kind = &conditions::SNAPSHOT_WARNING;
         status.state().active_warnings.raise(kind, "", problem.message(), now);
         assert_eq!(codes(), ["capture.warning", "files.incomplete"]);
+    }
+
+    #[test]
+    fn ambiguous_period_is_a_warning_until_a_reload_corrects_it() {
+        let status = AgentStatus::new(info(), Limits::from_config(&Config::default()));
+        for (keep, is_reported) in [("5m7d3h", true), ("5mo7d3h", false)] {
+            let mut config = Config::default();
+            config.stream.keep = keep.parse().unwrap();
+            status.set_limits(Limits::from_config(&config));
+
+            let report = status.report(DateTime::UNIX_EPOCH);
+            assert_eq!(report.has_warning(&["config.retention_unit"]), is_reported, "{keep}");
+        }
     }
 
     #[test]

@@ -518,7 +518,10 @@ pub struct CopyConfig {
     pub within: Span,
     /// Agents copy missing snapshots that are newer than this age. Use `etcdr copy --all` to copy
     /// all snapshots.
-    pub since: Span,
+    ///
+    /// With `6m` or a number without a unit, the agents warn, and assume months or days: write
+    /// `6mo`, `6min` or `30d`.
+    pub since: Period,
     /// The retention policy for this repository. If no rule is set, no snapshot is ever deleted.
     ///
     /// It is applied on the `prune.cron` schedule or by `etcdr prune --repository NAME`.
@@ -536,7 +539,7 @@ impl Default for CopyConfig {
             public_key: None,
             copy: true,
             within: Span::minutes(15),
-            since: Span::days(7),
+            since: Span::days(7).into(),
             retention: Retention::default(),
         }
     }

@@ -259,7 +259,7 @@ async fn copy_back_to_primary(
 
 /// Returns the time before which missing snapshots are not replicated.
 fn replication_cutoff(config: &CopyConfig, now: DateTime<Utc>) -> DateTime<Utc> {
-    let span = TimeDelta::from_std(config.since.0).unwrap_or(TimeDelta::MAX);
+    let span = TimeDelta::from_std(config.since.longest_span().0).unwrap_or(TimeDelta::MAX);
     now.checked_sub_signed(span).unwrap_or(DateTime::<Utc>::MIN_UTC)
 }
 

@@ -486,6 +486,11 @@ pub(super) static CONFIG_REJECTED: WarningKind = non_urgent_kind("config.refused
     ]
 });
 
+/// A period in the configuration has an `m` that may mean months, or no unit.
+pub(super) static AMBIGUOUS_PERIOD: WarningKind = non_urgent_kind("config.retention_unit", || {
+    message!["Write the unit in the configuration file, and reload the agent."]
+});
+
 /// Another agent has the same name. Clears after ten minutes.
 pub(super) static DUPLICATE_AGENT_NAME: WarningKind = WarningKind {
     code: "agent.name_twice",

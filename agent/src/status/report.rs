@@ -15,10 +15,10 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{Subcommand, file_watch, message};
 
 use super::conditions::{
-    ANCESTOR_RUNNING, ARCHIVE_FORKED, ARCHIVE_LATE, AUDIT_DAMAGED, CANNOT_OVERWRITE, ETCD_ALARM,
-    FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN, LOCAL_MEMBER_NO_ACCESS,
-    MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK, SNAPSHOT_CORRUPT,
-    SNAPSHOT_FAILED, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
+    AMBIGUOUS_PERIOD, ANCESTOR_RUNNING, ARCHIVE_FORKED, ARCHIVE_LATE, AUDIT_DAMAGED,
+    CANNOT_OVERWRITE, ETCD_ALARM, FILE_FAILED, FILES_INCOMPLETE, LOCAL_MEMBER_DOWN,
+    LOCAL_MEMBER_NO_ACCESS, MAX_REPORTED_WARNINGS, QUOTA_NEAR, REPLICATION_LATE, ROLLED_BACK,
+    SNAPSHOT_CORRUPT, SNAPSHOT_FAILED, SNAPSHOT_OVERDUE, SPLIT_BRAIN, STORE_FAILED,
 };
 use super::health::{health, health_state_for_warning};
 use super::state::ObservedState;
@@ -53,6 +53,7 @@ pub(super) fn build_report(
     warnings.extend(state.active_warnings.to_status_warnings(now));
     warnings.extend(host_file_warnings(upkeep, now));
     warnings.extend(overwrite_warning(upkeep, now));
+    warnings.extend(period_warnings(agent, &state.limits, now));
     put_first(&mut warnings, split_brain);
     explain_wait(&mut warnings, upkeep, now);
 
@@ -129,6 +130,11 @@ fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWar
     let (problems, since) = &*upkeep.host_file_problems.borrow();
     let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.message()]);
     texts.take(3).map(|text| FILES_INCOMPLETE.build_warning(*since, now, text)).collect()
+}
+
+fn period_warnings(agent: &AgentInfo, limits: &Limits, now: DateTime<Utc>) -> Vec<StatusWarning> {
+    let texts = limits.ambiguous_periods.iter().map(|problem| format!("{problem}."));
+    texts.map(|text| AMBIGUOUS_PERIOD.build_warning(agent.started_at, now, text)).collect()
 }
 
 fn damaged_audit_warning(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Option<StatusWarning> {

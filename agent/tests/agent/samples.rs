@@ -45,6 +45,7 @@ pub fn new_agent(name: &str) -> AgentStatus {
         drills: false,
         member_timeout: Duration::from_secs(60),
         store_timeout: Duration::from_secs(3600),
+        ambiguous_periods: Vec::new(),
     };
     AgentStatus::new(info, limits)
 }

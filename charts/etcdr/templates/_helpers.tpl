@@ -73,7 +73,7 @@ kubectl -n {{ .Release.Namespace }} exec ds/{{ include "etcdr.fullname" . }} --
 
 {{/* A duration of etcdr.yaml, such as 1m30s, in whole seconds. */}}
 {{- define "etcdr.seconds" -}}
-{{- $units := dict "ms" 0.001 "" 1 "s" 1 "m" 60 "h" 3600 "d" 86400 "w" 604800 "y" 31536000 }}
+{{- $units := dict "ms" 0.001 "" 1 "s" 1 "m" 60 "min" 60 "h" 3600 "d" 86400 "w" 604800 "y" 31536000 }}
 {{- $seconds := 0 }}
 {{- range regexFindAll "[0-9.]+[a-z]*" (include "etcdr.string" .) -1 }}
 {{- $seconds = addf $seconds (mulf (regexFind "[0-9.]+" .) (get $units (regexFind "[a-z]+" .))) }}

@@ -169,12 +169,11 @@ async fn load_settings(path: &Path, offline: bool) -> Result<Settings, Vec<Probl
     if problems.is_empty() { Ok(settings) } else { Err(problems) }
 }
 
-/// Prints the notices about a valid file. Returns `true` if a setting stops pruning.
+/// Prints the notices about a valid file. Returns `true` if a period is ambiguous.
 fn print_file_notices(settings: &Settings, path: &Path) -> bool {
     let periods = settings.config.all_ambiguous_periods();
     for problem in &periods {
-        let text = format!("{problem}. Until then, backups continue, but pruning is refused");
-        output::print_notice(&NoticeKind::ConfigRetentionUnit.with(text));
+        output::print_notice(&NoticeKind::ConfigRetentionUnit.with(problem.to_string()));
     }
     config::agent_file_notices(settings, path).iter().for_each(output::print_notice);
     !periods.is_empty()

@@ -11,10 +11,12 @@ use etcdr_operations::exit_code;
 use etcdr_operations::setup::alias::{self, Relation};
 use etcdr_operations::setup::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
+use etcdr_schemas::config::Period;
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
-use etcdr_schemas::units::{Span, format_bytes};
+use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, SnapshotId};
 
+use super::rerun::require_clear_period;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
 use crate::files::ExternalSnapshots;
@@ -62,6 +64,8 @@ pub(super) struct Args {
     ///
     /// Older snapshots are copied too if they are needed to restore `now`, or the last point
     /// before a restore, rollback, reset or fork.
+    ///
+    /// Write `6mo` for months, or `6min` for minutes. `6m` and a number without a unit are refused.
     #[arg(long, value_name = "TIME", value_parser = parse_copy_cutoff)]
     since: Option<CopyCutoff>,
 
@@ -88,14 +92,17 @@ pub(super) struct Args {
 }
 
 /// The value of `--since`: an absolute time, or a duration before now.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 enum CopyCutoff {
     Time(DateTime<Utc>),
-    Ago(Span),
+    Ago(Period),
 }
 
 fn parse_copy_cutoff(text: &str) -> Result<CopyCutoff, String> {
-    text.parse().map(CopyCutoff::Ago).or_else(|_| times::parse_time(text).map(CopyCutoff::Time))
+    match text.strip_prefix('-').unwrap_or(text).parse() {
+        Ok(period) => Ok(CopyCutoff::Ago(period)),
+        Err(_) => times::parse_time(text).map(CopyCutoff::Time),
+    }
 }
 
 impl Args {
@@ -105,6 +112,10 @@ impl Args {
     }
 
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
+        if let Some(CopyCutoff::Ago(period)) = &self.since {
+            require_clear_period("--since", Some(period))?;
+        }
+
         let from = match ExternalSnapshots::open(global).await? {
             Some(files) => CopySource::ExternalSnapshots(files),
             None => CopySource::NativeRepository(global.open_repository().await?),
@@ -283,11 +294,11 @@ impl Args {
     /// Returns the selection of snapshots to copy. `named_ids` are the IDs that the `NAME`
     /// arguments resolved to.
     fn select_snapshots(&self, named_ids: Vec<SnapshotId>) -> Result<Wanted, CliError> {
-        let time = match self.since {
+        let time = match &self.since {
             None if self.all => return Ok(Wanted::All),
             None => return Ok(Wanted::Named(named_ids)),
-            Some(CopyCutoff::Time(time)) => Some(time),
-            Some(CopyCutoff::Ago(Span(span))) => TimeDelta::from_std(span)
+            Some(CopyCutoff::Time(time)) => Some(*time),
+            Some(CopyCutoff::Ago(period)) => TimeDelta::from_std(period.span().0)
                 .ok()
                 .and_then(|span| context::now().checked_sub_signed(span)),
         };

@@ -322,7 +322,8 @@ pub struct Retention {
     /// Keep the newest snapshot from each of the last N years that have one.
     pub keep_yearly: Option<u32>,
     /// Keep all snapshots taken within this duration of the newest snapshot, such as `30d`, or
-    /// `6mo` for six months of 31 days. Pruning refuses `6m` and a number without a unit.
+    /// `6mo` for six months of 31 days. Pruning refuses an `m` that may mean months, as in `6m` or
+    /// `5m7d3h`, and a number without a unit.
     pub keep_within: Option<Period>,
     /// Delete the oldest snapshots until the total size of the snapshot data is within this limit,
     /// even if a keep rule matches them. Snapshots with a hold and the newest healthy snapshot are

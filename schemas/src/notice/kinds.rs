@@ -79,7 +79,7 @@ notice_kinds! {
     ConfigEmpty = "config.empty", Note;
     /// A flag or environment variable overrides a setting.
     ConfigOverridden = "config.overridden", Note;
-    /// A retention period has the unit `m` or none, so pruning is refused.
+    /// A period has an `m` that may mean months, or no unit. Pruning refuses such a period.
     ConfigRetentionUnit = "config.retention_unit", Warning;
     /// The deletion log of the destination is unsigned or could not be written.
     CopyDeletionLogIncomplete = "copy.deletion_log_incomplete", Warning;

@@ -35,9 +35,14 @@ fn period_in_minutes_or_without_a_unit_is_refused_with_a_command_for_each_meanin
     cluster.put("/a", "1");
     backup.save();
     let run = |line: &str| backup.run(&line.split(' ').collect::<Vec<_>>());
+    let second = format!("file://{}", backup.path("second"));
+    run(&format!("init --repository {second} --recipient keys/recipient.txt")).assert_ok();
+    let copy = format!("copy --to {second} --since");
 
     let cases = [
+        (copy.as_str(), "6m", ["6mo", "6min"]),
         ("prune --keep-within", "6m", ["6mo", "6min"]),
+        ("prune --keep-within", "5m7d3h", ["5mo7d3h", "5min7d3h"]),
         ("prune --keep-within", "30", ["30d", "30s"]),
         ("snapshot hold latest --reason audit --expires", "6m", ["6mo", "6min"]),
         ("keygen --dir keys --rotate-signing-key --overlap", "7", ["7d", "7s"]),
