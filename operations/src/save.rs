@@ -28,7 +28,6 @@ use etcdr_schemas::{
     ClusterName, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId, Subcommand, message,
 };
 use futures_util::future::BoxFuture;
-pub(crate) use hash_requests::caches_compaction_hashes;
 pub use hash_requests::hash_at;
 use health::ClusterHealth;
 pub use health::{ReachError, connect_to_member, parse_alarm, reported_alarms};

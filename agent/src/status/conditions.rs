@@ -368,6 +368,18 @@ pub(super) static ARCHIVE_LATE: WarningKind = non_urgent_kind("stream.late", || 
     ]
 });
 
+/// This agent lacks the secret of the timeline's checksums, because the timeline was written with
+/// another signing key. It compares no changes, and a takeover leaves a gap in the change archive.
+pub(super) static ARCHIVE_SECRET_UNKNOWN: WarningKind =
+    non_urgent_kind("stream.secret_unknown", || {
+        message![
+            "Give all agents the same ",
+            Message::code("repository.signing_key"),
+            ", and restart those whose key has changed. This warning clears once the agent has \
+             joined the timeline or started a new one."
+        ]
+    });
+
 /// A TLS certificate that this host presents expires within 30 days.
 pub(super) static CERTIFICATE_EXPIRING: WarningKind =
     non_urgent_kind("certificate.expires", || {

@@ -12,7 +12,7 @@ use etcdr_schemas::report::{
     CertificateStatus, FailureStatus, PruneStatus, QuotaStatus, SaveStatus, StoredStatus,
     StreamStatus, VerifyStatus, VerifyVerdict,
 };
-use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Quorum, Revision, SnapshotId};
 
 mod etcd;
 mod store;
@@ -358,8 +358,7 @@ impl ObservedState {
 
         self.last_saved_snapshot = Some(manifest.id);
         let has_unreached_members = !manifest.unasked.is_empty();
-        let other_notices =
-            saved.notices.iter().filter(|notice| !notice.is(NoticeKind::SnapshotSuspect));
+        let other_notices = saved.notices.iter().filter(|notice| !has_own_condition(notice));
         for notice in other_notices.take(5) {
             let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
             self.active_warnings.raise_with_cause(
@@ -480,6 +479,13 @@ impl ObservedState {
         let text = format!("The new configuration was rejected: {first}");
         self.active_warnings.raise(&kinds::CONFIG_REJECTED, "", text, now);
     }
+}
+
+/// Returns `true` if another condition reports this warning of a save. Those about etcd's state
+/// follow the polls of the members, so they end with that state and not with the next snapshot.
+fn has_own_condition(notice: &Notice) -> bool {
+    let kinds = [NoticeKind::SnapshotSuspect, NoticeKind::EtcdAlarm, NoticeKind::MemberErrors];
+    kinds.into_iter().any(|kind| notice.is(kind))
 }
 
 fn truncate_text(text: &str) -> String {

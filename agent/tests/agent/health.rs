@@ -367,6 +367,7 @@ fn archived(seconds: i64) -> Event {
         until,
         writes: true,
         compared: None,
+        lacks_secret: false,
     };
     Event::Stream(ArchiveUpdate::Archived(archived))
 }
@@ -434,6 +435,44 @@ fn agent_is_not_healthy_while_archiving_fails() {
         let report = status.report(noon());
         assert!(!report.has_warning(&["stream.late"]));
         assert_eq!(report.health.unwrap().state, expected);
+    }
+}
+
+#[test]
+fn agent_is_not_healthy_while_it_lacks_the_secret_of_the_timeline() {
+    let Event::Stream(ArchiveUpdate::Archived(joined)) = archived(0) else { panic!() };
+    let waiting = ArchiveProgress { writes: false, lacks_secret: true, ..joined };
+
+    for end in [ArchiveUpdate::Archived(joined), ArchiveUpdate::Off] {
+        let status = healthy_agent();
+        status.apply(&Event::Stream(ArchiveUpdate::Archived(waiting)), noon());
+        let health = status.report(noon()).health.unwrap();
+        assert_eq!(health.state, State::Warning);
+        assert_eq!(health.code.as_deref(), Some("stream.secret_unknown"));
+
+        status.apply(&Event::Stream(end), noon());
+        assert_eq!(status.report(noon()).health.unwrap().state, State::OnTarget);
+    }
+}
+
+#[test]
+fn snapshot_does_not_prolong_a_condition_of_etcd() {
+    let alarm = Alarm { member_id: members()[0].id, kind: "NOSPACE".to_owned() };
+    let cases = [
+        (alarm.notice(), State::OnTarget),
+        (NoticeKind::MemberErrors.with("etcd reports: an error"), State::OnTarget),
+        (NoticeKind::EtcdV2Keys.with("the snapshot lacks the v2 keys"), State::Warning),
+    ];
+    for (notice, expected) in cases {
+        let status = healthy_agent();
+        let Event::Saved(mut saved) = snapshot_saved(None, minutes_ago(1), &[]) else { panic!() };
+        saved.notices.push(notice.clone());
+        status.apply(&Event::Alarms(vec![alarm.clone()]), minutes_ago(2));
+        status.apply(&Event::Saved(saved), minutes_ago(1));
+        assert!(status.report(noon()).has_warning(&["etcd.alarm"]));
+
+        status.apply(&Event::Alarms(Vec::new()), noon());
+        assert_eq!(status.report(noon()).health.unwrap().state, expected, "{notice:?}");
     }
 }
 

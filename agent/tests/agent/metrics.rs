@@ -36,8 +36,15 @@ fn table_lists_exactly_the_exported_metrics() {
     let timeline = TimelineId { cluster_id: etcdr_schemas::ClusterId(1), number: 0 };
     let durable = Revision(7);
     let compared = Some(Revision(6));
-    let archived =
-        ArchiveProgress { timeline, durable, behind: 0, until: None, writes: true, compared };
+    let archived = ArchiveProgress {
+        timeline,
+        durable,
+        behind: 0,
+        until: None,
+        writes: true,
+        compared,
+        lacks_secret: false,
+    };
     status.apply(&Event::Stream(ArchiveUpdate::Archived(archived)), noon());
 
     let hash = StreamHash {

@@ -127,6 +127,7 @@ fn archiving_agent() -> AgentStatus {
             until,
             writes: true,
             compared: None,
+            lacks_secret: false,
         };
         status.apply(&Event::Stream(ArchiveUpdate::Archived(archived)), now);
     }

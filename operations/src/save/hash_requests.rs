@@ -209,8 +209,11 @@ impl MemberToHash<'_> {
 
     /// Returns the reason why this member cannot provide a cached hash, if any.
     pub(crate) fn cached_hash_skip_reason(&self) -> Option<String> {
-        let too_old = || format!("etcd {} does not cache compaction hashes", self.version);
-        self.skip_reason().or_else(|| (!caches_compaction_hashes(&self.version)).then(too_old))
+        let reason = self.skip_reason();
+        if reason.is_none() && !Behavior::CachesCompactionHashes.is_in(&self.version) {
+            return Some(format!("etcd {} does not cache compaction hashes", self.version));
+        }
+        reason
     }
 
     /// Returns `true` if the member's metrics show that it has finished its latest compaction since
@@ -243,11 +246,6 @@ impl MemberToHash<'_> {
             Err(failure) => Err(MissingHashReason::Failed(failure)),
         }
     }
-}
-
-/// Returns `true` if this etcd version caches reliable hashes of its compactions.
-pub(crate) fn caches_compaction_hashes(version: &str) -> bool {
-    Behavior::CachesCompactionHashes.is_in(version)
 }
 
 fn to_member_hash(reply: HashKvReply) -> MemberHash {

@@ -134,6 +134,8 @@ impl ObservedState {
 
     /// Updates the status of the change archive, and raises a condition if archiving is late.
     pub(super) fn update_change_archive(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
+        self.update_secret_condition(update, now);
+
         let previous = self.change_archive.take().unwrap_or_default();
         let mut status = match update {
             ArchiveUpdate::Off => return self.active_warnings.clear_kind(&kinds::ARCHIVE_LATE),
@@ -157,6 +159,7 @@ impl ObservedState {
                 writes,
                 compared,
                 timeline: _,
+                lacks_secret: _,
             }) => StreamStatus {
                 durable: Some(*durable),
                 behind: u64::try_from(*behind).unwrap_or_default(),
@@ -200,6 +203,23 @@ impl ObservedState {
             );
         }
         self.change_archive = Some(status);
+    }
+
+    fn update_secret_condition(&mut self, update: &ArchiveUpdate, now: DateTime<Utc>) {
+        let kind = &kinds::ARCHIVE_SECRET_UNKNOWN;
+        match update {
+            ArchiveUpdate::Archived(ArchiveProgress { timeline, lacks_secret: true, .. }) => {
+                let text = format!(
+                    "This agent cannot take over the change archive without a gap: the checksums \
+                     of timeline {timeline} were encrypted with another signing key."
+                );
+                self.active_warnings.raise(kind, "", text, now);
+            }
+            ArchiveUpdate::Archived(_) | ArchiveUpdate::Off => {
+                self.active_warnings.clear_kind(kind);
+            }
+            _ => {}
+        }
     }
 
     /// Records the progress of change archive replication. If the update has no time, the previous

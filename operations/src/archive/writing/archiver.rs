@@ -37,6 +37,8 @@ pub struct ArchiveProgress {
     /// The last revision up to which two members had the same changes, or `None` if none were
     /// compared.
     pub compared: Option<Revision>,
+    /// `true` if this agent lacks the timeline's secret, so that it cannot continue the timeline.
+    pub lacks_secret: bool,
 }
 
 /// The maximum number of other members that are queried. etcd recommends at most seven members.

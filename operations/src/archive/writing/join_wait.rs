@@ -57,7 +57,8 @@ impl<'a> Archiver<'a> {
                 reader = self.open_watch(client).await?;
             }
             let is_watched = header.is_some() && position.start_after >= reader.start_after;
-            if is_watched && position.is_decryptable(repository) {
+            let lacks_secret = !position.is_decryptable(repository);
+            if is_watched && !lacks_secret {
                 return Ok(Some(ActiveTimeline { position, reader }));
             }
             if unstored.observe(stored, current, Instant::now()) >= max_wait {
@@ -72,6 +73,7 @@ impl<'a> Archiver<'a> {
                     .or(header.and_then(|it| it.until)),
                 writes: false,
                 compared: None,
+                lacks_secret,
             });
 
             reader.read_during_deferring_error(sleep(interval.min(max_wait))).await;

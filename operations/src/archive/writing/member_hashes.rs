@@ -9,15 +9,14 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions, HashKvReply};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::stream::StreamHash;
-use etcdr_schemas::{MemberId, Revision};
+use etcdr_schemas::{Behavior, MemberId, Revision};
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, other_voting_members};
 use crate::Error;
 use crate::save::policy::HashTiming;
 use crate::save::{
-    ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, caches_compaction_hashes, compare_hashes,
-    connect_to_member, hash_at,
+    ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, compare_hashes, connect_to_member, hash_at,
 };
 use crate::support::response_timeout::response_timeout;
 
@@ -98,7 +97,8 @@ impl MemberHashChecker {
         let comparison = if bytes_to_hash.is_some() {
             collect_member_hashes(client, options, last, |_| true).await
         } else if let Some(cached_revision) = self.cached_hash_revision.take() {
-            collect_member_hashes(client, options, cached_revision, caches_compaction_hashes).await
+            let has_cache = |version: &str| Behavior::CachesCompactionHashes.is_in(version);
+            collect_member_hashes(client, options, cached_revision, has_cache).await
         } else {
             None
         };

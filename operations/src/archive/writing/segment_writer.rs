@@ -11,7 +11,7 @@ use etcdr_schemas::stream::{
     AccountsState, Position, RowSum, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind,
     StreamHash, TimelineBeginning, TimelineId,
 };
-use etcdr_schemas::{ClusterName, Revision, Sha256Digest};
+use etcdr_schemas::{Behavior, ClusterName, Revision, Sha256Digest};
 use serde_json::Map;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -36,7 +36,6 @@ use crate::Error;
 use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
 use crate::archive::reading::metadata::CompactionLog;
 use crate::archive::reading::records::read_timeline_record;
-use crate::save::caches_compaction_hashes;
 use crate::save::policy::HashTiming;
 use crate::setup::state::SeenChanges;
 use crate::setup::trust::memory::Memory;
@@ -369,9 +368,8 @@ impl ArchiveWriter {
     async fn refresh_compact_revision(&mut self) -> Result<(), Error> {
         let previous = self.compactions.latest_compact_revision();
         if self.compactions.refresh_from_etcd(&self.client).await? {
-            self.hash_checker.record_compaction(
-                previous.filter(|_| caches_compaction_hashes(&self.member_status.version)),
-            );
+            let has_cache = Behavior::CachesCompactionHashes.is_in(&self.member_status.version);
+            self.hash_checker.record_compaction(if has_cache { previous } else { None });
         }
         Ok(())
     }
@@ -392,6 +390,7 @@ impl ArchiveWriter {
             until: self.complete_until,
             writes: self.agents_ahead(archiver) == 0,
             compared: self.peer_matched_until.max(self.cross_checker.progress().matched_until),
+            lacks_secret: false,
         });
     }
 

@@ -208,6 +208,29 @@ fn timeline_survives_a_new_signing_key_and_only_a_lost_secret_ends_it() {
 }
 
 #[test]
+fn standby_with_another_signing_key_warns_until_it_has_that_of_the_writer() {
+    const CODE: &str = "stream.secret_unknown";
+
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_signing(&mut backup);
+    archive_write(&cluster, &agents, "1");
+    backup.run(&["keygen", "--dir", "other"]).assert_ok();
+
+    let mut two = archiving_agent(&backup, "two", cluster.endpoint());
+    two.config["agent"]["state_dir"] = backup.path("two-state").into();
+    for (key, lacks_secret) in [("other/signing.key", true), ("keys/signing.key", false)] {
+        two.config["repository"]["signing_key"] = backup.path(key).into();
+        two.write_config();
+        two.start(&backup);
+        let status = two.wait_for_status("progress", |it| it["stream"]["durable"].is_number());
+        let warnings = status["warnings"].as_array().unwrap();
+        assert_eq!(warnings.iter().any(|it| it["code"] == CODE), lacks_secret, "{status:#}");
+        two.kill();
+    }
+    assert_eq!(timeline_count(&backup), 1);
+}
+
+#[test]
 #[expect(clippy::disallowed_methods, reason = "a test is at the edge, as cli is")]
 fn timeline_with_plain_checksums_is_replaced_an_hour_after_the_agent_began_to_sign() {
     static MINUTES_AHEAD: AtomicI64 = AtomicI64::new(0);
