@@ -1,67 +1,29 @@
 //! Manages the recipients that snapshots are encrypted to.
 //!
-//! A backup is useless without its decryption key, so [`list`] reports the recipients in use and
+//! A backup is useless without its decryption key, so [`list()`] reports the recipients in use and
 //! [`test()`] checks the available keys. [`KeyChange`] changes the recipients of new snapshots, and
 //! [`RotateRequest`] re-encrypts existing backups.
 
 mod change;
 mod changes;
+mod list;
 mod rotate;
 mod signing;
 mod survey;
 mod warnings;
 
-use std::collections::BTreeMap;
-
 pub use change::KeyChange;
 use chrono::{DateTime, Utc};
-use etcdr_repository::{
-    Error as RepositoryError, Identities, Inventory, ListingScope, Repository, SnapshotName,
-};
+use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_schemas::manifest::{Encryption, Image};
-use etcdr_schemas::report::{KeyListReport, KeyTestReport, RecipientUse, TriedKey};
-use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
+use etcdr_schemas::report::{KeyTestReport, TriedKey};
+use etcdr_schemas::{Diagnose as _, ExitCode};
+pub use list::list;
 pub use rotate::{RotateRequest, Rotated};
 pub use signing::{drop_earlier_key, replace_signing_key};
 pub use warnings::change_warning;
 
 use crate::Error;
-
-/// Counts the snapshots that are encrypted to each recipient, across all clusters. `current`
-/// contains the recipients of new snapshots.
-///
-/// # Errors
-/// Fails if the storage backend fails. Unusable manifests are skipped.
-pub async fn list(
-    repository: &Repository,
-    current: &[String],
-) -> Result<KeyListReport, RepositoryError> {
-    let mut uses: BTreeMap<String, (u64, Option<SnapshotId>)> =
-        current.iter().map(|recipient| (recipient.clone(), (0, None))).collect();
-    let mut plain = 0;
-    for cluster in repository.clusters().await? {
-        Inventory::read(repository, &cluster, ListingScope::WithoutArchive, |id, examined| {
-            let Some(manifest) = survey::trusted_manifest(examined) else { return };
-            let recipients = snapshot_data_recipients(&manifest.image);
-            plain += u64::from(recipients.is_empty());
-            for recipient in recipients {
-                let (count, newest) = uses.entry(recipient.clone()).or_default();
-                *count += 1;
-                *newest = (*newest).max(Some(*id));
-            }
-        })
-        .await?;
-    }
-
-    let recipients = uses.into_iter().map(|(recipient, (snapshots, newest))| RecipientUse {
-        current: current.contains(&recipient),
-        recipient,
-        snapshots,
-        newest,
-    });
-    let repository = repository.location().to_string();
-    Ok(KeyListReport { repository, recipients: recipients.collect(), plain })
-}
 
 /// Returns the recipients of a snapshot's data, or an empty slice if the data is not encrypted.
 fn snapshot_data_recipients(image: &Image) -> &[String] {

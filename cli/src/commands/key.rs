@@ -19,6 +19,9 @@ use crate::{context, output};
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     /// List the recipients that snapshots are encrypted to, for all clusters
+    ///
+    /// Also counts the segments of archived changes. Exits with code 3 if a backup cannot be read,
+    /// because it may need a key that is not listed.
     List,
     /// Test decryption keys against the latest snapshot of each cluster
     ///
@@ -79,8 +82,10 @@ async fn list_recipients(global: &Global) -> Result<ExitCode> {
         chosen.recipients.map(|recipients| recipients.texts().to_vec()).unwrap_or_default();
 
     let report = keys::list(&repository, &current).await?;
+    output::print_notices(&report.notices, global.quiet);
+    let code = if report.warnings.is_empty() { ExitCode::Done } else { ExitCode::Warnings };
     output::print(global.output, report, render_recipients)?;
-    Ok(ExitCode::Done)
+    Ok(code)
 }
 
 /// Tests the decryption keys against the latest snapshot of each cluster, and prints the results.
@@ -105,10 +110,12 @@ fn render_recipients(report: &KeyListReport) -> String {
     let rows = report.recipients.iter().map(|entry| {
         let newest = entry.newest.as_ref().map_or("-".to_owned(), |id| ids.abbreviate(id));
         let current = if entry.current { "yes" } else { "no" };
-        [entry.recipient.clone(), entry.snapshots.to_string(), newest, current.to_owned()]
+        let (snapshots, segments) = (entry.snapshots.to_string(), entry.segments.to_string());
+        [entry.recipient.clone(), snapshots, segments, newest, current.to_owned()]
     });
 
-    let columns = [("RECIPIENT", 0), ("SNAPSHOTS", 1), ("LATEST", 3), ("CURRENT", 2)];
+    let columns =
+        [("RECIPIENT", 0), ("SNAPSHOTS", 0), ("SEGMENTS", 0), ("LATEST", 3), ("CURRENT", 2)];
     let mut text = output::render_table(columns, &rows.collect::<Vec<_>>());
     if report.plain > 0 {
         text.push_str(&format!("\nunencrypted snapshots: {}", report.plain));

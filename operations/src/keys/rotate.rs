@@ -85,9 +85,8 @@ impl RotateRequest<'_> {
             let survey = KeyRotationPlan::read(self.repository, cluster, self.recipients).await?;
             add_snapshots_to_report(&mut report, cluster, &survey);
 
-            let mut due =
-                changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
-            while let Some(segments) = due.next().await? {
+            let mut due = changes::EncryptedSegments::new(self.repository, cluster).await?;
+            while let Some(segments) = due.next_to_rotate(self.recipients).await? {
                 report.changes.segments += segments.len() as u64;
                 report.changes.bytes += segments.iter().map(|segment| segment.size).sum::<u64>();
             }
@@ -190,9 +189,8 @@ impl RotateRequest<'_> {
         cluster: &ClusterName,
         total: &mut RotatedChanges,
     ) -> Result<(), RepositoryError> {
-        let mut due =
-            changes::SegmentsToRotate::new(self.repository, cluster, self.recipients).await?;
-        while let Some(segments) = due.next().await? {
+        let mut due = changes::EncryptedSegments::new(self.repository, cluster).await?;
+        while let Some(segments) = due.next_to_rotate(self.recipients).await? {
             // A copy infers from the oldest segment that all later ones have been re-encrypted.
             let (oldest, later) = segments.split_at(segments.len().min(1));
             for group in [later, oldest] {

@@ -1,30 +1,31 @@
 //! Rotates the signing key in a directory that `keygen` wrote.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, PublicKey, SigningKey, sign};
+use etcdr_repository::{Error as RepositoryError, PublicKey, sign};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::key_text;
 
 use crate::Error;
 
-/// Replaces `signing.key` in `dir`. `signing.pub` then has the new key, and keeps the earlier ones
-/// for objects dated before `until`. Returns the files that were written.
+/// Replaces `signing.key` in `dir`, which may be lost or corrupt. `signing.pub` then has the new
+/// key, and keeps the earlier ones for objects dated before `until`. Returns the files that were
+/// written.
 ///
 /// # Errors
-/// Fails if the current keys are invalid, or a file cannot be written. `signing.pub` always trusts
+/// Fails if `signing.pub` is invalid, or a file cannot be written. `signing.pub` always trusts
 /// `signing.key`, so it is safe to try again.
 pub fn replace_signing_key(dir: &Path, until: DateTime<Utc>) -> Result<Vec<PathBuf>, Error> {
     let (public, secret) = (dir.join("signing.pub"), dir.join("signing.key"));
     let earlier = PublicKey::read(&public)?;
-    SigningKey::read(&secret)?;
+    let (public_file, secret_file) = (KeyFile::read(&public)?, KeyFile::read(&secret)?);
 
     let pair = sign::generate()?;
     let text = format!("{}\n{}", pair.public_file.trim_end(), earlier.to_earlier_lines(until));
-    replace(&public, &text, 0o644)?;
-    replace(&secret, &pair.secret_file, 0o600)?;
+    public_file.replace(&text, 0o644)?;
+    secret_file.replace(&pair.secret_file, 0o600)?;
     Ok(vec![secret, public])
 }
 
@@ -42,18 +43,42 @@ pub fn drop_earlier_key(dir: &Path, key: &str) -> Result<Vec<PathBuf>, Error> {
         let reason = "it has no such earlier key. Rotate the current key before you drop it".into();
         return Err(RepositoryError::BadKey { origin: public.display().to_string(), reason }.into());
     }
-    replace(&public, &(kept.join("\n") + "\n"), 0o644)?;
+    KeyFile::read(&public)?.replace(&(kept.join("\n") + "\n"), 0o644)?;
     Ok(vec![public])
 }
 
-/// Replaces a file, and keeps its contents as `NAME.previous`.
-fn replace(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
-    let previous = (path.with_added_extension("previous"), std::fs::read(path)?);
-    for (path, content) in [previous, (path.canonicalize()?, text.into())] {
-        let mut file = OutFile::in_place_of(&path)?;
-        file.write_all(&content)?;
-        file.set_mode(mode)?;
-        file.commit()?;
+/// A key file that is about to be replaced.
+struct KeyFile<'a> {
+    path: &'a Path,
+    /// `None` if the file does not exist.
+    contents: Option<Vec<u8>>,
+}
+
+impl<'a> KeyFile<'a> {
+    fn read(path: &'a Path) -> Result<Self, Error> {
+        match std::fs::read(path) {
+            Ok(contents) => Ok(Self { path, contents: Some(contents) }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
+                Ok(Self { path, contents: None })
+            }
+            Err(source) => {
+                Err(RepositoryError::File { path: path.display().to_string(), source }.into())
+            }
+        }
     }
+
+    /// Writes `text` to the file, and keeps its former contents as `NAME.previous`.
+    fn replace(self, text: &str, mode: u32) -> Result<(), Error> {
+        let Some(contents) = self.contents else { return write(self.path, text.as_bytes(), mode) };
+        write(&self.path.with_added_extension("previous"), &contents, mode)?;
+        write(&self.path.canonicalize()?, text.as_bytes(), mode)
+    }
+}
+
+fn write(path: &Path, contents: &[u8], mode: u32) -> Result<(), Error> {
+    let mut file = OutFile::in_place_of(path)?;
+    file.write_all(contents)?;
+    file.set_mode(mode)?;
+    file.commit()?;
     Ok(())
 }

@@ -79,7 +79,7 @@ impl KeyRotationPlan {
 }
 
 /// Returns the manifest if it is valid and passed the signature check.
-pub(super) fn trusted_manifest(examined: &Result<ExaminedManifest, Error>) -> Option<&Manifest> {
+fn trusted_manifest(examined: &Result<ExaminedManifest, Error>) -> Option<&Manifest> {
     let examined = examined.as_ref().ok().filter(|examined| examined.signature.is_ok())?;
     examined.manifest.as_ref().ok()
 }

@@ -11,14 +11,20 @@ use crate::ids::{ClusterName, SnapshotId};
 pub struct KeyListReport {
     /// The repository URL, with secrets removed.
     pub repository: String,
-    /// All recipients that existing or new snapshots are encrypted to.
+    /// All recipients that existing or new backups are encrypted to.
     pub recipients: Vec<RecipientUse>,
     /// The number of unencrypted snapshots.
     pub plain: u64,
+    /// The backups that are unreadable or untrusted, and may need other keys than those listed.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// The warnings, each with a stable code.
+    #[serde(default)]
+    pub notices: Vec<Notice>,
 }
 
-/// A recipient and the snapshots that it can decrypt.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+/// A recipient and the backups that it can decrypt.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecipientUse {
     /// The public key.
     pub recipient: String,
@@ -29,6 +35,9 @@ pub struct RecipientUse {
     /// The newest of those snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest: Option<SnapshotId>,
+    /// The number of segments of archived changes that are encrypted to this recipient.
+    #[serde(default)]
+    pub segments: u64,
 }
 
 /// The report of `etcdr key test`.
@@ -149,4 +158,5 @@ pub struct KeyChangeReport {
     pub dry_run: bool,
 }
 
+crate::has_notices!(KeyListReport { warnings: Warning });
 crate::has_notices!(KeyRotateReport { warnings: Warning });
