@@ -57,7 +57,7 @@ pub(crate) fn read(data: &[u8]) -> Option<usize> {
                 assert!(plaintext.len() as u64 <= image.plain_size, "more than the manifest says");
             }
             assert_eq!(
-                Sha256Digest::of(&plaintext),
+                Some(Sha256Digest::of(&plaintext)),
                 image.plain_sha256,
                 "other bytes than promised"
             );
@@ -87,7 +87,7 @@ pub(crate) fn input(image: &Image, object: &[u8]) -> Vec<u8> {
     let mut data = vec![u8::from(image.codec.encryption.is_some())];
     data.extend_from_slice(&image.plain_size.to_le_bytes());
     data.extend_from_slice(&frame_size.to_le_bytes());
-    data.extend_from_slice(image.plain_sha256.as_bytes());
+    data.extend_from_slice(image.plain_sha256.expect("it is not encrypted").as_bytes());
     data.extend_from_slice(object);
     data
 }
@@ -104,7 +104,7 @@ fn image_from_header(header: &[u8], object: &[u8]) -> Image {
     Image {
         key: OBJECT_KEY.to_owned(),
         plain_size: read_le_integer(1, 9),
-        plain_sha256: Sha256Digest::from_bytes(digest),
+        plain_sha256: Some(Sha256Digest::from_bytes(digest)),
         stored_size: object.len() as u64,
         stored_sha256: Sha256Digest::of(object),
         codec: Codec {

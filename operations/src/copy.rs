@@ -17,6 +17,7 @@ pub use changes::{CopiedUntil, CopyChanges};
 use chrono::{DateTime, Utc};
 use etcdr_repository::TransferThrottle;
 use etcdr_repository::holds::holders::is_archive_hold;
+use etcdr_repository::ledger::GapEntries;
 use etcdr_repository::{
     Error as RepositoryError, HoldState, Origin, Repository, StoreFault, TransferError,
 };
@@ -24,7 +25,7 @@ use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals}
 use etcdr_schemas::repository::CopyRecord;
 use etcdr_schemas::{
     ClusterName, Diagnose as _, ExitCode, HasNotices as _, Hold, Notice, NoticeKind, Progress,
-    SnapshotId,
+    SnapshotId, Subcommand, message,
 };
 pub use files::CopyFiles;
 pub use survey::{Survey, Wanted};
@@ -196,18 +197,26 @@ impl RepositoryCopy<'_> {
         let ledger = from.ledger(cluster).await.map_err(Error::CopySource)?;
         let origin = Origin { inventory: survey.inventory(), ledger: &ledger };
         let in_target = survey.ids_in_target();
-        let is_logged = to.explain_gaps(cluster, origin, (&in_target, missing_ids), now).await;
-        if !is_logged.map_err(|error| self.wrap_target_error(error))? {
-            let problem = if to.deletes_unsigned() {
-                "is not signed (pass --signing-key)"
-            } else {
-                "cannot be written"
-            };
-            self.warnings.push(NoticeKind::CopyDeletionLogIncomplete.with(format!(
-                "the destination's deletion log {problem}, so audits of the destination will \
-                 report the snapshots that were not copied as missing"
-            )));
-        }
+        let entries = to.explain_gaps(cluster, origin, (&in_target, missing_ids), now).await;
+        let effect = "so audits of the destination will report the snapshots that were not copied \
+                      as missing";
+        let warning = match entries.map_err(|error| self.wrap_target_error(error))? {
+            GapEntries::Complete => return Ok(()),
+            GapEntries::Refused => {
+                format!("the destination's deletion log cannot be written, {effect}").into()
+            }
+            GapEntries::Unsigned => {
+                let accept = Subcommand::RepositoryAccept.args(["--deletions", "--repository"]);
+                message![
+                    format!(
+                        "the destination's deletion log is not signed (pass --signing-key), \
+                         {effect}. To sign it, run "
+                    ),
+                    accept.value(to.location())
+                ]
+            }
+        };
+        self.warnings.push(NoticeKind::CopyDeletionLogIncomplete.with(warning));
         Ok(())
     }
 

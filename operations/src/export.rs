@@ -94,13 +94,14 @@ pub async fn snapshot(
     stop: &StopFlag,
 ) -> Result<Exported, Error> {
     let image = repository.manifest(cluster, &id).await?.manifest.image;
-    let chunks = stop.guard(repository.open_image(&image, identities).await?.chunks());
+    let opened = repository.open_image(&image, identities).await?;
+    let chunks = stop.guard(opened.chunks());
 
     progress.begin("exporting", Some(image.plain_size));
     let progress = Arc::clone(progress);
     let size =
         spawn_blocking(move || write_chunks(chunks, destination, progress.as_ref())).await??;
-    Ok(Exported { id, size, sha256: image.plain_sha256 })
+    Ok(Exported { id, size, sha256: opened.sha256().await? })
 }
 
 /// Writes an external snapshot as a plain snapshot file, verifying its checksum. For a raw

@@ -55,11 +55,6 @@ use crate::setup::trust::memory::Memory;
 /// The reason that the deletion log stores for a deletion by name.
 const DELETED_BY_NAME_REASON: &str = "it was asked for by name";
 
-/// The warning for deletions that were logged without a signature.
-const UNSIGNED_DELETIONS_WARNING: &str = "these deletions are not signed, so hosts that verify \
-    signatures will report the snapshots as missing. Set repository.signing_key on the host that \
-    deletes snapshots";
-
 /// The choice between a dry run and a real prune.
 #[derive(Debug, Clone, Copy)]
 pub enum Mode<'a> {
@@ -101,9 +96,9 @@ pub struct Rules<'a> {
 /// host, the hold still protects its snapshot for this run.
 ///
 /// # Errors
-/// Returns [`Error::NoRule`] if the policy has no rules, and [`Error::Repository`] if the storage
-/// backend fails. After a failure, only data selected for deletion has been removed, and the next
-/// run continues the work.
+/// Returns [`Error::NoRule`] if the policy has no rules, and [`Error::Repository`] if the signing
+/// key is missing or the storage backend fails. After a failure, only data selected for deletion
+/// has been removed, and the next run continues the work.
 pub async fn run(
     repository: &Repository,
     cluster: &ClusterName,
@@ -138,6 +133,7 @@ async fn apply_policy(
         read_prune_input(repository, cluster, now).await?;
     let vanished = memory.vanished_holds(cluster, &inventory.objects.ids, &holds);
     if !dry_run {
+        repository.require_deletion_key(&inventory.objects.shown)?;
         memory.note_holds(cluster, &holds);
     }
     warnings.extend(vanished.iter().map(missing_hold_warning));
@@ -173,9 +169,6 @@ async fn apply_policy(
     let totals = compute_totals(&snapshots, &swept);
     if !dry_run && totals.withheld > 0 && totals.deleted == 0 && totals.swept == 0 {
         warnings.push(deletion_denied_warning(totals.withheld));
-    }
-    if !dry_run && totals.deleted > 0 && repository.deletes_unsigned() {
-        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED_DELETIONS_WARNING));
     }
 
     let unusable = inventory.unusable.into_iter().chain(swept.unusable).collect();
@@ -250,7 +243,8 @@ pub(crate) fn decide_snapshot_retention(
 ) -> Vec<RetentionVerdict> {
     let replaced = inventory.take_replaced(&mut candidates);
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, timelines);
-    let policy = policy.with_lineages(&lineages);
+    let policy =
+        policy.with_lineages(&lineages).with_copies(&inventory.copies_of_saves(&candidates));
     let mut verdicts = retention::decide(&policy, &candidates, holds);
     verdicts.extend(replaced.iter().map(|(old, new)| retention::replaced(old, new, holds)));
     verdicts.sort_unstable_by_key(|verdict| Reverse(verdict.candidate.id));
@@ -334,11 +328,6 @@ pub async fn delete(
             reasons: vec![PruneReason::new(PruneRule::Asked, detail)],
             outcome: Some(outcome),
         });
-    }
-
-    let is_deleted = |row: &PrunedSnapshot| row.outcome == Some(PruneOutcome::Deleted);
-    if snapshots.iter().any(is_deleted) && repository.deletes_unsigned() {
-        warnings.push(NoticeKind::PruneUnsigned.with(UNSIGNED_DELETIONS_WARNING));
     }
 
     let left = repository.list(cluster).await?.ids.len() as u64;

@@ -251,7 +251,7 @@ pub async fn open_image(
     let reader = image.random();
     let expected = ExpectedChecksum {
         size: manifest.image.plain_size,
-        sha256: manifest.image.plain_sha256,
+        sha256: image.sha256().await?,
         checked: HashVerifier::ByReader,
     };
 

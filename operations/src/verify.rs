@@ -165,9 +165,10 @@ pub(crate) const LEDGER_UNREADABLE: FindingKind = FindingKind {
     code: "ledger.unreadable",
     severity: Severity::Warning,
     advice: "If a newer version of etcdr wrote this page of the deletion log, upgrade etcdr. If \
-             the page is unsigned because you wrote it without the signing key, sign it with \
-             `minisign -S`. Otherwise, find out who is deleting snapshots.",
-    commands: &[],
+             the page is not signed, list its deletions with `etcdr repository accept \
+             --deletions`, and sign them if they are yours. Otherwise, find out who is deleting \
+             snapshots.",
+    commands: &[(Subcommand::RepositoryAccept, &["--deletions"])],
 };
 
 /// The kinds of findings that this module reports, in addition to the restore engine's.
@@ -417,7 +418,7 @@ async fn read_snapshot_content(
     let snapshot_data = repository.open_image(image, identities).await?;
     let progress = Arc::clone(progress);
     let size = image.plain_size;
-    let sha256 = image.plain_sha256;
+    let sha256 = snapshot_data.sha256().await?;
     let expected = move |checked| Some(ExpectedChecksum { size, sha256, checked });
 
     let read = move || {

@@ -123,7 +123,8 @@ impl ChecksumKeys {
         let Some(Encryption::Age { recipients }) = &manifest.image.codec.encryption else {
             return Ok(());
         };
-        if !manifest.has_plain_checksums() {
+        // A re-encrypted copy keeps the checksums that this host cannot decrypt.
+        if manifest.has_locked_checksums() {
             return Ok(());
         }
 

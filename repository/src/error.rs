@@ -233,6 +233,18 @@ pub enum Error {
         /// The reason why the recipients are not trusted.
         reason: String,
     },
+    /// A change of the recipients would replace the signature of `etcdr.json` with another key's.
+    #[error(
+        "cannot change the recipients: etcdr.json has no valid signature from this signing key, so \
+         other hosts would reject the new list"
+    )]
+    OtherInfoSigner,
+    /// A deletion from a signed repository would be logged without a valid signature.
+    #[error("cannot delete signed backups: {reason}, so every audit would report them as lost")]
+    UnsignedDeletion {
+        /// What is wrong with the signing key.
+        reason: &'static str,
+    },
     /// A stored report does not match its signature.
     #[error("{key} has an invalid signature: {reason}")]
     BadReportSignature {
@@ -331,7 +343,7 @@ pub enum Error {
     DigestMismatch {
         /// The object key.
         key: String,
-        /// The part that was hashed, such as `the stored bytes` or `the content`.
+        /// The part that was hashed, such as `the stored bytes`. It is never the plaintext.
         what: &'static str,
         /// The recorded checksum.
         expected: Sha256Digest,
@@ -549,6 +561,26 @@ fn untrusted_recipients_advice() -> Message {
     ]
 }
 
+fn other_signer_advice() -> Message {
+    message![
+        "Pass the key that signed etcdr.json with --signing-key. If every host trusts this key, \
+         check the recipients with ",
+        Subcommand::RepositoryShow,
+        ", and first run ",
+        Subcommand::RepositorySign.args(["--signing-key", "FILE"]),
+        "."
+    ]
+}
+
+fn deletion_key_advice() -> Message {
+    message![
+        "Pass the signing key of the backups with --signing-key FILE, or set \
+         repository.signing_key. If the key is lost, replace it with ",
+        Subcommand::Keygen.args(["--dir", "DIR", "--rotate-signing-key"]),
+        "."
+    ]
+}
+
 const SIGNATURE_ADVICE: &str = "Choose a signed snapshot, or find out who wrote this snapshot \
      before you use it.";
 
@@ -657,6 +689,12 @@ impl Diagnose for Error {
             }
             Self::BadKey { .. } => permanent(Key, key_file_advice()),
             Self::UntrustedRecipients { .. } => permanent(Key, untrusted_recipients_advice()),
+            Self::OtherInfoSigner => {
+                permanent(Key, other_signer_advice()).with_safe(NOTHING_CHANGED_NOTE)
+            }
+            Self::UnsignedDeletion { .. } => {
+                permanent(Key, deletion_key_advice()).with_safe(NOTHING_CHANGED_NOTE)
+            }
             Self::Unsigned { .. } | Self::BadSignature { .. } => permanent(Key, SIGNATURE_ADVICE),
             Self::Encrypt { .. } => permanent(Key, encryption_failure_advice()),
             Self::BadReportSignature { .. } => permanent(Damaged, changed_report_advice()),

@@ -330,12 +330,12 @@ impl ProvenImage {
     /// `plain_sha256` is the SHA-256 of the uncompressed data, as computed by the caller's tap.
     /// Hashing the data a second time here would slow a save down by a third.
     #[must_use]
-    pub fn describe(&self, plain_sha256: Sha256Digest) -> Image {
+    pub fn describe(&self, plain_sha256: impl Into<Option<Sha256Digest>>) -> Image {
         let SnapshotDataInfo { key, codec, plain_size, stored_checksums, .. } = &self.data_info;
         Image {
             key: key.to_string(),
             plain_size: *plain_size,
-            plain_sha256,
+            plain_sha256: plain_sha256.into(),
             stored_size: stored_checksums.stored_size,
             stored_sha256: stored_checksums.stored_sha256,
             codec: codec.clone(),
@@ -382,6 +382,28 @@ impl SealedImage {
         let opened = Arc::clone(&self.opened_data);
         let frames = std::iter::once_with(move || sequential::start_sequential_read(&opened));
         PlainChunks::new(Some(self.plain_size()), frames.flatten())
+    }
+
+    /// Returns the SHA-256 of the snapshot file. If the manifest's value could not be decrypted,
+    /// this reads the whole file, unless [`SealedImage::chunks`] has done so.
+    ///
+    /// # Errors
+    /// Fails if the data has to be read, and is unavailable or corrupt.
+    pub async fn sha256(&self) -> Result<Sha256Digest> {
+        let OpenedSnapshotData { manifest_image, read_sha256, runtime, .. } = &*self.opened_data;
+        if let Some(sha256) = manifest_image.plain_sha256.or(read_sha256.get().copied()) {
+            return Ok(sha256);
+        }
+
+        let (chunks, key) = (self.chunks(), manifest_image.key.clone());
+        let read = bridge::spawn_blocking(runtime, move || {
+            for chunk in chunks {
+                chunk.map_err(|error| Error::from_io(&key, error))?;
+            }
+            Ok(())
+        });
+        read.join().await?;
+        read_sha256.get().copied().ok_or(Error::Stopped)
     }
 
     /// Returns `true` if [`SealedImage::chunks`] was read to the end and the file ends with etcd's

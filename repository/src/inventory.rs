@@ -21,6 +21,7 @@ use crate::store::overlap::Work;
 
 mod listing;
 mod omitted;
+mod reencrypted;
 
 pub use listing::{
     ClusterObjects, ExaminedManifest, ImageBytes, ListingScope, MAX_OBJECTS, MAX_UNKNOWN_KEYS,
@@ -157,32 +158,6 @@ impl Inventory {
             .collect();
         newest::sort(&mut candidates);
         candidates
-    }
-}
-
-impl Inventory {
-    /// Removes from `candidates` the snapshots that were replaced by a copy with the same content
-    /// and different recipients. Returns each removed snapshot with the ID of its replacement.
-    ///
-    /// A snapshot is not removed while its replacement is unhealthy or less thoroughly verified.
-    pub fn take_replaced(&self, candidates: &mut Vec<Candidate>) -> Vec<(Candidate, SnapshotId)> {
-        let by_id: BTreeMap<SnapshotId, Candidate> =
-            candidates.iter().map(|snapshot| (snapshot.id, *snapshot)).collect();
-        let recovery_point = |id: &SnapshotId| (id.time(), id.revision());
-        let replacements = by_id.values().filter_map(|new| {
-            let old = by_id.get(&self.entries.get(&new.id)?.replaces?)?;
-            let can_replace = new.proof.is_healthy() && new.proof >= old.proof;
-            (can_replace && recovery_point(&new.id) == recovery_point(&old.id))
-                .then_some((old.id, new.id))
-        });
-        let replacements: BTreeMap<SnapshotId, SnapshotId> = replacements.collect();
-
-        // Ignore a replacement that has itself been replaced. Otherwise, manifests that replace
-        // each other in a cycle would all be deleted.
-        let successor =
-            |old: &SnapshotId| replacements.get(old).filter(|new| !replacements.contains_key(*new));
-        candidates.retain(|snapshot| successor(&snapshot.id).is_none());
-        by_id.values().filter_map(|snapshot| Some((*snapshot, *successor(&snapshot.id)?))).collect()
     }
 }
 

@@ -25,8 +25,10 @@ use crate::store::overlap::Work;
 use crate::store::retry::with_retries;
 
 mod record;
+mod signatures;
 
-pub use record::{Origin, RecordedDeletions};
+pub use record::{GapEntries, Origin, RecordedDeletions};
+pub use signatures::UnsignedDeletions;
 
 /// The maximum number of times to read the log if pages disappear during a read.
 const MAX_DELETION_LOG_READS: u32 = 3;
@@ -70,6 +72,16 @@ pub(crate) enum DeletionLogPageRead {
     Unusable(String),
     /// The page was deleted after it was listed.
     Gone,
+}
+
+impl DeletionLogPageRead {
+    /// Returns what `error` shows about a page, or the error itself if a retry may succeed.
+    fn from_error(error: crate::Error) -> Result<Self> {
+        if error.store_fault() == Some(StoreFault::Missing) {
+            return Ok(Self::Gone);
+        }
+        if error.is_permanent() { Ok(Self::Unusable(error.to_string())) } else { Err(error) }
+    }
 }
 
 /// A snapshot that the deletion log lists as deliberately deleted.
@@ -391,23 +403,24 @@ impl Repository {
             let bytes = self
                 .read_signed_object(key, MAX_PAGE_BYTES, &SignatureSubject::deletion_log_page(key))
                 .await?;
-            let page = match LedgerPage::from_json(cluster, &bytes) {
-                Ok(page) => page,
-                Err(error) => return Ok(DeletionLogPageRead::Unusable(error.to_string())),
-            };
-            let origin_id = page.repository_id.as_deref();
-            self.check_origin_repository(cluster, origin_id, &|| "it".to_owned()).await?;
-            Ok::<_, crate::Error>(DeletionLogPageRead::Usable(page))
+            self.parse_deletion_log_page(cluster, &bytes).await
         };
+        read.await.or_else(DeletionLogPageRead::from_error)
+    }
 
-        match read.await {
-            Ok(read) => Ok(read),
-            Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                Ok(DeletionLogPageRead::Gone)
-            }
-            Err(error) if !error.is_permanent() => Err(error),
-            Err(error) => Ok(DeletionLogPageRead::Unusable(error.to_string())),
-        }
+    /// Parses a page, and checks that it belongs to this repository.
+    async fn parse_deletion_log_page(
+        &self,
+        cluster: &ClusterName,
+        bytes: &[u8],
+    ) -> Result<DeletionLogPageRead> {
+        let page = match LedgerPage::from_json(cluster, bytes) {
+            Ok(page) => page,
+            Err(error) => return Ok(DeletionLogPageRead::Unusable(error.to_string())),
+        };
+        let origin_id = page.repository_id.as_deref();
+        self.check_origin_repository(cluster, origin_id, &|| "it".to_owned()).await?;
+        Ok(DeletionLogPageRead::Usable(page))
     }
 
     /// Lists the newest pages of the deletion log, and pairs them with their signatures.
@@ -558,23 +571,5 @@ impl Ledger {
     #[must_use]
     pub fn changes_until(&self, timeline: TimelineId) -> Option<Revision> {
         self.changes_of(timeline).map(|changes| changes.until)
-    }
-}
-
-impl Repository {
-    /// Logs that changes of a timeline are about to be pruned, or were pruned in another
-    /// repository.
-    ///
-    /// Returns `false` if the storage backend refuses the write. The changes must then be kept.
-    ///
-    /// # Errors
-    /// Returns [`crate::Error::Store`] if the storage backend fails.
-    pub async fn record_old_changes(
-        &self,
-        cluster: &ClusterName,
-        changes: LedgerChanges,
-    ) -> Result<bool> {
-        let noted_at = changes.noted_at;
-        Ok(self.write_deletion_log_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
     }
 }

@@ -379,15 +379,6 @@ impl Repository {
         self.signer.as_deref()
     }
 
-    /// Returns `true` if a public key is configured but no signing key is.
-    ///
-    /// Deletions are then logged without a signature, so readers that use the public key report the
-    /// deleted snapshots as missing.
-    #[must_use]
-    pub const fn deletes_unsigned(&self) -> bool {
-        self.public_key.is_some() && self.signer.is_none()
-    }
-
     /// Overrides the repository ID in `etcdr.json`. Manifests that were written to the repository
     /// with this ID are accepted as belonging to this repository.
     #[must_use]

@@ -11,6 +11,7 @@
 //! are [`newest::protected`], the end of each lineage, and those named with [`Policy::keeping`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use chrono::{DateTime, Datelike, Duration, Timelike, Utc};
 use etcdr_schemas::config::Retention;
@@ -32,6 +33,8 @@ pub struct Policy {
     last_copies: Vec<(SnapshotId, String)>,
     /// The snapshots of each lineage that was backed up at the same time as another.
     sides: Vec<BTreeSet<SnapshotId>>,
+    /// For each snapshot that has re-encrypted copies, all snapshots with its data.
+    copies: BTreeMap<SnapshotId, Arc<[SnapshotId]>>,
 }
 
 /// The decision to keep or delete a snapshot, with its reasons.
@@ -67,7 +70,13 @@ impl Policy {
         if retention.max_total_size.is_some_and(|size| size.0 == 0) {
             return Err(bad_policy("max_total_size must be greater than zero".to_owned()));
         }
-        Ok(Self { retention: retention.clone(), zone, last_copies: Vec::new(), sides: Vec::new() })
+        Ok(Self {
+            retention: retention.clone(),
+            zone,
+            last_copies: Vec::new(),
+            sides: Vec::new(),
+            copies: BTreeMap::new(),
+        })
     }
 
     /// Returns the policy, extended to keep the end of each lineage, which is the only copy of the
@@ -88,6 +97,22 @@ impl Policy {
         }
         policy.sides = lineages.concurrent_sides();
         policy
+    }
+
+    /// Returns the policy, with each group of `copies` as one snapshot for the keep rules. A rule
+    /// keeps the whole group, because each copy may need another decryption key.
+    #[must_use]
+    pub fn with_copies(mut self, copies: &[Vec<Candidate>]) -> Self {
+        for group in copies {
+            let ids: Arc<[SnapshotId]> = group.iter().map(|copy| copy.id).collect();
+            self.copies.extend(ids.iter().map(|id| (*id, Arc::clone(&ids))));
+        }
+        self
+    }
+
+    /// Returns the snapshots that have the data of `id`, including that one.
+    fn copies_of<'a>(&'a self, id: &'a SnapshotId) -> &'a [SnapshotId] {
+        self.copies.get(id).map_or(std::slice::from_ref(id), |ids| ids)
     }
 
     /// Returns the policy, extended to keep `snapshots` for the given reasons, even beyond the size
@@ -190,8 +215,7 @@ pub fn replaced(
     let (action, rule, detail) = match holds.get(&old.id).and_then(HoldState::hold_description) {
         Some(detail) => (PruneAction::Keep, PruneRule::Held, detail),
         None => {
-            let detail =
-                format!("replaced by {new}, which has the same content and different recipients");
+            let detail = format!("replaced by {new}, a re-encrypted copy with the same content");
             (PruneAction::Delete, PruneRule::Replaced, detail)
         }
     };
@@ -295,10 +319,14 @@ fn protect_snapshots(
 
 /// Applies each keep rule to `snapshots`, which must be sorted by date, latest first.
 fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Candidate]) {
+    let mut saves = snapshots.to_vec();
+    let mut counted = BTreeSet::new();
+    saves.retain(|snapshot| counted.insert(policy.copies_of(&snapshot.id).first().copied()));
+
     for (count, rule) in policy.count_based_rules() {
         let mut remaining = count;
         let mut previous_bucket = None;
-        for (index, candidate) in snapshots.iter().enumerate() {
+        for (index, candidate) in saves.iter().enumerate() {
             if remaining == 0 {
                 break;
             }
@@ -306,7 +334,9 @@ fn apply_keep_rules(reasons: &mut KeepReasons, policy: &Policy, snapshots: &[Can
                 retention_time_bucket(rule, &policy.zone, retention_time(candidate), index);
             if previous_bucket.replace(bucket) != Some(bucket) {
                 remaining -= 1;
-                add_keep_reason(reasons, candidate.id, rule, detail);
+                for id in policy.copies_of(&candidate.id) {
+                    add_keep_reason(reasons, *id, rule, detail.clone());
+                }
             }
         }
     }

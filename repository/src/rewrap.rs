@@ -177,8 +177,10 @@ impl Repository {
             let header = read_age_header(&stored, new).await?;
             let is_match =
                 old_chunk_list.has_same_payload(&new_chunk_list) && has_valid_mac(&header, &key);
+            let hashes = new.plain_sha256.zip(old.plain_sha256);
             let is_match = is_match
-                && (new.plain_size, new.plain_sha256) == (old.plain_size, old.plain_sha256);
+                && new.plain_size == old.plain_size
+                && hashes.is_none_or(|(new, old)| new == old);
             if is_match {
                 self.verify_object(new, progress).await?;
             }

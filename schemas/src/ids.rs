@@ -100,6 +100,13 @@ impl SnapshotId {
         let changed_bits = 1 + random % (RANDOM_VALUES - 1);
         Self { nonce: self.nonce ^ changed_bits, ..*self }
     }
+
+    /// Returns `true` if any number of replacements can lead from `original` to this ID.
+    #[must_use]
+    pub fn may_replace(&self, original: &Self) -> bool {
+        let preserved = |id: &Self| (id.time, id.revision, id.nonce / RANDOM_VALUES);
+        preserved(self) == preserved(original)
+    }
 }
 
 impl fmt::Display for SnapshotId {
@@ -452,6 +459,9 @@ mod tests {
             };
             let (first, second) = (id(start, random.0), id(start + delay, random.1));
             prop_assert_ne!(first.for_replacement(seed), first);
+            let replaced_twice = first.for_replacement(seed).for_replacement(!seed);
+            prop_assert!(replaced_twice.may_replace(&first));
+            prop_assert!(!replaced_twice.may_replace(&second));
             prop_assert!(first.for_replacement(seed) < second);
             prop_assert!(first < second.for_replacement(seed));
         }

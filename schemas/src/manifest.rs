@@ -114,6 +114,17 @@ pub struct Manifest {
     pub extra: Map<String, Value>,
 }
 
+/// The identity of the save or import that produced a snapshot. Re-encryption preserves it, and it
+/// is readable without a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SaveId {
+    time: DateTime<Utc>,
+    revision: Revision,
+    cluster_id: Option<ClusterId>,
+    /// Its nanoseconds separate the saves that several agents start at once.
+    finished_at: DateTime<Utc>,
+}
+
 /// How a snapshot was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -167,8 +178,10 @@ pub struct Image {
     pub key: String,
     /// The size of the snapshot file (database and checksum trailer), in bytes.
     pub plain_size: u64,
-    /// The SHA-256 of the snapshot file.
-    pub plain_sha256: Sha256Digest,
+    /// The SHA-256 of the snapshot file. A signed, encrypted snapshot stores it in `checksums`, so
+    /// it is absent for a reader without a key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plain_sha256: Option<Sha256Digest>,
     /// The size of the stored object, in bytes.
     pub stored_size: u64,
     /// The SHA-256 of the stored object.
@@ -340,9 +353,7 @@ impl Manifest {
     /// parsed.
     pub fn to_json(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut stored = self.clone();
-        if self.encrypted_checksums().is_some() {
-            stored.take_plain_checksums();
-        }
+        stored.remove_encrypted_checksums();
         let mut json = serde_json::to_vec_pretty(&stored)?;
         json.push(b'\n');
         Ok(json)
@@ -370,6 +381,13 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes).map_err(malformed)?;
         manifest.check_consistency()?;
         Ok(manifest)
+    }
+
+    /// Returns what this snapshot shares with its re-encrypted copies.
+    #[must_use]
+    pub const fn save_id(&self) -> SaveId {
+        let Self { id, revision, cluster_id, finished_at, .. } = *self;
+        SaveId { time: id.time(), revision, cluster_id, finished_at }
     }
 
     /// Returns the hashes by which the members were compared: the full HashKV if there is one, or
@@ -408,6 +426,11 @@ impl Manifest {
                 "snapshot ID {} does not match revision {}",
                 self.id, self.revision
             ));
+        }
+
+        if self.image.plain_sha256.is_none() && !self.extra.contains_key(checksums::MANIFEST_FIELD)
+        {
+            return malformed("it has neither plain_sha256 nor encrypted checksums".to_owned());
         }
 
         let trailer_len = Sha256Digest::LEN as u64;

@@ -114,7 +114,9 @@ pub use stream::{
     StreamStatus, StreamVerifyReport,
 };
 pub use timeline::{BreakReport, PeriodKind, TimelinePeriod, TimelineReport};
-pub use trust::{KnownRepository, RepositoryStateReport, SeenNewest};
+pub use trust::{
+    KnownRepository, RepositoryStateReport, SeenNewest, UnsignedDeletionsReport, UnsignedPage,
+};
 pub use upkeep::{Upkeep, UpkeepOutcome, UpkeepRun, UpkeepTask};
 pub use verify::{VerifyReport, VerifyVerdict};
 pub use version::{FormatVersions, VersionReport};
@@ -202,6 +204,7 @@ impl_named! {
     HoldReport => "hold",
     CopyReport => "copied",
     RepositoryStateReport => "repository-state",
+    UnsignedDeletionsReport => "unsigned-deletions",
     VersionReport => "version",
     ErrorReport => "error",
 }

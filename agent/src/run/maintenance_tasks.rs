@@ -212,7 +212,8 @@ async fn prune_all_repositories(shared: &SharedState) {
                 (shared.clock)(),
             )
             .await;
-            let repository = repository.map_err(|error| error.to_string())?;
+            let signer = settings.signing_key().map_err(|error| error.to_string())?;
+            let repository = repository.map_err(|error| error.to_string())?.with_signer(signer);
 
             let cluster = &settings.config.cluster;
             let rules =

@@ -32,8 +32,8 @@ use crate::{context, output};
 /// has passed. Objects that cannot be deleted, because of object locks or missing permissions, are
 /// skipped and counted.
 ///
-/// No decryption key is needed. If the repository is signed, provide the signing key so that the
-/// deletion log is signed too.
+/// No decryption key is needed. If the backups are signed, the signing key is, except for a dry
+/// run.
 ///
 /// If no rule is in effect, `prune` deletes nothing and exits with code 2. To disable a rule, set
 /// its count to 0.
@@ -47,7 +47,7 @@ use crate::{context, output};
 ///
 /// Exit codes: 1 if the storage backend failed, in which case the next run continues the work; 2 if
 /// no rule was given or a rule is invalid; 3 if a manifest or hold cannot be read, or every
-/// deletion was denied.
+/// deletion was denied; 12 if the signing key is missing.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr prune --keep-last 24 --keep-daily 14 --keep-monthly 12 --dry-run")]
@@ -91,9 +91,9 @@ pub(in crate::commands) struct Args {
     /// Key for signing the deletion log (minisign secret key without a password) [config:
     /// repository.signing_key]
     ///
-    /// Without the key, the deletions of `prune` and `snapshot delete` are unsigned, and etcdr
-    /// cannot distinguish them from malicious deletions. If you use signature verification, both
-    /// commands then print a warning, and so does every later run of `verify` and `audit`.
+    /// `verify` and `audit` cannot distinguish an unsigned deletion from a malicious one. If a
+    /// public key is configured, or one of the ten newest snapshots is signed, `prune` and
+    /// `snapshot delete` therefore delete nothing without this key.
     #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
     signing_key: Option<PathBuf>,
 }

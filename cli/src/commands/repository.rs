@@ -1,6 +1,8 @@
 //! `etcdr repository`: shows and signs `etcdr.json`, and accepts changes to the repository in this
 //! host's local state.
 
+mod deletions;
+
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
@@ -43,7 +45,7 @@ pub(super) enum Command {
 /// file with --config.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("what").required(true).multiple(true)
-    .args(["recipient", "no_encryption", "missing"]))]
+    .args(["recipient", "no_encryption", "missing", "deletions"]))]
 pub(super) struct AcceptArgs {
     /// Recipient that etcdr.json now lists, or a file with one per line. Repeat the flag to name
     /// all of them
@@ -73,12 +75,27 @@ pub(super) struct AcceptArgs {
     /// one, or if you deleted the snapshot with `snapshot delete` on this host.
     #[arg(long, value_name = "ID")]
     missing: Vec<SnapshotId>,
+
+    /// List the cluster's deletions that are not signed, and sign them with --yes
+    ///
+    /// `verify` and `audit` warn about such deletions, because an attacker could have made them.
+    /// The signatures are stored in the repository, so run this on one host only.
+    #[arg(long, conflicts_with_all = ["recipient", "no_encryption", "repository_id", "missing"])]
+    deletions: bool,
+
+    /// Sign the deletions instead of only listing them
+    #[arg(long, requires = "deletions")]
+    yes: bool,
+
+    /// Signing key (minisign secret key without a password) [config: repository.signing_key]
+    #[arg(long, value_name = "FILE", env = "ETCDR_SIGNING_KEY")]
+    signing_key: Option<PathBuf>,
 }
 
 impl Command {
     /// Adds the subcommand's flags to the configuration overrides.
     pub(super) fn add_overrides(&self, overrides: &mut ConfigOverrides) {
-        if let Self::Sign { signing_key } = self {
+        if let Self::Sign { signing_key } | Self::Accept(AcceptArgs { signing_key, .. }) = self {
             overrides.set_path("--signing-key", "repository.signing_key", signing_key.as_deref());
         }
     }
@@ -89,6 +106,9 @@ impl Command {
         match self {
             Self::Show => {}
             Self::Sign { .. } => sign_repository_metadata(global, &repository, now).await?,
+            Self::Accept(AcceptArgs { deletions: true, yes, .. }) => {
+                return deletions::run(global, repository, yes).await;
+            }
             Self::Accept(args) => return args.run(global, &repository, now).await,
         }
         print_repository_state(global, &repository, now).await
@@ -102,11 +122,7 @@ async fn sign_repository_metadata(
     now: DateTime<Utc>,
 ) -> Result<()> {
     let Some(key) = global.settings.signing_key()? else {
-        return Err(CliError::usage(
-            "no signing key specified",
-            "Pass --signing-key FILE, or set repository.signing_key in the configuration.",
-        )
-        .into());
+        return Err(no_signing_key_error().into());
     };
 
     let change = trust::check_before_signing(&global.settings, repository, &key, now).await?;
@@ -128,6 +144,13 @@ async fn sign_repository_metadata(
     repository.sign_info(&key, now).await?;
     output::print_stderr(format!("signed etcdr.json; snapshots are encrypted to {recipients}"));
     Ok(())
+}
+
+fn no_signing_key_error() -> CliError {
+    CliError::usage(
+        "no signing key specified",
+        "Pass --signing-key FILE, or set repository.signing_key in the configuration.",
+    )
 }
 
 /// Prints the contents of `etcdr.json` and this host's local state for the repository.

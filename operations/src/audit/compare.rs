@@ -214,6 +214,8 @@ mod tests {
                 sha256: Sha256Digest::of(&n.to_le_bytes()),
                 previous: None,
                 replaces: None,
+                save: etcdr_schemas::manifest::SaveId::default(),
+                recipients: None,
                 trusted: true,
             };
             (id(*n), entry)

@@ -353,7 +353,7 @@ impl CopyChanges<'_> {
         let first = in_target.first().map_or(Revision(i64::MAX), |first| first.first);
         changes.until = changes.until.min(Revision(first.0 - 1));
         if changes.until > target_log.changes_until(timeline).unwrap_or_default() {
-            to.record_old_changes(cluster, changes).await.map_err(TransferError::Target)?;
+            to.explain_missing_changes(cluster, changes).await.map_err(TransferError::Target)?;
         }
         Ok(())
     }

@@ -171,7 +171,7 @@ impl ScenarioRunner<'_> {
         let image = Image {
             key: file.name.clone(),
             plain_size: facts.db_size,
-            plain_sha256: source.sha256,
+            plain_sha256: Some(source.sha256),
             stored_size: facts.db_size,
             stored_sha256: source.sha256,
             codec: Codec::default(),

@@ -237,6 +237,7 @@ async fn compare_voter_hashes(cluster: &LocalCluster) -> Result<(bool, String), 
     }
 
     let hashes_match = hashes.windows(2).all(|pair| pair[0] == pair[1]);
-    let hashes: Vec<_> = hashes.iter().map(u32::to_string).collect();
-    Ok((hashes_match, format!("{voters} voting members with HashKV {}", hashes.join(", "))))
+    // The report is stored unencrypted, so it has no hash.
+    let relation = if hashes_match { "the same HashKV" } else { "different HashKVs" };
+    Ok((hashes_match, format!("{voters} voting members with {relation}")))
 }

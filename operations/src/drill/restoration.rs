@@ -128,8 +128,10 @@ impl ScenarioRunner<'_> {
         if self.fetched_file.take().is_some() {
             self.record_checksum_check(form);
         } else if written.is_none() {
-            let sha256 = manifest.image.plain_sha256;
-            self.checks.record_comparison(names::CONTENT, sha256, receipt.source_sha256);
+            let is_same = manifest.image.plain_sha256.is_none_or(|it| it == receipt.source_sha256);
+            // The report is stored unencrypted, so it has no hash.
+            let found = if is_same { EXPECTED_INTACT_SNAPSHOT } else { "another SHA-256" };
+            self.checks.record_comparison(names::CONTENT, EXPECTED_INTACT_SNAPSHOT, found);
         }
 
         self.warn_if_empty_or_v2_keys(&receipt);

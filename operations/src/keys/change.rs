@@ -2,7 +2,9 @@
 //! that makes the change accepts it automatically; every other host must accept it separately.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Recipients, Repository};
+use etcdr_repository::{
+    Error as RepositoryError, InfoSignature, PublicKey, Recipients, Repository, SigningKey,
+};
 use etcdr_schemas::report::KeyChangeReport;
 
 use super::Error;
@@ -72,6 +74,11 @@ impl KeyChange {
         }
 
         trust::check_operator(settings, signer.as_ref())?;
+        if let Some(signer) = &signer
+            && settings.operator_key()?.is_none()
+        {
+            require_trusted_signer(settings, repository, signer).await?;
+        }
         // Write the list even if it is unchanged: an interrupted run may have left it unsigned.
         let changed = repository.change_recipients(&after, signer.as_ref(), now).await?;
         let accepted = Accepted { recipients: report.recipients.clone(), repository_id: None };
@@ -129,6 +136,35 @@ async fn require_accepted_recipients(
         Some(change) => Err(Error::RepositoryChanged { change: change.to_string() }),
         None => Ok(()),
     }
+}
+
+/// Fails if the hosts that accept the current signature of `etcdr.json` would reject one by
+/// `signer`. Only `repository sign` changes the key on purpose.
+async fn require_trusted_signer(
+    settings: &Settings,
+    repository: &Repository,
+    signer: &SigningKey,
+) -> Result<(), Error> {
+    let configured = settings.public_key()?;
+    let found = settings.found_keys.signing.iter().map(|(_, key)| key);
+    let mut verifying: Vec<&PublicKey> = Vec::new();
+    for key in configured.iter().chain(found) {
+        let signature = repository.info_signature_of(std::slice::from_ref(key)).await?;
+        if matches!(signature, InfoSignature::Good { .. }) {
+            verifying.push(key);
+        }
+    }
+
+    let is_trusted = if verifying.is_empty() {
+        match repository.info_signature_of(&[signer.public_key()?]).await? {
+            InfoSignature::Good { .. } => true,
+            InfoSignature::Absent => return Ok(repository.check_signer(signer)?),
+            InfoSignature::Bad { .. } => false,
+        }
+    } else {
+        verifying.iter().any(|key| signer.check_matches(key).is_ok())
+    };
+    if is_trusted { Ok(()) } else { Err(RepositoryError::OtherInfoSigner.into()) }
 }
 
 #[cfg(test)]

@@ -133,7 +133,7 @@ mod tests {
         let secret = ChecksumSecret::from_bytes([1; 32]);
         decrypted.encrypt_checksums(&secret, secret.wrap(&secret), Vec::new()).unwrap();
         let mut encrypted = Manifest::from_json(&decrypted.to_json().unwrap()).unwrap();
-        assert!(decrypted.has_plain_checksums() && !encrypted.has_plain_checksums());
+        assert!(!decrypted.has_locked_checksums() && encrypted.has_locked_checksums());
         assert!(is_same_manifest(&encrypted, &decrypted));
 
         encrypted.image.key.push('x');

@@ -4,6 +4,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
+use etcdr_schemas::{Diagnose as _, ExitCode};
 
 use crate::Error;
 use crate::archive::{self, KnownSnapshots};
@@ -21,14 +22,19 @@ pub async fn delete_expired_changes(settings: &Settings, now: DateTime<Utc>) {
         tracing::warn!(%problem, "cannot delete expired changes");
         return;
     }
-    if let Err(error) = try_delete_expired_changes(settings, now).await {
-        tracing::debug!(%error, "cannot delete expired changes");
+    match try_delete_expired_changes(settings, now).await {
+        Ok(()) => {}
+        Err(error) if error.exit_code() == ExitCode::Key => {
+            tracing::warn!(%error, "cannot delete expired changes");
+        }
+        Err(error) => tracing::debug!(%error, "cannot delete expired changes"),
     }
 }
 
 async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> Result<(), Error> {
     let Config { cluster, stream, .. } = &settings.config;
-    let repository = settings.open().await?.with_confirmed_listings();
+    let repository =
+        settings.open().await?.with_signer(settings.signing_key()?).with_confirmed_listings();
 
     // An agent's policy often denies deletions, and deciding what to delete takes many requests.
     if !repository.may_delete_segments(cluster, SegmentKind::Pack).await? {
@@ -37,6 +43,7 @@ async fn try_delete_expired_changes(settings: &Settings, now: DateTime<Utc>) -> 
 
     let mut inventory = repository.inventory(cluster).await?;
     inventory.add_unlisted(&repository, cluster, |_, _| ()).await?;
+    repository.require_deletion_key(&inventory.objects.shown)?;
     let proofs =
         audits::read_snapshot_results(&repository, cluster, &inventory.objects, now).await?;
     let candidates = inventory.candidates(&proofs, now);

@@ -30,8 +30,9 @@ pub(super) async fn record_result(
 ) -> Result<PruneReport, Error> {
     let outcome = match (mode, &result) {
         (Mode::DryRun, _) => return result,
-        // An invalid policy is rejected before the prune starts.
+        // An invalid policy or a missing signing key is rejected before the prune starts.
         (_, Err(error)) if error.exit_code() == ExitCode::Usage => return result,
+        (_, Err(Error::Repository(RepositoryError::UnsignedDeletion { .. }))) => return result,
         (_, Err(_)) => UpkeepOutcome::Incomplete,
         (_, Ok(report)) if needs_attention(report) => UpkeepOutcome::Warnings,
         (_, Ok(_)) => UpkeepOutcome::Ok,

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::newest::STORE_SKEW;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, Error as RepositoryError, Repository, StoreFault,
-    VerificationStatus,
+    VerificationStatus, layout,
 };
 use etcdr_schemas::report::{
     ArchiveAudit, AuditOutcome, AuditReport, AuditResult, AuditSettings, AuditState, Finding, Level,
@@ -23,6 +23,9 @@ const MAX_REPORTS_TO_READ: usize = 200;
 /// The minimum number of reports to read, even if every snapshot already has a result. An audit
 /// that started earlier may have ended later.
 const MIN_REPORTS_TO_READ: usize = 8;
+
+/// The stored code of the finding about a manifest that cannot be parsed.
+const MANIFEST_DAMAGED_CODE: &str = "manifest.damaged";
 
 /// The results of earlier audits.
 #[derive(Debug, Default)]
@@ -132,7 +135,7 @@ pub(crate) async fn read(
             &mut audits.last_found_corrupt_at,
             &report,
             query.now,
-            is_damaged,
+            |result| is_damaged(&report, result),
         );
         if !is_resume_decided
             && query.may_resume.is_some_and(|may_resume| may_resume(&report.settings))
@@ -200,7 +203,7 @@ fn record_latest_result_times(
     times: &mut BTreeMap<SnapshotId, DateTime<Utc>>,
     report: &AuditReport,
     now: DateTime<Utc>,
-    predicate: fn(&AuditResult) -> bool,
+    predicate: impl Fn(&AuditResult) -> bool,
 ) {
     for result in report.results.iter().filter(|result| predicate(result)) {
         let checked_at = result.at.min(now);
@@ -215,8 +218,14 @@ fn passed_data_verification(result: &AuditResult) -> bool {
         && result.passed.is_some_and(|level| level >= Level::Object)
 }
 
-fn is_damaged(result: &AuditResult) -> bool {
-    result.outcome == AuditOutcome::Damaged
+/// Returns `true` if the audit found the snapshot corrupt. A manifest that it could not parse does
+/// not count: the auditor may be older than the manifest, and every reader parses it again.
+fn is_damaged(report: &AuditReport, result: &AuditResult) -> bool {
+    if result.outcome != AuditOutcome::Damaged {
+        return false;
+    }
+    let key = layout::manifest(&report.cluster, &result.id);
+    !report.findings.iter().any(|it| it.code == MANIFEST_DAMAGED_CODE && it.place == key.as_ref())
 }
 
 impl PersistedReport for AuditReport {

@@ -410,7 +410,7 @@ async fn report_size_is_bounded_for_ten_thousand_manifests() {
         let image = Image {
             key: layout::image(&cluster, &id, &codec).to_string(),
             plain_size: 4_128,
-            plain_sha256: Sha256Digest::of(b"x"),
+            plain_sha256: Some(Sha256Digest::of(b"x")),
             stored_size: 4_128,
             stored_sha256: Sha256Digest::of(b"x"),
             codec,

@@ -3,7 +3,7 @@
 use chrono::TimeDelta;
 use etcdr_operations::prune::delete_expired_changes;
 use etcdr_operations::setup::settings::Settings;
-use etcdr_repository::{Repository, StoreOptions};
+use etcdr_repository::{Repository, StoreOptions, sign};
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
@@ -19,6 +19,18 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
     let info = test_repository_info(&AgeKeys::new());
     let repository = Repository::init(&location, &StoreOptions::default(), info).await.unwrap();
 
+    let keys = tempfile::tempdir().unwrap();
+    let pair = sign::generate().unwrap();
+    let write_key = |name: &str, text: &str| {
+        std::fs::write(keys.path().join(name), text).unwrap();
+        Some(keys.path().join(name).display().to_string())
+    };
+    settings.config.repository.signing_key = write_key("signing.key", &pair.secret_file);
+    settings.config.repository.public_key = write_key("signing.pub", &pair.public_file);
+    let repository = repository
+        .with_signer(settings.signing_key().unwrap())
+        .with_public_key(settings.public_key().unwrap().unwrap());
+
     let cluster = ClusterName::default();
     let timeline = TimelineId { cluster_id: ClusterId(7), number: 0 };
     let start = time_at_hour(0);
@@ -29,7 +41,10 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
     }
     let pages = || {
         let entries = dir.path().join("default/pruned").read_dir().unwrap();
-        entries.map(|entry| entry.unwrap().path()).collect::<std::collections::BTreeSet<_>>()
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| path.extension().unwrap() == "json")
+            .collect::<std::collections::BTreeSet<_>>()
     };
     for (hour, page) in (1..).zip(pages()) {
         let stored_at = start + TimeDelta::hours(hour);
@@ -40,6 +55,10 @@ async fn agent_merges_the_pages_that_its_hourly_deletions_leave() {
     ambiguous.config.stream.keep = "6m".parse().unwrap();
     delete_expired_changes(&ambiguous, start + TimeDelta::hours(72)).await;
     assert_eq!(pages().len(), 72, "an ambiguous period deletes nothing");
+    let mut keyless = settings.clone();
+    keyless.config.repository.signing_key = None;
+    delete_expired_changes(&keyless, start + TimeDelta::hours(72)).await;
+    assert_eq!(pages().len(), 72, "an agent without the signing key deletes nothing");
 
     delete_expired_changes(&settings, start + TimeDelta::hours(72)).await;
 

@@ -23,13 +23,14 @@ use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{PruneAction, PruneRule, RotateOutcome, RotatedSnapshot};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, NoProgress, SnapshotId};
-use object_store::ObjectStore;
 use object_store::memory::InMemory;
+use object_store::{ObjectStore, ObjectStoreExt as _};
 
 use crate::support::fault::{FailureMode, Fault, FaultStore};
 use crate::support::silent_fault::{SilentFault, SilentFaultStore};
 use crate::support::{
-    id_at_hour, incompressible_bytes, read_image_to_end, save, test_hold, test_retry_policy,
+    id_at_hour, incompressible_bytes, list_object_keys, read_image_to_end, save, test_hold,
+    test_retry_policy,
 };
 
 /// The hours at which the test snapshots are taken.
@@ -247,6 +248,45 @@ async fn prune_deletes_replaced_snapshots_and_counts_each_once() {
     assert!(deleted.iter().all(|row| row.reasons[0].rule == PruneRule::Replaced), "{pruned:?}");
     assert_eq!(fixture.assert_readable(&fixture.repository, "the held one stays").await, (4, 1));
     fixture.finish_rotation("the rest").await;
+}
+
+/// Each rotation reads the originals before another has deleted them, as in a primary repository
+/// and its replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_was_reencrypted_twice_counts_once() {
+    for has_other_key in [false, true] {
+        let store = Arc::new(InMemory::new());
+        let mut fixture = Fixture::new(store.clone()).await;
+        let second = Arc::new(store.fork());
+        fixture.rotate(1).await.unwrap();
+
+        let signer = SigningKey::parse(&sign::generate().unwrap().secret_file, "test").unwrap();
+        fixture.repository = fixture.reopen(second.clone()).await.with_signer(Some(signer));
+        if has_other_key {
+            fixture.new = generate();
+        }
+        fixture.rotate(2).await.unwrap();
+        for key in list_object_keys(&*store).await {
+            let key = key.into();
+            let bytes = store.get(&key).await.unwrap().bytes().await.unwrap();
+            second.put(&key, bytes.into()).await.unwrap();
+        }
+
+        let (cluster, memory) =
+            (ClusterName::default(), Memory::from_settings(&Settings::default()));
+        let retention = &Retention { keep_last: Some(3), ..Retention::default() };
+        let rules = Rules { retention, grace: Span::days(1), changes: Span::days(7) };
+        let (repository, mode) = (&fixture.repository, Mode::Execute { by: None });
+        let pruned =
+            prune::run(repository, &cluster, rules, &memory, Utc::now(), mode, WhenFull::Fail);
+        let pruned = pruned.await.unwrap();
+
+        let ids = repository.list(&cluster).await.unwrap().ids;
+        let count = |hour| ids.iter().filter(|id| id.time() == id_at_hour(hour).time()).count();
+        // Both copies of the second snapshot are held.
+        let expected = if has_other_key { [2, 2, 2] } else { [1, 2, 1] };
+        assert_eq!([1, 2, 3].map(count), expected, "{pruned:?}");
+    }
 }
 
 /// An attacker with write access stores a snapshot that claims to replace an existing one.

@@ -324,7 +324,7 @@ mod tests {
         Image {
             key: "k".to_owned(),
             plain_size: 0,
-            plain_sha256: Sha256Digest::of(b""),
+            plain_sha256: None,
             stored_size: stored.len() as u64,
             stored_sha256: Sha256Digest::of(stored),
             codec: Codec { compression: None, encryption },

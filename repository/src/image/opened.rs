@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use age::stream::StreamReader;
 use bytes::Bytes;
+use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::{Compression, Encryption, Image};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::runtime::Handle;
@@ -47,6 +48,8 @@ pub(crate) struct OpenedSnapshotData {
     pub(crate) runtime: Handle,
     /// Whether the last 32 bytes are the SHA-256 of all preceding bytes. Set after a complete read.
     pub(crate) has_sha256_trailer: OnceLock<bool>,
+    /// The SHA-256 of the snapshot file. Set after a complete read.
+    pub(crate) read_sha256: OnceLock<Sha256Digest>,
 }
 
 impl OpenedSnapshotData {
@@ -108,6 +111,7 @@ impl OpenedSnapshotData {
             frame_size,
             runtime: handle.clone(),
             has_sha256_trailer: OnceLock::new(),
+            read_sha256: OnceLock::new(),
         };
         let task = bridge::spawn_blocking(&handle, move || {
             opened.seek_table = opened.read_seek_table()?;

@@ -164,19 +164,25 @@ fn split_frames(
 fn verify_stored_digest(image: &Image, digest: &OnceLock<Sha256Digest>) -> Result<()> {
     let truncated = || Error::damaged(&image.key, "it could not be read to the end");
     let found = *digest.get().ok_or_else(truncated)?;
-    verify_digest(image, "the stored bytes", image.stored_sha256, found)
-}
-
-fn verify_digest(
-    image: &Image,
-    what: &'static str,
-    expected: Sha256Digest,
-    found: Sha256Digest,
-) -> Result<()> {
+    let expected = image.stored_sha256;
     if expected == found {
         return Ok(());
     }
-    Err(Error::DigestMismatch { key: image.key.clone(), what, expected, found })
+    Err(Error::DigestMismatch { key: image.key.clone(), what: "the stored bytes", expected, found })
+}
+
+/// Compares the SHA-256 of the content with the manifest's, if that could be decrypted. The error
+/// has neither value, because reports store its text unencrypted.
+fn verify_content_digest(opened: &OpenedSnapshotData, found: Sha256Digest) -> Result<()> {
+    let image = &opened.manifest_image;
+    if image.plain_sha256.is_some_and(|expected| expected != found) {
+        return Err(Error::damaged(
+            &image.key,
+            "its content has another SHA-256 than its manifest",
+        ));
+    }
+    opened.read_sha256.get_or_init(|| found);
+    Ok(())
 }
 
 /// Sends the frames to `out` in order, and holds back the last one until all checksums have
@@ -191,7 +197,6 @@ fn send_frames_in_order(
     buffers: &BufferPool,
 ) {
     let mut hasher = RunningSha256::new();
-    let image = &opened.manifest_image;
     let mut hasher_before_last = hasher.clone();
     let mut last_frame = None;
     let mut frames_left = opened.seek_table.frames().len();
@@ -222,7 +227,7 @@ fn send_frames_in_order(
         opened.has_sha256_trailer.get_or_init(|| hasher_before_last.finish().as_bytes() == trailer);
     }
 
-    let verified = verify_digest(image, "the content", image.plain_sha256, hasher.finish());
+    let verified = verify_content_digest(opened, hasher.finish());
     let last = verified.map(|()| last_frame).map_err(Error::into_io).transpose();
     if let Some(last) = last {
         let _ = out.send(last);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
-use etcdr_schemas::manifest::{ImageKind, Manifest, ManifestError};
+use etcdr_schemas::manifest::{Encryption, ImageKind, Manifest, ManifestError, SaveId};
 use etcdr_schemas::report::{SignatureState, Unusable};
 use etcdr_schemas::{AuditId, ClusterId, ClusterName, DrillId, Sha256Digest, SnapshotId};
 use object_store::ObjectMeta;
@@ -393,6 +393,10 @@ pub struct ManifestEntry {
     pub previous: Option<Sha256Digest>,
     /// The snapshot that this snapshot replaces, if any.
     pub replaces: Option<SnapshotId>,
+    /// What the snapshot shares with its re-encrypted copies.
+    pub save: SaveId,
+    /// The SHA-256 of the sorted recipients, or `None` if the data is not encrypted.
+    pub recipients: Option<Sha256Digest>,
     /// Whether the manifest passed the signature and origin checks. An untrusted manifest still
     /// protects its snapshot data from garbage collection.
     pub trusted: bool,
@@ -462,10 +466,18 @@ pub(super) fn summarize_manifest(
         sha256: examined.sha256,
         previous: manifest.previous_manifest_sha256,
         replaces: manifest.replaces,
+        save: manifest.save_id(),
+        recipients: manifest.image.codec.encryption.as_ref().map(hash_recipients),
         trusted: examined.signature.is_ok(),
     };
     let unusable = examined.signature.as_ref().err().and_then(|error| unusable(error.to_string()));
     ManifestSummary { entry: Some(entry), unusable_reason: unusable, ..ManifestSummary::default() }
+}
+
+fn hash_recipients(Encryption::Age { recipients }: &Encryption) -> Sha256Digest {
+    let mut sorted = recipients.clone();
+    sorted.sort_unstable();
+    Sha256Digest::of(sorted.join("\n").as_bytes())
 }
 
 impl ManifestEntry {

@@ -39,8 +39,8 @@ impl Repository {
     /// and will not be deleted.
     ///
     /// # Errors
-    /// Returns [`Error::Store`] if the storage backend fails, or [`Error::Damaged`] if a manifest
-    /// is too large to read.
+    /// Returns [`Error::UnsignedDeletion`], [`Error::Store`] if the storage backend fails, or
+    /// [`Error::Damaged`] if a manifest is too large to read.
     pub async fn record_pruned(
         &self,
         cluster: &ClusterName,
@@ -49,12 +49,13 @@ impl Repository {
         agent: Option<&str>,
         now: DateTime<Utc>,
     ) -> Result<RecordedDeletions> {
+        self.require_deletion_key(&inventory.objects.shown)?;
         let mut recorded = RecordedDeletions::default();
         if deletions.is_empty() {
             return Ok(recorded);
         }
 
-        let ledger = self.ledger(cluster).await?;
+        let ledger = self.as_verified()?.ledger(cluster).await?;
         let mut new_entries = Vec::new();
         for (id, reason) in deletions {
             let Some((manifest_sha256, previous)) =
@@ -94,6 +95,25 @@ impl Repository {
             }
         }
         Ok(recorded)
+    }
+
+    /// Logs that changes of a timeline are about to be pruned.
+    ///
+    /// Returns `false` if the storage backend refuses the write. The changes must then be kept.
+    ///
+    /// # Errors
+    /// Returns [`Error::UnsignedDeletion`], or [`Error::Store`] if the storage backend fails.
+    pub async fn record_old_changes(
+        &self,
+        cluster: &ClusterName,
+        changes: LedgerChanges,
+    ) -> Result<bool> {
+        let mut listed = BTreeMap::new();
+        if self.signer.is_none() {
+            listed = self.list(cluster).await?.shown;
+        }
+        self.require_deletion_key(&listed)?;
+        self.explain_missing_changes(cluster, changes).await
     }
 
     /// Returns the checksums of a manifest and its predecessor, or `None` if the manifest no longer
@@ -170,11 +190,23 @@ fn was_write_accepted(created: Result<VerifiedWrite>) -> Result<bool> {
 }
 
 // Log entries in a repository that receives copies. A snapshot that was deleted from the source, or
-// has not been copied, must not be reported as lost.
+// has not been copied, must not be reported as lost. These entries delete nothing, so a missing
+// signing key does not stop a copy.
 
 /// The human-readable reasons why a snapshot is absent from a repository that receives copies.
 const DELETED_FROM_SOURCE_REASON: &str = "deleted from the source repository";
 const NOT_COPIED_REASON: &str = "not copied from the source repository";
+
+/// The result of [`Repository::explain_gaps`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GapEntries {
+    /// Audits accept every gap that remains after the copy.
+    Complete,
+    /// The entries lack the signature that the snapshots have.
+    Unsigned,
+    /// The storage backend refused the write.
+    Refused,
+}
 
 /// The state of the source repository of a copy.
 #[derive(Debug, Clone, Copy)]
@@ -268,9 +300,6 @@ impl Repository {
     /// Logs why the predecessors of copied snapshots are absent from this repository. Call this
     /// before copying the `incoming` snapshots.
     ///
-    /// Returns `false` if the storage backend refuses the write, or if a public key is configured
-    /// but no signing key is. Audits will then report the predecessors as missing.
-    ///
     /// # Errors
     /// Returns [`crate::Error::Store`] if the storage backend fails.
     pub async fn explain_gaps(
@@ -279,21 +308,42 @@ impl Repository {
         origin: Origin<'_>,
         (present, incoming): (&BTreeSet<SnapshotId>, &[SnapshotId]),
         now: DateTime<Utc>,
-    ) -> Result<bool> {
-        let reader = match (&self.public_key, &self.signer) {
-            // Ignore unsigned pages, as readers that use the signer's public key will.
-            (None, Some(signer)) => self.clone().with_public_key(signer.public_key()?),
-            _ => self.clone(),
-        };
-
-        let gaps =
-            reader.ledger(cluster).await?.entries_missing_for_copy(origin, present, incoming, now);
-        for entries in gaps.chunks(MAX_ENTRIES) {
-            let written = self.write_deletion_log_page(cluster, (entries, &[]), now).await?;
-            if written.is_none() || self.deletes_unsigned() {
-                return Ok(false);
+    ) -> Result<GapEntries> {
+        let ledger = self.as_verified()?.ledger(cluster).await?;
+        let mut gaps = ledger.entries_missing_for_copy(origin, present, incoming, now);
+        let is_unsigned =
+            self.signer.is_none() && self.expects_signatures(&origin.inventory.objects.shown);
+        if is_unsigned {
+            // An unsigned page would cause warnings long after the copy has closed these gaps.
+            let incoming: BTreeSet<_> = incoming.iter().collect();
+            if gaps.iter().all(|entry| incoming.contains(&entry.id)) {
+                gaps.clear();
             }
         }
-        Ok(true)
+
+        for entries in gaps.chunks(MAX_ENTRIES) {
+            if self.write_deletion_log_page(cluster, (entries, &[]), now).await?.is_none() {
+                return Ok(GapEntries::Refused);
+            }
+        }
+        Ok(if is_unsigned && !gaps.is_empty() {
+            GapEntries::Unsigned
+        } else {
+            GapEntries::Complete
+        })
+    }
+
+    /// Logs that changes of a timeline are absent, because the source repository has pruned them.
+    /// Returns `false` if the storage backend refuses the write.
+    ///
+    /// # Errors
+    /// Returns [`Error::Store`] if the storage backend fails.
+    pub async fn explain_missing_changes(
+        &self,
+        cluster: &ClusterName,
+        changes: LedgerChanges,
+    ) -> Result<bool> {
+        let noted_at = changes.noted_at;
+        Ok(self.write_deletion_log_page(cluster, (&[], &[changes]), noted_at).await?.is_some())
     }
 }

@@ -206,7 +206,11 @@ impl ArchivedTimeline {
 fn is_snapshot(state: &State, id: SnapshotId) -> bool {
     state.snapshot.as_ref().is_some_and(|(own, _)| {
         let is_same_point = (own.time(), own.revision()) == (id.time(), id.revision());
-        *own == id || state.replaces == Some(id) && is_same_point
+        match state.replaces {
+            _ if *own == id => true,
+            Some(old) => is_same_point && (old == id || old.may_replace(&id)),
+            None => false,
+        }
     })
 }
 
@@ -306,6 +310,7 @@ mod tests {
         let records = |is_same| Findings { same_records: Some(is_same), ..none };
         let later = || snapshot(30, 1);
         let copy = |revision| with(snapshot(revision, 2), |it| it.replaces = Some(id));
+        let second_copy = with(snapshot(20, 2), |it| it.replaces = Some(id.for_replacement(5)));
         let foreign = with(first.clone(), |it| it.cluster_id = Some(ClusterId(8)));
         let restored = || with(later(), |it| it.raft_index = Some(RaftIndex(4)));
         let (passed, short) = (after_loss_of(&later(), 30), after_loss_of(&later(), 29));
@@ -317,6 +322,7 @@ mod tests {
             ("another cluster", foreign, hash(true), Refuted(Reason::ClusterId)),
             ("the base", first.clone(), none, Proved(Reason::OwnBase)),
             ("its copy", copy(20), none, Proved(Reason::OwnBase)),
+            ("a copy of its copy", second_copy, none, Proved(Reason::OwnBase)),
             ("a false copy", copy(30), none, Unknown),
             ("contains", answered(30, Contains), records(false), Proved(Reason::RecordedAnswer)),
             ("contains less", answered(29, Contains), none, Unknown),

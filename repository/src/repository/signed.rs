@@ -2,11 +2,18 @@
 //!
 //! The signature shows that the recipients were set by the holder of the signing key, rather than
 //! by an attacker with write access to the storage backend.
+//!
+//! The file and its signature cannot be replaced together. Before the file changes, its next
+//! signature is therefore added to the untrusted comment of the current one. Whichever write is the
+//! last to succeed, the signature file has a valid signature.
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
+use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::repository::RepositoryInfo;
 use object_store::path::Path;
 use object_store::{ObjectStore, PutMode, PutOptions, PutPayload};
@@ -58,14 +65,12 @@ impl Repository {
             return Ok(InfoSignature::Absent);
         }
 
-        let signature =
-            match self.read_small_object(&info_signature_key(), MAX_MINISIGN_FILE_BYTES).await {
-                Err(error) if error.store_fault() == Some(StoreFault::Missing) => {
-                    return Ok(InfoSignature::Absent);
-                }
-                Err(Error::Damaged { reason, .. }) => return Ok(InfoSignature::Bad { reason }),
-                other => other?,
-            };
+        let signature = match self.read_info_signature().await {
+            Ok(Some(signature)) => signature,
+            Ok(None) => return Ok(InfoSignature::Absent),
+            Err(Error::Damaged { reason, .. }) => return Ok(InfoSignature::Bad { reason }),
+            Err(error) => return Err(error),
+        };
 
         let mut reason = String::new();
         for public_key in keys {
@@ -80,6 +85,19 @@ impl Repository {
         Ok(InfoSignature::Bad { reason })
     }
 
+    /// Returns the signature that applies to `etcdr.json` as it was opened, if the file is signed.
+    async fn read_info_signature(&self) -> Result<Option<Vec<u8>>> {
+        let file =
+            match self.read_small_object(&info_signature_key(), MAX_MINISIGN_FILE_BYTES).await {
+                Err(error) if error.store_fault() == Some(StoreFault::Missing) => return Ok(None),
+                other => other?,
+            };
+        let (comment, _) = split_comment(&file);
+        let next = comment.strip_prefix(next_signature_prefix(&self.info_bytes).as_bytes());
+        let next = next.and_then(|encoded| STANDARD.decode(encoded).ok());
+        Ok(Some(next.unwrap_or_else(|| file.to_vec())))
+    }
+
     /// Replaces the recipients in `etcdr.json`, signs the file if `signer` is given, and returns
     /// the updated repository.
     ///
@@ -91,7 +109,8 @@ impl Repository {
         signer: Option<&SigningKey>,
         now: DateTime<Utc>,
     ) -> Result<Self> {
-        if signer.is_none() && self.head_object(&info_signature_key()).await?.is_some() {
+        let current_signature = self.read_info_signature().await?;
+        if signer.is_none() && current_signature.is_some() {
             return Err(Error::BadKey {
                 origin: "the signing key".to_owned(),
                 reason: "etcdr.json is signed and must be signed again, so pass --signing-key"
@@ -105,9 +124,15 @@ impl Repository {
             ..(*self.info).clone()
         };
         let info_bytes = encode_repository_info(&info)?;
-        self.put_object(&Path::from(layout::REPOSITORY), &info_bytes).await?;
         let updated = Self { info: Arc::new(info), info_bytes, ..self.clone() };
 
+        if let (Some(signer), Some(current)) = (signer, &current_signature) {
+            let next = STANDARD.encode(updated.new_info_signature(signer, now)?);
+            let comment = format!("{}{next}", next_signature_prefix(&updated.info_bytes));
+            let both = [comment.as_bytes(), split_comment(current).1].concat();
+            self.put_object(&info_signature_key(), &Bytes::from(both)).await?;
+        }
+        self.put_object(&Path::from(layout::REPOSITORY), &updated.info_bytes).await?;
         if let Some(signer) = signer {
             updated.sign_info(signer, now).await?;
         }
@@ -119,10 +144,24 @@ impl Repository {
     /// # Errors
     /// Returns [`Error::BadKey`] or [`Error::Store`].
     pub async fn sign_info(&self, signer: &SigningKey, now: DateTime<Utc>) -> Result<()> {
-        let subject = SignatureSubject::repository_info(self.id(), now.timestamp());
-        let text = signer.sign(&subject, &self.info_bytes)?;
+        let text = self.new_info_signature(signer, now)?;
         self.put_object(&info_signature_key(), &Bytes::from(text)).await.map(drop)
     }
+
+    fn new_info_signature(&self, signer: &SigningKey, now: DateTime<Utc>) -> Result<String> {
+        let subject = SignatureSubject::repository_info(self.id(), now.timestamp());
+        signer.sign(&subject, &self.info_bytes)
+    }
+}
+
+/// Returns the start of the comment that carries the signature of the file with these contents.
+fn next_signature_prefix(info_bytes: &[u8]) -> String {
+    format!("untrusted comment: next {} ", Sha256Digest::of(info_bytes))
+}
+
+/// Splits a signature file before its first line break.
+fn split_comment(file: &[u8]) -> (&[u8], &[u8]) {
+    file.split_at(file.iter().position(|byte| *byte == b'\n').unwrap_or(file.len()))
 }
 
 fn info_signature_key() -> Path {

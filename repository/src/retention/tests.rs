@@ -592,3 +592,32 @@ fn active_and_unreadable_holds_protect_but_expired_holds_do_not() {
     assert!(hold(snapshots[0].id, Some(now)).is_active(now - Duration::seconds(1)));
     assert!(!hold(snapshots[0].id, Some(now)).is_active(now));
 }
+
+proptest! {
+    #[test]
+    fn copies_of_a_save_share_one_place_in_every_rule(
+        copy_counts in prop::collection::vec(1..4u32, 1..20),
+        keep_last in 0..8u32,
+        keep_daily in 1..4u32,
+    ) {
+        let start = parse_time("2026-11-20T00:00:00Z");
+        let mut saves = Vec::new();
+        for (index, count) in (0..).zip(copy_counts) {
+            let time = start + Duration::hours(7 * index);
+            let copy = |nonce| candidate(time, nonce, VerificationStatus::ReadBack);
+            saves.push((0..count).map(copy).collect::<Vec<_>>());
+        }
+        let (keep_last, keep_daily) = (Some(keep_last), Some(keep_daily));
+        let policy = Policy::new(&Retention { keep_last, keep_daily, ..Retention::default() });
+        let policy = policy.unwrap();
+
+        let originals: Vec<_> = saves.iter().map(|copies| copies[0]).collect();
+        let kept = kept_ids(&super::decide(&policy, &originals, &BTreeMap::new()));
+        let kept_saves = saves.iter().filter(|copies| kept.contains(&copies[0].id));
+        let expected: BTreeSet<_> = kept_saves.flatten().map(|copy| copy.id).collect();
+
+        let policy = policy.with_copies(&saves);
+        let verdicts = super::decide(&policy, &saves.concat(), &BTreeMap::new());
+        prop_assert_eq!(kept_ids(&verdicts), expected);
+    }
+}

@@ -2,6 +2,7 @@
 //!
 //! If the storage backend refuses to delete an object, that is an outcome rather than an error.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 
@@ -255,6 +256,7 @@ impl Repository {
         }
 
         let mut changes = ledger.pruned_changes.clone();
+        let mut timelines = Vec::new();
         if !changes.is_empty() {
             // A host that saw a fully pruned timeline needs its entry to rule out data loss.
             let is_recent = |timeline: &TimelineId| {
@@ -262,7 +264,7 @@ impl Repository {
                 noted_at >= Some(grace.now - TIMELINE_DELETION_LOG_RETENTION)
             };
             let logged = ledger.pages.iter().flat_map(|page| &page.pruned_changes);
-            let mut timelines = self.timelines(cluster).await?;
+            timelines = self.timelines(cluster).await?;
             timelines.extend(logged.map(|(timeline, _)| *timeline).filter(is_recent));
             changes.retain_timelines(&timelines);
         }
@@ -289,7 +291,20 @@ impl Repository {
             return Ok(());
         }
 
-        let entries = self.read_needed_log_entries(cluster, &small_pages, &needed).await?;
+        // The merged page is signed, so it must not take over what nobody has signed.
+        let verified = self.as_verified()?;
+        if let Cow::Owned(verified) = &verified {
+            let signed = verified.ledger(cluster).await?;
+            let keys: BTreeSet<_> = signed.pages.iter().map(|page| &page.key).collect();
+            small_pages.retain(|page| keys.contains(&page.key));
+            if small_pages.len() < MIN_LOG_PAGES_TO_MERGE {
+                return Ok(());
+            }
+            changes = signed.pruned_changes;
+            changes.retain_timelines(&timelines);
+        }
+
+        let entries = verified.read_needed_log_entries(cluster, &small_pages, &needed).await?;
         let changes = changes.into_vec();
         // The entries for pruned changes are short, so they all go on the first page.
         let first_page =

@@ -322,7 +322,7 @@ async fn tampered_image_fields_in_a_manifest_are_detected() {
         tamper(|image| image.plain_size = 33),
         tamper(|image| image.stored_size += 1),
         tamper(|image| image.stored_size = u64::MAX),
-        tamper(|image| image.plain_sha256 = Sha256Digest::of(b"")),
+        tamper(|image| image.plain_sha256 = Some(Sha256Digest::of(b""))),
         tamper(|image| image.stored_sha256 = Sha256Digest::of(b"")),
         tamper(|image| image.codec = Codec::default()),
         tamper(|image| image.codec.encryption = None),
@@ -380,7 +380,7 @@ async fn decompression_bomb_is_limited_to_the_size_in_the_manifest() {
         let image = Image {
             key: "default/images/bomb.db.zst".to_owned(),
             plain_size: plain_size as u64,
-            plain_sha256: Sha256Digest::of(&vec![0; frame_size_bytes]),
+            plain_sha256: Some(Sha256Digest::of(&vec![0; frame_size_bytes])),
             stored_size: stored.len() as u64,
             stored_sha256: Sha256Digest::of(&stored),
             codec: Codec {

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use chrono::{DateTime, Duration, Utc};
 use etcdr_repository::inventory::ManifestEntry;
 use etcdr_repository::{
-    Chain, Inventory, Location, RecordedDeletions, Repository, StoreOptions, SweepOptions, layout,
+    Chain, Error, Inventory, Location, PublicKey, RecordedDeletions, Repository, SigningKey,
+    StoreOptions, SweepOptions, layout, sign,
 };
 use etcdr_schemas::ledger::{LedgerChanges, LedgerEntry, LedgerPage, MAX_PAGE_BYTES};
 use etcdr_schemas::report::{PruneOutcome, SweptKind};
@@ -345,6 +346,8 @@ async fn many_deletions_are_recorded_once_in_bounded_pages() {
             sha256: Sha256Digest::of(&hour.to_le_bytes()),
             previous: None,
             replaces: None,
+            save: etcdr_schemas::manifest::SaveId::default(),
+            recipients: None,
             trusted: true,
         };
         (id_at_hour(hour), entry)
@@ -467,4 +470,79 @@ async fn deleted_revision_range_is_logged_until_its_timeline_is_deleted() {
     repository.delete_timeline(&cluster(), second).await.unwrap();
     fixture.backdate_pages();
     assert_eq!((fixture.sweep(LONG_GRACE).await, deleted_until().await), (1, [None; 2]));
+}
+
+#[tokio::test]
+async fn no_deletion_from_a_signed_cluster_is_logged_without_its_key() {
+    let (own, other) = (sign::generate().unwrap(), sign::generate().unwrap());
+    // The signed one of twelve snapshots, whether the public key is configured, and the signer.
+    let cases = [
+        (None, false, None, true),
+        (Some(1), false, None, true),
+        (Some(2), false, None, false),
+        (Some(11), false, None, false),
+        (None, true, None, false),
+        (Some(11), true, Some(&other), false),
+        (Some(11), true, Some(&own), true),
+        (Some(11), false, Some(&own), true),
+    ];
+    let fixture = Fixture::new(0..12).await;
+    for (number, (signed_hour, has_public_key, signer, is_allowed)) in (0..).zip(cases) {
+        let signature = signed_hour.map(|hour| layout::signature(&cluster(), &id_at_hour(hour)));
+        signature.iter().for_each(|key| fixture.put(key, b"a signature"));
+        let signer = signer.map(|pair| SigningKey::parse(&pair.secret_file, "test").unwrap());
+        let mut repository = fixture.repository.clone().with_signer(signer);
+        if has_public_key {
+            repository =
+                repository.with_public_key(PublicKey::parse(&own.public_file, "").unwrap());
+        }
+
+        let (cluster, noted_at) = (cluster(), time_at_hour(20 + number));
+        let inventory = repository.inventory(&cluster).await.unwrap();
+        let deletions = vec![(id_at_hour(0), String::new())];
+        let snapshot = repository.record_pruned(&cluster, &inventory, deletions, None, noted_at);
+        let timeline = TimelineId { cluster_id: ClusterId(7), number: 0 };
+        let changes =
+            LedgerChanges { timeline, until: Revision(9), noted_at, extra: serde_json::Map::new() };
+        let changes = repository.record_old_changes(&cluster, changes);
+        for error in [snapshot.await.err(), changes.await.err()] {
+            let is_refused = matches!(error, Some(Error::UnsignedDeletion { .. }));
+            assert_eq!((error.is_none(), is_refused), (is_allowed, !is_allowed), "case {number}");
+        }
+        signature.iter().for_each(|key| fixture.remove(key));
+    }
+}
+
+#[tokio::test]
+async fn only_an_operator_signs_past_deletions() {
+    let mut fixture = Fixture::new(0..36).await;
+    for hour in 1..34 {
+        fixture.prune(&[hour]).await;
+    }
+    let mut pages = fixture.pages();
+    pages.sort();
+    std::fs::write(pages[0].with_added_extension("minisig"), "forged").unwrap();
+    fixture.put(&layout::ledger_page(&cluster(), time_at_hour(9), 1), b"{");
+    fixture.backdate_pages();
+
+    let pair = sign::generate().unwrap();
+    let signer = || SigningKey::parse(&pair.secret_file, "test").unwrap();
+    let public_key = PublicKey::parse(&pair.public_file, "test").unwrap();
+    let verifier = fixture.repository.clone().with_public_key(public_key);
+    let trusted_count = async || verifier.ledger(&cluster()).await.unwrap().deleted_ids().len();
+    fixture.repository = fixture.repository.with_signer(Some(signer()));
+
+    assert_eq!(fixture.sweep(Duration::days(2)).await, 0, "a merge would sign the pages");
+    assert_eq!(trusted_count().await, 0);
+
+    let unsigned = fixture.repository.unsigned_deletions(&cluster()).await.unwrap();
+    let listed: Vec<_> = unsigned.pages.iter().map(|page| page.contents.snapshots[0].id).collect();
+    assert_eq!(listed, (1..34).map(id_at_hour).collect::<Vec<_>>());
+    assert!(unsigned.pages[0].bad_signature && !unsigned.pages[1].bad_signature);
+    assert_eq!((unsigned.unusable.len(), trusted_count().await), (1, 0));
+
+    fixture.repository.sign_deletions(&unsigned, &signer()).await.unwrap();
+    assert!(fixture.repository.unsigned_deletions(&cluster()).await.unwrap().pages.is_empty());
+    assert_eq!(fixture.sweep(Duration::days(2)).await, 66, "the signed pages are merged");
+    assert_eq!(trusted_count().await, 33);
 }

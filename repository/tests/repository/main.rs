@@ -18,6 +18,7 @@ mod lineages;
 mod listing_cost;
 mod permissions;
 mod pruning;
+mod recipients;
 mod recovery_plans;
 mod silent_faults;
 mod support;

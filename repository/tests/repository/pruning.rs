@@ -195,9 +195,9 @@ async fn delete(
 
 /// Returns the keys outside the deletion log, and the number of deletion log pages.
 fn split_off_ledger_pages(keys: Vec<String>) -> (Vec<String>, usize) {
-    let total = keys.len();
+    let pages =
+        keys.iter().filter(|key| key.contains("/pruned/") && key.ends_with(".json")).count();
     let rest: Vec<_> = keys.into_iter().filter(|key| !key.contains("/pruned/")).collect();
-    let pages = total - rest.len();
     (rest, pages)
 }
 
@@ -231,6 +231,7 @@ async fn deleted_snapshot_is_recoverable_during_the_grace_period() {
     for TestStore { repository, storage, server: _server, _dir } in
         init_on_all_backends(&keys).await
     {
+        let repository = repository.with_signer(SigningKey::parse(&pair.secret_file, "s").ok());
         for hour in 0..4 {
             save(
                 &repository,
@@ -644,15 +645,12 @@ async fn snapshot_with_missing_or_truncated_image_counts_as_corrupt() {
 }
 
 /// Deletes two of four snapshots and runs garbage collection.
-async fn prune(repository: &Repository) -> etcdr_repository::Result<()> {
+async fn prune(repository: &Repository, now: DateTime<Utc>) -> etcdr_repository::Result<()> {
     let inventory = repository.inventory(&cluster()).await?;
     let deletions = [0, 2].map(|hour| (id_at_hour(hour), "unneeded".to_owned())).to_vec();
-    let recorded =
-        repository.record_pruned(&cluster(), &inventory, deletions, None, time_at_hour(9)).await?;
+    let recorded = repository.record_pruned(&cluster(), &inventory, deletions, None, now).await?;
     for hour in [0, 2] {
-        repository
-            .delete_snapshot(&cluster(), &id_at_hour(hour), &recorded, time_at_hour(9), false)
-            .await?;
+        repository.delete_snapshot(&cluster(), &id_at_hour(hour), &recorded, now, false).await?;
     }
     repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.map(drop)
 }
@@ -676,6 +674,7 @@ async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes()
             let inner = Arc::new(InMemory::new());
             let store = FaultStore::new(inner.clone());
             let repository = init_test_repository(Arc::new(store.clone()), &keys).await;
+            let repository = repository.with_signer(SigningKey::parse(&pair.secret_file, "s").ok());
             for hour in 0..4 {
                 let saved = save(&repository, hour, &data, test_seal_options(&keys), Some(&signer));
                 saved.await.unwrap();
@@ -687,7 +686,7 @@ async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes()
 
             // Every operation from this one onward fails, which leaves the same state as a kill.
             store.set_fault(Some(Fault { from: operation, to: u64::MAX, mode }));
-            let outcome = prune(&repository).await;
+            let outcome = prune(&repository, time_at_hour(9)).await;
             let count = store.operation_count();
             store.set_fault(None);
 
@@ -705,7 +704,7 @@ async fn interrupted_prune_leaves_intact_snapshots_and_the_next_prune_finishes()
                 );
             }
 
-            prune(&repository).await.unwrap();
+            prune(&repository, time_at_hour(10)).await.unwrap();
             let remaining = split_off_ledger_pages(storage.keys().await);
             assert_eq!(remaining, (expected.clone(), 1), "{mode:?} at {operation}: {outcome:?}");
             assert_eq!(

@@ -72,7 +72,6 @@ const OBJECT_KINDS: [(&str, &str, &str, Action, Outcome); 14] = [
 struct Fixture {
     store: SilentFaultStore,
     keys: AgeKeys,
-    signer: SigningKey,
     repository: Repository,
     /// The hour of the next save.
     next_hour: AtomicU32,
@@ -85,11 +84,17 @@ impl Fixture {
         let keys = AgeKeys::new();
         let repository = crate::support::init_test_repository(Arc::new(store.clone()), &keys).await;
         let (signer, public) = generate_signing_keys();
-        let repository = repository.with_public_key(public);
-        save(&repository, 1, &compressible_bytes(50_000), test_seal_options(&keys), Some(&signer))
-            .await
-            .unwrap();
-        Self { store, keys, signer, repository, next_hour: AtomicU32::new(2) }
+        let repository = repository.with_public_key(public).with_signer(Some(signer));
+        save(
+            &repository,
+            1,
+            &compressible_bytes(50_000),
+            test_seal_options(&keys),
+            repository.signer(),
+        )
+        .await
+        .unwrap();
+        Self { store, keys, repository, next_hour: AtomicU32::new(2) }
     }
 
     /// Performs `action`. Returns the outcome of the deletion for [`Action::Delete`], and `None`
@@ -112,7 +117,7 @@ impl Fixture {
             Action::Save => {
                 let options = test_seal_options(&self.keys);
                 let hour = self.next_hour.fetch_add(1, Ordering::Relaxed);
-                save(repository, hour, &compressible_bytes(60_000), options, Some(&self.signer))
+                save(repository, hour, &compressible_bytes(60_000), options, repository.signer())
                     .await?;
             }
             Action::Hold => repository.hold(&cluster, &test_hold(1)).await?,
@@ -130,7 +135,7 @@ impl Fixture {
             Action::Report => {
                 let name = AuditReportName { audit: AuditId::new(time_at_hour(3), 7), sequence: 1 };
                 let json = Bytes::from_static(b"{\"report\":1}\n");
-                repository.write_report(&cluster, name, json, Some(&self.signer)).await?;
+                repository.write_report(&cluster, name, json, repository.signer()).await?;
             }
             Action::Claim => {
                 let slot = Slot { lineage, schedule: "hourly".to_owned(), tick: time_at_hour(4) };

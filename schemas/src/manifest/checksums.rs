@@ -8,12 +8,16 @@ use serde_json::Value;
 
 use super::{HashKv, Manifest};
 use crate::checksums::{Base64, ChecksumSecret, WrappedSecret};
+use crate::digest::Sha256Digest;
 
 /// The name of the manifest field that contains the [`EncryptedChecksums`].
-const MANIFEST_FIELD: &str = "checksums";
+pub(super) const MANIFEST_FIELD: &str = "checksums";
 
 /// The context in which they are encrypted.
 const CONTEXT: &str = "manifest";
+
+/// The context in which the SHA-256 of the snapshot file is encrypted.
+const IMAGE_CONTEXT: &str = "image";
 
 /// The multiple to which their JSON is padded, because its length counts their digits.
 const PADDED_BYTES: usize = 512;
@@ -26,11 +30,14 @@ pub struct EncryptedChecksums {
     /// The secret as an age file, for the snapshot's recipients.
     pub for_recipients: Base64<Vec<u8>>,
     values: Base64<Vec<u8>>,
+    /// Absent if the manifest publishes `image.plain_sha256`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    plain_sha256: Option<Base64<Vec<u8>>>,
 }
 
-/// The parts of a manifest against which a guess could be tested.
+/// The checksums of records, against which a guess could be tested.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct PlainChecksums {
+struct PlainChecksums {
     hash_kv: Option<HashKv>,
     compared: Option<HashKv>,
     /// The ranges of the lineage's fingerprint.
@@ -47,10 +54,16 @@ impl Manifest {
         EncryptedChecksums::deserialize(self.extra.get(MANIFEST_FIELD)?).ok()
     }
 
-    /// Returns `true` if this value has any checksum of plaintext in the clear.
+    /// Returns `true` if the manifest has encrypted checksums that have not been decrypted.
     #[must_use]
-    pub fn has_plain_checksums(&self) -> bool {
-        self.clone().take_plain_checksums() != PlainChecksums::default()
+    pub fn has_locked_checksums(&self) -> bool {
+        match self.encrypted_checksums() {
+            None => false,
+            Some(encrypted) if encrypted.plain_sha256.is_some() => {
+                self.image.plain_sha256.is_none()
+            }
+            Some(_) => self.clone().take_plain_checksums() == PlainChecksums::default(),
+        }
     }
 
     /// Makes [`Manifest::to_json`] store the checksums encrypted with `secret`. This value keeps
@@ -66,10 +79,12 @@ impl Manifest {
     ) -> Result<(), serde_json::Error> {
         let mut json = serde_json::to_vec(&self.clone().take_plain_checksums())?;
         json.resize(json.len().next_multiple_of(PADDED_BYTES), b' ');
+        let sha256 = self.image.plain_sha256;
         let encrypted = EncryptedChecksums {
             secret: wrapped,
             for_recipients: Base64(for_recipients),
             values: Base64(secret.encrypt(CONTEXT, &json)),
+            plain_sha256: sha256.map(|it| Base64(secret.encrypt(IMAGE_CONTEXT, it.as_bytes()))),
         };
         self.extra.insert(MANIFEST_FIELD.to_owned(), serde_json::to_value(encrypted)?);
         Ok(())
@@ -80,6 +95,11 @@ impl Manifest {
         let Some(json) = secret.decrypt(CONTEXT, &encrypted.values.0) else { return };
         let Ok(plain) = serde_json::from_slice::<PlainChecksums>(&json) else { return };
 
+        if let Some(Base64(bytes)) = &encrypted.plain_sha256
+            && let Some(Ok(bytes)) = secret.decrypt(IMAGE_CONTEXT, bytes).map(Vec::try_into)
+        {
+            self.image.plain_sha256 = Some(Sha256Digest::from_bytes(bytes));
+        }
         self.hash_kv = plain.hash_kv;
         if let Some(agreement) = &mut self.agreement {
             agreement.compared = plain.compared;
@@ -94,7 +114,16 @@ impl Manifest {
         }
     }
 
-    pub(super) fn take_plain_checksums(&mut self) -> PlainChecksums {
+    /// Removes the plain value of each checksum that is stored encrypted.
+    pub(super) fn remove_encrypted_checksums(&mut self) {
+        let Some(encrypted) = self.encrypted_checksums() else { return };
+        self.take_plain_checksums();
+        if encrypted.plain_sha256.is_some() {
+            self.image.plain_sha256 = None;
+        }
+    }
+
+    fn take_plain_checksums(&mut self) -> PlainChecksums {
         let mut positions = Vec::new();
         for (index, answer) in self.stored_answers().iter_mut().enumerate() {
             if let Some(position) = answer.as_object_mut().and_then(|it| it.remove("position")) {

@@ -1,4 +1,4 @@
-//! The report that compares a repository's `etcdr.json` with this host's local state.
+//! The reports of `etcdr repository`, which decides what hosts trust in a repository.
 
 use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Notice;
 use crate::ids::{ClusterId, ClusterName, SnapshotId};
+use crate::ledger::LedgerPage;
 
 /// The report of `etcdr repository show`, `sign` and `accept`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -61,4 +62,31 @@ pub struct SeenNewest {
     pub id: SnapshotId,
 }
 
+/// The report of `etcdr repository accept --deletions`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct UnsignedDeletionsReport {
+    /// The cluster name in the repository.
+    pub cluster: ClusterName,
+    /// Whether the pages were only listed, and not signed.
+    pub dry_run: bool,
+    /// The pages of the deletion log that had no valid signature, oldest first.
+    pub pages: Vec<UnsignedPage>,
+    /// The pages that are invalid, and therefore cannot be signed.
+    pub warnings: Vec<String>,
+    /// The warnings, each with a stable code.
+    pub notices: Vec<Notice>,
+}
+
+/// A page of the deletion log without a valid signature.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct UnsignedPage {
+    /// The object key.
+    pub key: String,
+    /// Whether the page has a signature that is invalid, rather than none.
+    pub bad_signature: bool,
+    /// The deletions that the page records.
+    pub contents: LedgerPage,
+}
+
+crate::has_notices!(UnsignedDeletionsReport { warnings: Warning });
 crate::has_notices!(RepositoryStateReport { warnings: Warning });

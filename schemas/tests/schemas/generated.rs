@@ -96,6 +96,7 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::InstallReport>();
     check_report_schema::<report::UpkeepInstallReport>();
     check_report_schema::<report::KeygenReport>();
+    check_report_schema::<report::UnsignedDeletionsReport>();
     check_report_schema::<report::SnapshotReport>();
     check_report_schema::<report::SnapshotList>();
     check_report_schema::<report::ExportReport>();

@@ -314,7 +314,9 @@ fn repository_of_an_earlier_version_supports_audit_import_and_prune() {
         // A new snapshot can be added to the old ones, and a prune keeps the held snapshot.
         let source = SourceSnapshot::for_version(versions::newest()).file.display().to_string();
         backup.run(&["snapshot", "import", &source]).assert_ok();
-        backup.run(&["prune", "--keep-last", "1"]).assert_ok();
+        // Not every repository has kept its signing key.
+        backup.run(&["keygen", "--dir", "new"]).assert_ok();
+        backup.run(&["prune", "--keep-last", "1", "--signing-key", "new/signing.key"]).assert_ok();
         let remaining_ids = backup.snapshot_ids();
         assert!(
             remaining_ids.iter().any(|id| id == archived.held_id),

@@ -1,6 +1,8 @@
 //! `etcdr key`: changing recipients and re-encrypting existing snapshots. No snapshot is lost, and
 //! the old key can no longer decrypt any of them.
 
+mod checksums;
+mod list;
 mod mismatches;
 mod plugins;
 mod signing;

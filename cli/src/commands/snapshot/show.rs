@@ -15,6 +15,8 @@ use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, output, resolve, text_wrap};
 
+const LOCKED_CHECKSUM: &str = "encrypted (pass --identity)";
+
 /// Show the details of a snapshot
 #[derive(Debug, clap::Args)]
 pub(in crate::commands) struct Args {
@@ -81,7 +83,8 @@ fn render_text(report: &SnapshotReport) -> String {
         "stored",
         format!("{} at {}", format_bytes(manifest.image.stored_size), manifest.image.key),
     );
-    add_row("sha256", manifest.image.plain_sha256.to_string());
+    let sha256 = manifest.image.plain_sha256;
+    add_row("sha256", sha256.map_or(LOCKED_CHECKSUM.to_owned(), |sha256| sha256.to_string()));
 
     add_row("encrypted to", describe_encryption(manifest));
     add_row("signature", describe_signature(report.signature).into());
@@ -180,8 +183,7 @@ const fn describe_signature(state: SignatureState) -> &'static str {
 
 fn describe_hash_kv(manifest: &Manifest) -> String {
     let Some(hash) = &manifest.hash_kv else {
-        let is_locked = manifest.encrypted_checksums().is_some() && !manifest.has_plain_checksums();
-        return if is_locked { "encrypted (pass --identity)" } else { "-" }.to_owned();
+        return if manifest.has_locked_checksums() { LOCKED_CHECKSUM } else { "-" }.to_owned();
     };
     format!(
         "{} at revision {} (members: {} matched, {} differed, {} not compared)",

@@ -112,13 +112,13 @@ pub(crate) fn decryptable_copy(
     };
     for twin in twins.take(MAX_COPIES) {
         if let (Ok(own), Ok(copy)) = (cache.manifest(&id)?, cache.manifest(twin)?)
-            && copy.manifest.image.plain_sha256 == own.manifest.image.plain_sha256
+            && copy.manifest.save_id() == own.manifest.save_id()
             && copy.manifest.replaces.or(own.manifest.replaces).is_some()
         {
             let is_better = if cache.has_decryption_key {
                 !opens(own)? && opens(copy)?
             } else {
-                copy.manifest.replaces == Some(id)
+                copy.manifest.replaces == Some(id) || own.manifest.replaces.is_none()
             };
             if is_better {
                 return Ok(*twin);

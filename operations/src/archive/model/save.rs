@@ -162,7 +162,7 @@ fn new_manifest(id: SnapshotId, etcd: &Etcd) -> Manifest {
         image: Image {
             key: String::new(),
             plain_size: 1,
-            plain_sha256: digest,
+            plain_sha256: Some(digest),
             stored_size: 1,
             stored_sha256: digest,
             codec: Codec::default(),

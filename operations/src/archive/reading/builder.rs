@@ -215,7 +215,7 @@ impl Finder<'_> {
         Ok(ArchiveReplayInput {
             base_snapshot,
             changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
-            source_identity: format!("{} {}", manifest.image.plain_sha256, point.timeline),
+            source_identity: format!("{} {}", image.sha256().await?, point.timeline),
         })
     }
 }

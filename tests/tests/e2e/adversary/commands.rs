@@ -181,7 +181,7 @@ impl TestedCommand {
     /// Classifies a result that silently differs from the baseline, by checking whether it contains
     /// only genuine snapshots.
     fn classify_changed_facts(self, host: &Host<'_>, facts: &Value) -> Outcome {
-        let genuine = host.scenario.genuine_checksums();
+        let genuine = &host.scenario.genuine_checksums;
         let is_genuine = |id: &Value| id.as_str().is_some_and(|id| genuine.contains_key(id));
         let rows = facts.as_array().map_or(&[][..], Vec::as_slice);
 

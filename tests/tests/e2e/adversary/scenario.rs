@@ -31,6 +31,8 @@ pub(crate) struct Scenario {
     pub(crate) cluster: Cluster,
     /// The IDs of all saved snapshots, oldest first. The second snapshot has been deleted.
     pub(crate) snapshot_ids: Vec<SnapshotId>,
+    /// The plaintext SHA-256 of every snapshot ever saved to the genuine repository, by ID.
+    pub(crate) genuine_checksums: BTreeMap<String, Value>,
     next_host_id: AtomicUsize,
 }
 
@@ -65,8 +67,13 @@ impl Scenario {
         let cluster = Cluster::new(versions::newest(), 1, &backup.dir().join("live"));
         backup.use_cluster(&cluster);
 
-        let mut scenario =
-            Self { backup, cluster, snapshot_ids: Vec::new(), next_host_id: AtomicUsize::new(0) };
+        let mut scenario = Self {
+            backup,
+            cluster,
+            snapshot_ids: Vec::new(),
+            genuine_checksums: BTreeMap::new(),
+            next_host_id: AtomicUsize::new(0),
+        };
         scenario.use_signing_keys("keys");
         let own_recipient = scenario.backup.recipient();
         let attacker_recipient = scenario.generate_attacker_keys();
@@ -126,7 +133,11 @@ impl Scenario {
         let value = Rng(7).bytes(400 * (1 + self.snapshot_ids.len()));
         self.cluster.ctl_with_stdin(&["put", &format!("/registry/pods/{count}")], &value);
         wait_for_next_second();
-        self.snapshot_ids.push(self.backup.save().parse().unwrap());
+        let saved = self.backup.run(&["snapshot", "save", "-o", "json"]).assert_ok().json();
+        let id = saved["manifest"]["id"].as_str().unwrap();
+        let sha256 = saved["manifest"]["image"]["plain_sha256"].as_str().unwrap();
+        self.genuine_checksums.insert(id.to_owned(), sha256.into());
+        self.snapshot_ids.push(id.parse().unwrap());
     }
 
     /// Creates the repository with the same keys and the attacker's repository. Each uses its own
@@ -192,20 +203,6 @@ impl Scenario {
 
     pub(crate) fn root(&self, variant: RepositoryVariant) -> PathBuf {
         PathBuf::from(self.backup.path(variant.name()))
-    }
-
-    /// Returns the plaintext SHA-256 of every snapshot ever saved to the genuine repository, by ID.
-    pub(crate) fn genuine_checksums(&self) -> BTreeMap<String, Value> {
-        let mut checksums = BTreeMap::new();
-        for variant in [RepositoryVariant::Current, RepositoryVariant::Earlier] {
-            let manifests = self.root(variant).join("default/manifests");
-            for file in files_under(&manifests).iter().filter(|file| file.ends_with(".json")) {
-                let manifest = read_json(&manifests.join(file));
-                let id = manifest["id"].as_str().unwrap().to_owned();
-                checksums.insert(id, manifest["image"]["plain_sha256"].clone());
-            }
-        }
-        checksums
     }
 
     /// Creates a host with its own copy of the genuine repository.

@@ -221,8 +221,13 @@ fn only_the_operator_key_changes_the_recipients_for_all_hosts() {
     // configuration.
     repository.as_object_mut().unwrap().remove("operator_key");
     write_config("thief.yaml", &repository);
-    run_next_second(&["key", "remove", &own_recipient, "--config", &backup.path("thief.yaml")])
-        .assert_ok();
+    let thief = backup.path("thief.yaml");
+    let remove = ["key", "remove", &own_recipient, "--config", &thief];
+    // Only an explicit command replaces another key's signature.
+    backup.run(&remove).assert_code(12);
+    show("new").assert_ok();
+    backup.run(&["repository", "sign", "--config", &thief]).assert_ok();
+    run_next_second(&remove).assert_ok();
     let report = show("new").assert_code(3).json();
     assert_eq!(
         (&report["used"], &report["signature"]),
