@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use api::admin_server::{AdminServer, SERVICE_NAME};
 use etcdr_operations::Clock;
+use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::pb::ADMIN_DESCRIPTOR;
 use etcdr_schemas::pb::admin::SaveProgress;
 use etcdr_schemas::{Diagnose, Progress, SnapshotId};
@@ -89,7 +90,7 @@ pub async fn serve(
 ) -> Result<(), Error> {
     let listen_error = |error: &dyn std::error::Error| Error::Listen {
         address: listener.address().to_owned(),
-        reason: error::format_error_chain(error),
+        reason: describe_error(error),
     };
 
     let (health, health_service) = tonic_health::server::health_reporter();

@@ -3,7 +3,6 @@
 //!
 //! All endpoints are read-only. Requests that change anything go through the admin API.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::net::IpAddr;
@@ -12,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
@@ -22,7 +20,6 @@ use axum::routing::get;
 use chrono::{DateTime, Utc};
 use etcdr_operations::Clock;
 use etcdr_schemas::report::Named as _;
-use etcdr_schemas::secrets::hide_in_json;
 use etcdr_schemas::{Subcommand, escape};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -205,30 +202,12 @@ const SECURITY_HEADERS: [(HeaderName, &str); 5] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// Redacts secrets from a response body, which may quote error messages from any source.
-async fn redact_secrets(response: Response) -> Response {
-    let (mut parts, body) = response.into_parts();
-    // The body was built in memory, so it needs no size limit.
-    let Ok(bytes) = axum::body::to_bytes(body, usize::MAX).await else {
-        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
-    };
-
-    let body = match hide_in_json(&String::from_utf8_lossy(&bytes)) {
-        Cow::Owned(redacted) => {
-            parts.headers.remove(header::CONTENT_LENGTH);
-            Body::from(redacted)
-        }
-        Cow::Borrowed(_) => Body::from(bytes.clone()),
-    };
-    Response::from_parts(parts, body)
-}
-
 /// Rejects all methods except GET and HEAD, and adds headers that forbid the browser to load or run
 /// anything else.
 async fn enforce_read_only(request: Request, next: Next) -> Response {
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let mut response = if is_read {
-        redact_secrets(next.run(request).await).await
+        next.run(request).await
     } else {
         let allow = [(header::ALLOW, "GET, HEAD")];
         (StatusCode::METHOD_NOT_ALLOWED, allow, "method not allowed: this endpoint is read-only\n")

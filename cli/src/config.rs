@@ -11,13 +11,13 @@ use etcdr_operations::setup::found_keys::find_public_keys;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message, secrets};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
 use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::{context, environment, output};
+use crate::{context, environment, given_secrets, output};
 
 /// The name of the configuration file in the default locations.
 const CONFIG_FILE_NAME: &str = "etcdr.yaml";
@@ -57,6 +57,7 @@ impl Global {
         mut overrides: ConfigOverrides,
     ) -> Result<(), CliError> {
         self.add_overrides(&mut overrides);
+        given_secrets::replace_in_overrides(&mut overrides);
 
         let path = self.config_path()?;
         let document = match &path {
@@ -66,7 +67,7 @@ impl Global {
         };
 
         let config = config::resolve(document.value.clone(), &overrides.values, Runner::Command);
-        let mut config = config.map_err(|error| match (error, &path) {
+        let config = config.map_err(|error| match (error, &path) {
             (ResolveConfigError::File(problems), Some(path)) => {
                 invalid_config_error(path, &document.add_line_numbers(problems))
             }
@@ -74,7 +75,6 @@ impl Global {
                 invalid_flag_error(&problems)
             }
         })?;
-        redact_misplaced_secrets(&mut config);
         self.cluster = config.cluster.clone();
 
         if overrides.skips_tls_verification {
@@ -87,7 +87,7 @@ impl Global {
             output::print_notices(&[note], self.quiet);
         }
 
-        let variables = context::object_store_env_vars();
+        let variables = context::object_store_env_vars().into_iter().collect();
         let watch = if self.quiet {
             StoreWatch::default()
         } else {
@@ -170,16 +170,15 @@ fn resolve_agent_config(document: &mut YamlDocument) -> Result<Config, Vec<Probl
             document.add_line_numbers(problems)
         }
     })?;
-    redact_misplaced_secrets(&mut config);
     if !has_address && unit_using_port(&config.agent.http).is_some() {
         config.agent.http.clear();
     }
     Ok(config)
 }
 
-/// Rejects a decryption key that was passed directly to `--identity`, because every user on this
-/// host can see command-line arguments.
-pub(crate) fn reject_inline_decryption_key(matches: &ArgMatches) -> Result<(), CliError> {
+/// Rejects a private key among the arguments, because every user on this host can see them, and
+/// results would repeat it as a name or a path.
+pub(crate) fn reject_private_keys(matches: &ArgMatches) -> Result<(), CliError> {
     let mut matches = matches;
     while let Some((_, subcommand_matches)) = matches.subcommand() {
         matches = subcommand_matches;
@@ -198,60 +197,15 @@ pub(crate) fn reject_inline_decryption_key(matches: &ArgMatches) -> Result<(), C
              it.",
         ));
     }
+    if given_secrets::has_private_key_argument(&given_secrets::arguments()) {
+        return Err(CliError::usage(
+            "a secret key may have been exposed on the command line: no argument takes the key \
+             itself",
+            "Pass the path of the key's file, or the public key where a recipient is expected. If \
+             this host has other users, replace the key, because they may have seen it.",
+        ));
+    }
     Ok(())
-}
-
-/// Replaces the values that should be paths of secret files but do not look like paths.
-///
-/// Such a value may be the secret itself, and the path of a missing file appears in logs, status
-/// pages and reports. The replacement text explains the problem there. An inline decryption key in
-/// `restore.identities` is supported, and is left unchanged.
-fn redact_misplaced_secrets(config: &mut Config) {
-    let Config { etcd, repository, repositories, restore, drills, notify, watch, agent, .. } =
-        config;
-    let mut files = vec![
-        ("etcd.password_file (--password-file)", &mut etcd.password_file),
-        ("etcd.key (--key)", &mut etcd.key),
-        ("repository.credentials_file", &mut repository.credentials_file),
-        ("repository.signing_key (--signing-key)", &mut repository.signing_key),
-        ("drills.signing_key", &mut drills.signing_key),
-        ("notify.url_file", &mut notify.url_file),
-        ("watch.heartbeat_url_file", &mut watch.heartbeat_url_file),
-        ("agent.admin.key", &mut agent.admin.key),
-    ];
-    let replica_files = repositories.iter_mut().map(|replica| &mut replica.credentials_file);
-    files.extend(replica_files.map(|file| ("repositories[].credentials_file", file)));
-
-    let files = files.into_iter().filter_map(|(setting, file)| Some((setting, file.as_mut()?)));
-    let identities = restore.identities.iter_mut().filter(|text| !Identities::is_inline_key(text));
-    let identities = identities.map(|file| ("restore.identities (--identity)", file));
-
-    for (setting, file) in files.chain(identities) {
-        if !looks_like_file_path(file) {
-            secrets::remember(file);
-            *file = format!(
-                "<value of {setting}, hidden because it is not a file path and may be a secret>"
-            );
-        }
-    }
-}
-
-/// Returns `true` if `text` looks like a file path. The file does not have to exist.
-fn looks_like_file_path(text: &str) -> bool {
-    const KNOWN_EXTENSIONS: [&str; 12] = [
-        "age", "conf", "crt", "env", "json", "key", "pass", "password", "pem", "txt", "url", "yaml",
-    ];
-    let path = Path::new(text);
-    if text.contains(char::is_control) || text.contains("://") {
-        return false;
-    }
-
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let extension = path.extension().and_then(|extension| extension.to_str());
-    path.exists()
-        || directory.is_some_and(Path::exists) && secrets::hide_in_answer(text) == text
-        || path.is_absolute() && secrets::hide_in_answer(text) == text
-        || extension.is_some_and(|extension| KNOWN_EXTENSIONS.contains(&extension))
 }
 
 /// Reads the etcd configuration file that etcdr's own configuration refers to.
@@ -268,6 +222,7 @@ fn read_config_document(path: &Path) -> Result<YamlDocument, Vec<Problem>> {
     let mut document = YamlDocument::read(path).map_err(to_problems)?;
     let value = document.value.take();
     document.value = config::normalize_values(value, &|path| document.original_scalar_text(path));
+    given_secrets::replace_in_document(&mut document.value);
     Ok(document)
 }
 
@@ -305,30 +260,5 @@ pub(crate) fn invalid_config_error(path: &Path, problems: &[Problem]) -> CliErro
             " to list all settings. To ignore the file, pass --config /dev/null."
         ],
         code: ExitCode::Config,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_paths_are_distinguished_from_secrets() {
-        for text in ["/etc/etcdr/identity.txt", "/nowhere", "nowhere.key", "./src/x", "src", "../x"]
-        {
-            assert!(looks_like_file_path(text), "{text}");
-        }
-        for text in [
-            "pass-word-1234",
-            "hunter2",
-            "no/such/folder",
-            "https://hc.example/ping/a1b2",
-            "one\ntwo",
-            "/K7MDENGbPxRfiCYEXAMPLEKEYwJalrXUtnFEMI",
-            "RWRTY0IyAAAA",
-            "",
-        ] {
-            assert!(!looks_like_file_path(text), "{text}");
-        }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum as _;
 use etcdr_operations::support::stop::Interrupted;
-use etcdr_schemas::diagnose::wrapped_error;
+use etcdr_schemas::diagnose::{describe_error, wrapped_error};
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
@@ -181,7 +181,7 @@ pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorR
     let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.next.clone()), flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
-        error: join_error_causes(error),
+        error: describe_error(&***error),
         safe: text_as_sentence(&diagnosis.safe),
         next,
         next_parts,
@@ -233,20 +233,6 @@ fn capitalize_first_word(text: &str) -> String {
         Some(first_char) if !is_name => first_char.to_uppercase().chain(chars).collect(),
         _ => text.to_owned(),
     }
-}
-
-/// Joins the causes of `error` into one line, omitting any cause that the line already contains.
-fn join_error_causes(error: &Failure) -> String {
-    let mut text = String::new();
-    for cause in error.chain() {
-        let cause = cause.to_string();
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use quick_xml::events::{BytesDecl, BytesText, Event};
 
 /// Renders `report` as a complete XML document, with one test suite per scenario.
 pub(crate) fn render_junit_xml(report: &DrillReport) -> io::Result<Vec<u8>> {
+    let report = &report.without_command_output();
     let suites: Vec<(&DrillRun, Vec<TestCase>)> =
         report.scenarios.iter().map(|run| (run, scenario_test_cases(run))).collect();
     let count = |predicate: fn(&TestOutcome) -> bool| {

@@ -15,6 +15,7 @@ mod environment;
 mod exit;
 mod failure;
 mod files;
+mod given_secrets;
 mod help;
 mod junit;
 mod name_cache;
@@ -95,8 +96,8 @@ pub fn main() -> process::ExitCode {
     let format = cli.global.output;
     let warnings_ok = cli.global.warnings_ok;
     typed_flags::record(&matches);
-    let validation = config::reject_inline_decryption_key(&matches)
-        .and_then(|()| cli.reject_ignored_flags(&matches));
+    let validation =
+        config::reject_private_keys(&matches).and_then(|()| cli.reject_ignored_flags(&matches));
     if let Err(error) = validation.and_then(|()| cli.resolve_settings()) {
         return exit::report_error(&error.into(), format);
     }

@@ -8,9 +8,11 @@ use clap::{Args, ValueEnum};
 use etcdr_node::ConnectOptions;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::ClusterName;
+use etcdr_schemas::secrets::Secret;
 use etcdr_schemas::units::{Span, UnitError};
 
 use crate::environment;
+use crate::given_secrets::{repeatable_path, repeatable_value};
 use crate::help::GLOBAL_OPTIONS_HEADING;
 use crate::overrides::ConfigOverrides;
 
@@ -185,7 +187,9 @@ impl Global {
             if let Some(value) = value
                 && std::env::var_os(variable).as_ref() != Some(&value)
             {
-                arguments.extend([flag.into(), value]);
+                let value =
+                    repeatable_value(flag.trim_start_matches('-'), &value.to_string_lossy());
+                arguments.extend([flag.into(), value.into()]);
             }
         };
 
@@ -201,6 +205,7 @@ impl Global {
             add_flag("--identity", "ETCDR_IDENTITY", Some(path(file)));
         }
         if let Some(file) = self.typed_credentials() {
+            let file = repeatable_value("credentials", &file.to_string_lossy());
             arguments.extend(["--credentials".into(), file.into()]);
         }
         if let Some(id) = &self.repository_id {
@@ -330,7 +335,7 @@ pub(crate) struct EtcdFlags {
     /// Password of the etcd user. Prefer ETCDCTL_PASSWORD or --password-file, which keep it out of
     /// the process list
     #[arg(long, value_name = "TEXT")]
-    password: Option<String>,
+    password: Option<Secret>,
 
     /// Read the password from the first line of this file [config: etcd.password_file]
     #[arg(long, value_name = "FILE", conflicts_with = "password")]
@@ -367,8 +372,8 @@ impl EtcdFlags {
             self.user.as_ref().filter(differs_from_env).and_then(|user| user.split(':').next());
         let user = name.map(|name| ["--user".to_owned(), name.to_owned()]);
 
-        let path = self.password_file.as_ref().and_then(|path| std::path::absolute(path).ok());
-        let file = path.map(|path| ["--password-file".to_owned(), path.display().to_string()]);
+        let path = self.password_file.as_deref().map(repeatable_path);
+        let file = path.map(|path| ["--password-file".to_owned(), path]);
         let skip = self.insecure_skip_tls_verify.then(|| "--insecure-skip-tls-verify".to_owned());
         user.into_iter().chain(file).flatten().chain(skip).collect()
     }
@@ -401,10 +406,10 @@ impl EtcdFlags {
         }
         overrides.set("--user", "etcd.user", user);
         overrides.set_path("--password-file", "etcd.password_file", self.password_file.as_deref());
-        let fallback_password =
-            || environment::non_empty_variable("ETCDCTL_PASSWORD").or(inline_password);
+        let fallback = environment::non_empty_variable("ETCDCTL_PASSWORD").or(inline_password);
         if self.password_file.is_none() {
-            overrides.cli_only_options.password = self.password.clone().or_else(fallback_password);
+            overrides.cli_only_options.password =
+                self.password.clone().or(fallback.map(Secret::from));
         }
 
         overrides.set("--dial-timeout", "etcd.dial_timeout", self.dial_timeout.map(Span));

@@ -1,10 +1,11 @@
 //! Prints results to stdout as text, JSON or YAML, and diagnostics to stderr.
 //!
 //! Only this module and `progress` print anything. Untrusted text from etcd, storage backends and
-//! snapshot manifests is therefore escaped in one place, and secrets are redacted there too. A
-//! report is escaped before it is rendered, because afterward a newline in a name would look like
-//! one of etcdr's own line breaks. The rendered text is then escaped once more. JSON and YAML
-//! output includes the name of its schema.
+//! snapshot manifests is therefore escaped in one place. A report is escaped before it is rendered,
+//! because afterward a newline in a name would look like one of etcdr's own line breaks. The
+//! rendered text is then escaped once more. JSON and YAML output includes the name of its schema.
+//!
+//! Only log lines are redacted here, because all other output may contain data or a command.
 
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
@@ -13,7 +14,7 @@ use etcdr_repository::StoreWait;
 use etcdr_schemas::escape::{escape, escape_all, escape_lines};
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::report::{BreakReport, Named, Report};
-use etcdr_schemas::secrets::{hide, hide_in_json};
+use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Notice, NoticeLevel};
 use rustix::fs::{FileType, fstat};
 use serde::Serialize;
@@ -88,16 +89,15 @@ fn to_yaml<T: Serialize>(report: &Report<T>) -> Result<String> {
 #[error("stdout was closed")]
 pub(crate) struct StdoutClosed;
 
-/// Prints `lines` to stdout, with control characters escaped and secrets redacted.
+/// Prints `lines` to stdout, with control characters escaped.
 pub(crate) fn print_lines(lines: &[String]) -> Result<()> {
     let escaped_lines: Vec<_> = lines.iter().map(|line| escape(line)).collect();
-    print_stdout_raw(&hide(&escaped_lines.join("\n")))
+    print_stdout_raw(&escaped_lines.join("\n"))
 }
 
-/// Prints rendered text to stdout, with secrets redacted and all control characters except newlines
-/// escaped.
+/// Prints rendered text to stdout, with all control characters except newlines escaped.
 fn print_text(text: &str) -> Result<()> {
-    print_stdout_raw(&hide(&escape_lines(text)))
+    print_stdout_raw(&escape_lines(text))
 }
 
 /// Clears the terminal, for a report that is refreshed repeatedly.
@@ -106,10 +106,9 @@ pub(crate) fn clear_screen() -> Result<()> {
     write_stdout(|stdout| stdout.write_all(b"\x1b[H\x1b[2J"))
 }
 
-/// Prints machine-readable text to stdout without escaping it. Secrets are redacted, and the output
-/// ends with exactly one newline.
+/// Prints machine-readable text to stdout without escaping it. The output ends with exactly one
+/// newline.
 pub(crate) fn print_stdout_raw(text: &str) -> Result<()> {
-    let text = hide_in_json(text);
     write_stdout(|stdout| writeln!(stdout, "{}", text.trim_end_matches('\n')))
 }
 
@@ -166,9 +165,9 @@ pub(crate) fn print_notices(notices: &[Notice], quiet: bool) {
     }
 }
 
-/// Prints `text` to stderr without escaping or wrapping it. Secrets are redacted.
+/// Prints `text` to stderr without escaping or wrapping it.
 pub(crate) fn print_stderr_raw(text: &str) {
-    let _ = writeln!(io::stderr(), "{}", hide(text));
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Creates the writers to stderr for log lines.

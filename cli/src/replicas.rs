@@ -1,7 +1,5 @@
 //! Builds advice about the snapshots that are available in the other configured repositories.
 
-use std::ffi::OsString;
-
 use etcdr_operations::lookup::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
@@ -11,7 +9,7 @@ use etcdr_schemas::{
 use crate::exit::{self, CliError};
 use crate::failure::Failure;
 use crate::options::Global;
-use crate::{context, output};
+use crate::{context, given_secrets, output};
 
 /// The maximum number of snapshot IDs in a suggested `etcdr copy` command.
 const MAX_SNAPSHOT_IDS_PER_COMMAND: usize = 20;
@@ -109,7 +107,7 @@ async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Messag
     let candidates = replicas::find_replicas(&global.settings, name, context::now()).await;
     let messages = candidates.iter().map(|replica| {
         let command = command_line_for_replica(
-            std::env::args_os().skip(1),
+            given_secrets::repeatable_arguments().into_iter(),
             &replica.repository,
             name,
             &replica.wanted,
@@ -131,13 +129,12 @@ async fn replica_suggestions(global: &Global, name: &SnapshotName) -> Vec<Messag
 /// Rewrites the command line `args` to use `repository`, and replaces the snapshot `name` with
 /// `replacement`.
 fn command_line_for_replica(
-    args: impl Iterator<Item = OsString>,
+    mut args: impl Iterator<Item = String>,
     repository: &str,
     name: &SnapshotName,
     replacement: &str,
 ) -> SuggestedCommand {
     let mut command = Subcommand::Rerun.command();
-    let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
     let mut is_replaced = false;
 
     while let Some(arg) = args.next() {
@@ -167,7 +164,7 @@ mod tests {
             ("--repository=s3://a restore latest", "etcdr restore ID --repository fra"),
         ];
         for (command_line, expected) in cases {
-            let args = command_line.split(' ').map(OsString::from);
+            let args = command_line.split(' ').map(String::from);
             let expected = expected.replace("ID", &id.to_string());
             assert_eq!(
                 command_line_for_replica(args, "fra", &latest, &id.to_string()).to_string(),

@@ -9,6 +9,7 @@ use etcdr_schemas::message::quote;
 use etcdr_schemas::{Message, Subcommand, SuggestedCommand};
 
 use crate::agent_flags;
+use crate::given_secrets::repeatable_value;
 
 /// The global flags that select the configuration, repository, cluster and keys.
 const GLOBAL_FLAGS: [&str; 7] =
@@ -61,8 +62,10 @@ pub(crate) fn record(mut matches: &ArgMatches) {
         let id =
             if name == "cluster" { "named_cluster".to_owned() } else { name.replace('-', "_") };
         if matches.value_source(&id) == Some(ValueSource::CommandLine) {
-            let values = matches.get_raw(&id).into_iter().flatten();
-            flags.extend(values.map(|it| TypedFlag { name, value: it.to_string_lossy().into() }));
+            for value in matches.get_raw(&id).into_iter().flatten() {
+                let value = repeatable_value(name, &value.to_string_lossy());
+                flags.push(TypedFlag { name, value });
+            }
         }
     }
     TYPED.get_or_init(|| flags);

@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::io;
 use std::time::Duration;
 
+use etcdr_schemas::secrets::hide;
 use tonic::{Code, Status};
 
 use crate::dial::LastTlsFault;
@@ -149,8 +150,13 @@ fn describe_causes(error: &(dyn StdError + 'static)) -> String {
     if parts.is_empty() { "transport error".into() } else { parts.join(": ") }
 }
 
-/// Makes text from a server safe to print, by replacing control characters and limiting the length.
+/// Makes a server's or a library's message safe to print. It may echo a credential.
 pub(crate) fn sanitize_server_text(text: &str) -> String {
+    sanitize_server_value(&hide(text))
+}
+
+/// Replaces the control characters in a value from a server, and limits its length.
+pub(crate) fn sanitize_server_value(text: &str) -> String {
     const MAX_CHARS: usize = 300;
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_CHARS).collect()
 }

@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use futures_util::{StreamExt as _, stream};
 
 use crate::call;
-use crate::call_context::sanitize_server_text;
+use crate::call_context::{sanitize_server_text, sanitize_server_value};
 use crate::connection::GrpcConnection;
 use crate::error::Error;
 use crate::options::ConnectOptions;
@@ -384,9 +384,9 @@ impl Status {
             raft_applied_index: RaftIndex(reply.raft_applied_index),
             leader: (reply.leader != 0).then_some(MemberId(reply.leader)),
             learner: reply.is_learner,
-            version: sanitize_server_text(&reply.version),
+            version: sanitize_server_value(&reply.version),
             storage_version: (!reply.storage_version.is_empty())
-                .then(|| sanitize_server_text(&reply.storage_version)),
+                .then(|| sanitize_server_value(&reply.storage_version)),
             db_size: u64::try_from(reply.db_size).unwrap_or(0),
             db_size_in_use: u64::try_from(reply.db_size_in_use).unwrap_or(0),
             quota: u64::try_from(reply.db_size_quota).ok().filter(|quota| *quota > 0),

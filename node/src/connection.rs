@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use etcdr_schemas::pb::etcd as pb;
-use etcdr_schemas::secrets;
+use etcdr_schemas::secrets::Secret;
 use futures_util::Stream;
 use prost::Message;
 use tonic::client::Grpc;
@@ -228,7 +228,8 @@ impl GrpcConnection {
 
         let Credentials { name, password } = credentials;
         let last_login = &self.shared.auth.last_login;
-        let request = pb::AuthenticateRequest { name: name.clone(), password };
+        let request =
+            pb::AuthenticateRequest { name: name.clone(), password: password.expose().to_owned() };
         let response: Result<pb::AuthenticateResponse, Error> =
             self.call_unary_with_token(call::AUTHENTICATE, request, None).await;
 
@@ -313,11 +314,11 @@ pub(crate) struct AuthState {
     last_login: LastLogin,
 }
 
-/// An etcd user name and password. This type omits `Debug` so that the password cannot be printed.
+/// An etcd user name and password.
 #[derive(Clone)]
 pub(crate) struct Credentials {
     pub(crate) name: String,
-    pub(crate) password: String,
+    pub(crate) password: Secret,
 }
 
 impl AuthState {
@@ -326,26 +327,25 @@ impl AuthState {
     pub(crate) fn new(options: &ConnectOptions) -> Result<Self, Error> {
         let last_login = options.last_login.clone();
         if let Some(text) = &options.token {
-            secrets::remember(text);
-            let mut token: AuthToken = text.parse().map_err(|_| Error::Config {
+            let mut token: AuthToken = text.expose().parse().map_err(|_| Error::Config {
                 what: "cannot use the authentication token: it contains a control character".into(),
             })?;
             token.set_sensitive(true);
             return Ok(Self { credentials: None, token: Mutex::new(Some(token)), last_login });
         }
 
-        let credentials = match (options.user.as_deref(), options.password.as_deref()) {
+        let credentials = match (options.user.as_deref(), options.password.as_ref()) {
             (None | Some(""), _) => None,
-            (Some(name), Some(password)) => Some((name, password)),
+            (Some(name), Some(password)) => Some((name, password.expose())),
             (Some(user_and_password), None) => {
                 Some(user_and_password.split_once(':').ok_or_else(|| Error::Config {
                     what: "a user name was specified without a password".into(),
                 })?)
             }
         };
-        let credentials = credentials.map(|(name, password)| {
-            secrets::remember(password);
-            Credentials { name: name.to_owned(), password: password.to_owned() }
+        let credentials = credentials.map(|(name, password)| Credentials {
+            name: name.to_owned(),
+            password: password.into(),
         });
         Ok(Self { credentials, token: Mutex::new(None), last_login })
     }
@@ -372,13 +372,13 @@ mod tests {
         let parse_credentials = |user: Option<&str>, password: Option<&str>| {
             let mut options = ConnectOptions::new("h:1");
             options.user = user.map(str::to_owned);
-            options.password = password.map(str::to_owned);
+            options.password = password.map(Secret::from);
             let auth = AuthState::new(&options)?;
             Ok::<_, Error>(
                 auth.credentials().map(|login| (login.name.clone(), login.password.clone())),
             )
         };
-        let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
+        let pair = |name: &str, password: &str| Some((name.to_owned(), Secret::from(password)));
 
         assert_eq!(parse_credentials(None, None).unwrap(), None);
         assert_eq!(parse_credentials(Some("root:a:b"), None).unwrap(), pair("root", "a:b"));

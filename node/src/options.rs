@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etcdr_schemas::secrets::{Secret, hide};
 use tonic::codegen::http::Uri;
 
 use crate::error::Error;
@@ -27,10 +28,10 @@ pub struct ConnectOptions {
     /// The name of an etcd user, or `name:password`.
     pub user: Option<String>,
     /// The password for `user`.
-    pub password: Option<String>,
+    pub password: Option<Secret>,
     /// An authentication token, such as a JWT. It replaces `user` and `password`, and is never
     /// renewed.
-    pub token: Option<String>,
+    pub token: Option<Secret>,
     /// The last token that a connection with these options, or a copy of them, has obtained.
     pub last_login: LastLogin,
     /// The name to verify the server's certificate against, or `None` to use the endpoint's host.
@@ -233,7 +234,7 @@ fn reject_userinfo_or_url_list(text: &str) -> Result<(), Error> {
 }
 
 fn invalid_endpoint_error(text: &str, problem: &str) -> Error {
-    let excerpt: String = text.chars().take(200).collect();
+    let excerpt: String = hide(text).chars().take(200).collect();
     Error::Config { what: format!("invalid endpoint {excerpt:?}: {problem}") }
 }
 

@@ -14,6 +14,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use etcdr_schemas::secrets::hide;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
@@ -332,10 +333,11 @@ impl OutputTail {
         buffer.drain(..excess);
     }
 
+    /// Returns the output as a message, with secrets redacted.
     fn text(&self) -> String {
         let buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes: Vec<u8> = buffer.iter().copied().collect();
-        String::from_utf8_lossy(&bytes).into_owned()
+        hide(&String::from_utf8_lossy(&bytes)).into_owned()
     }
 
     fn last_lines(&self) -> String {

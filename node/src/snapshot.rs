@@ -261,7 +261,7 @@ impl SnapshotMessageValidator {
 
         self.accept_data(remaining_bytes, len)?;
         if self.version.is_none() && !version.is_empty() {
-            self.version = Some(call_context::sanitize_server_text(&version));
+            self.version = Some(call_context::sanitize_server_value(&version));
         }
         Ok((len > 0).then_some(blob))
     }

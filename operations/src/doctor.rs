@@ -12,6 +12,7 @@ use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
+use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Message, Notice, Subcommand, message};
 
 use crate::Clock;
@@ -115,7 +116,8 @@ impl ConfigChecker<'_> {
     }
 
     fn record_failed(&mut self, name: &str, error: &(impl Diagnose + ?Sized)) {
-        self.record_result(name, Checked::Failed, error.to_string(), Some(error.diagnosis().next));
+        let detail = hide(&error.to_string()).into_owned();
+        self.record_result(name, Checked::Failed, detail, Some(error.diagnosis().next));
     }
 
     async fn check_keys(&mut self, repository: Option<&Repository>, now: DateTime<Utc>) {

@@ -17,6 +17,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_schemas::manifest::{Encryption, Image};
 use etcdr_schemas::report::{KeyTestReport, TriedKey};
+use etcdr_schemas::secrets::IdentitySource;
 use etcdr_schemas::{Diagnose as _, ExitCode};
 pub use list::list;
 pub use rotate::{RotateRequest, Rotated};
@@ -40,7 +41,7 @@ fn snapshot_data_recipients(image: &Image) -> &[String] {
 /// Fails if a decryption key cannot be read or the storage backend fails.
 pub async fn test(
     repository: &Repository,
-    files: &[String],
+    files: &[IdentitySource],
     now: DateTime<Utc>,
 ) -> Result<KeyTestReport, RepositoryError> {
     let mut tried = Vec::new();
@@ -56,7 +57,7 @@ pub async fn test(
         let image = repository.manifest(&cluster, &snapshot).await?.manifest.image;
         let mut is_readable = image.codec.encryption.is_none();
         for file in files {
-            let identity = Identities::read(&[file])?;
+            let identity = Identities::read(&[file.expose()])?;
             let opens = match repository.open_image(&image, &identity).await {
                 Ok(_) => true,
                 Err(error) if error.exit_code() == ExitCode::Key => false,
@@ -66,7 +67,7 @@ pub async fn test(
             tried.push(TriedKey {
                 cluster: cluster.clone(),
                 snapshot,
-                identity: file.clone(),
+                identity: file.to_string(),
                 opens,
             });
         }

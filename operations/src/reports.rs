@@ -6,7 +6,6 @@ use etcdr_repository::reports::StoredReport;
 use etcdr_repository::{Error as RepositoryError, PublicKey, ReportName, Repository, SigningKey};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{Named, SignatureState};
-use etcdr_schemas::secrets::hide_in_json;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +13,7 @@ pub mod audits;
 pub mod drills;
 pub(crate) mod notify;
 pub mod period;
+mod spoiled;
 pub mod upkeep;
 
 /// A report that can be stored in a repository.
@@ -74,8 +74,7 @@ pub(crate) async fn write<R: PersistedReport>(
     let cluster = report.origin().cluster.clone();
 
     let serialize_error = |error: serde_json::Error| RepositoryError::Worker(error.to_string());
-    let json = serde_json::to_string(&report.report()).map_err(serialize_error)?;
-    let json = format!("{}\n", hide_in_json(&json));
+    let json = serde_json::to_string(&report.report()).map_err(serialize_error)? + "\n";
     repository.write_report(&cluster, name, Bytes::from(json), signing_key).await
 }
 
@@ -106,10 +105,25 @@ fn validate<R: PersistedReport>(
         return Err(ReportReadError::Unsigned);
     }
 
-    let report: R =
-        parse(&stored.bytes).map_err(|error| ReportReadError::Damaged(error.to_string()))?;
-    let actual = report.origin();
+    // The signature covers the stored bytes, so it is verified before any repair.
     let expected = ReportLocation { name, cluster, repository_id: repository.id() };
+    let result = parse_at(&stored.bytes, &expected);
+    if result.is_err()
+        && let Some(repaired) = spoiled::repair(&stored.bytes, cluster, repository.id())
+        && let Ok(report) = parse_at(&repaired, &expected)
+    {
+        return Ok(report);
+    }
+    result
+}
+
+/// Parses a report, and checks that it belongs at the `expected` location.
+fn parse_at<R: PersistedReport>(
+    bytes: &[u8],
+    expected: &ReportLocation<'_, R::Name>,
+) -> Result<R, ReportReadError> {
+    let report: R = parse(bytes).map_err(|error| ReportReadError::Damaged(error.to_string()))?;
+    let actual = report.origin();
     if actual.name == expected.name
         && actual.cluster == expected.cluster
         && actual.repository_id == expected.repository_id

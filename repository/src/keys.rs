@@ -12,6 +12,7 @@ use age::secrecy::{ExposeSecret, SecretString};
 use age::{Decryptor, EncryptError, Encryptor, Identity, IdentityFile, NoCallbacks};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::key_text;
+use etcdr_schemas::secrets::{self, PLUGIN_IDENTITY_PREFIX, hide};
 use file_key::FileKeyRecorder;
 
 use crate::error::{Error, Result};
@@ -214,12 +215,10 @@ const MIXED_RECIPIENTS_REASON: &str =
 fn encrypt_error(error: EncryptError) -> Error {
     let reason = match error {
         EncryptError::IncompatibleRecipients { .. } => MIXED_RECIPIENTS_REASON.to_owned(),
-        error => error.to_string(),
+        error => hide(&error.to_string()).into_owned(),
     };
     Error::Encrypt { reason }
 }
-
-const PLUGIN_IDENTITY_PREFIX: &str = "AGE-PLUGIN-";
 
 /// Held while a plugin decrypts, because a hardware key serves one process at a time.
 static PLUGIN: Mutex<()> = Mutex::new(());
@@ -263,13 +262,7 @@ impl Identities {
     /// Returns `true` if `text` contains one or more identities, rather than the path of a file.
     #[must_use]
     pub fn is_inline_key(text: &str) -> bool {
-        let is_key_line = |line: &str| {
-            ["AGE-SECRET-KEY-", PLUGIN_IDENTITY_PREFIX]
-                .iter()
-                .any(|prefix| line.starts_with(prefix))
-        };
-        let text = key_text::key(text.as_bytes());
-        text.starts_with("-----BEGIN") || text.lines().any(is_key_line)
+        secrets::is_inline_key(text)
     }
 
     /// Parses the contents of an identity file. `origin` identifies the file in errors.
@@ -424,7 +417,7 @@ impl Identities {
             },
             age::DecryptError::Plugin(_) => Error::BadKey {
                 origin: "the age identity plugin".into(),
-                reason: error.to_string(),
+                reason: hide(&error.to_string()).into_owned(),
             },
             other => Error::damaged(key, format!("not a valid age file: {other}")),
         };

@@ -10,6 +10,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterName;
+use crate::secrets::IdentitySource;
 use crate::units::Span;
 
 mod agent;
@@ -654,7 +655,7 @@ impl RepositoryConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreConfig {
     /// The age identity files (decryption keys) used to decrypt snapshots.
-    pub identities: Vec<String>,
+    pub identities: Vec<IdentitySource>,
 }
 
 // Notifications.

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::{fmt, io};
 
 use crate::Message;
+use crate::secrets::hide;
 
 /// The exit codes of `etcdr`. They are a stable contract, documented in `docs/cli.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -138,6 +139,21 @@ impl Diagnosis {
             None => self,
         }
     }
+}
+
+/// Returns `error` and its causes on one line, without any cause that the line already contains.
+/// An error may quote an argument or another program, so secrets are redacted.
+pub fn describe_error(error: &(impl Error + ?Sized)) -> String {
+    let mut text = error.to_string();
+    let mut next = error.source();
+    while let Some(cause) = next {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        next = cause.source();
+    }
+    hide(&text).into_owned()
 }
 
 impl Diagnose for io::Error {

@@ -17,7 +17,7 @@
 //! - [`mod@message`]: user-facing text that contains structured commands.
 //! - [`notice`]: warnings and notes with stable codes.
 //! - [`mod@escape`]: escaping of untrusted text for terminals.
-//! - [`secrets`]: redaction of secrets from text before it is displayed, stored or sent.
+//! - [`secrets`]: the types of credentials, and the redaction of secrets from messages.
 //! - [`diagnose`], [`io`]: traits that let independent crates explain errors, report progress and
 //!   read bytes at an offset.
 //! - [`file_watch`]: a re-export of the crate that guards against hung mounts. This crate does not

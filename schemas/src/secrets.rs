@@ -1,31 +1,50 @@
-//! Redacts secrets from text before it is displayed, stored or sent, so that no error leaks one.
+//! Holds credentials, and redacts secrets from messages.
+//!
+//! Data is never redacted: a result, a suggested command or a stored record may look like any
+//! secret. Credentials stay out of data because their types cannot be displayed. [`hide`] is only
+//! for log lines, for errors, which quote arguments, and for the text of another program, at the
+//! point where that text becomes a message.
 //!
 //! Some secrets are recognized by their format: age identities, minisign and PEM keys, access keys,
-//! and credentials in the user info or query of a URL. Others are recognized by their value: code
-//! that reads a password, a token or a secret URL registers it with [`remember`]. The registry is
-//! global, because a log line may contain a secret from any part of the process.
+//! and credentials in the user info or query of a URL. Others are recognized by their value, which
+//! a [`Secret`] registers. The registry is global, because a log line may contain a secret from any
+//! part of the process.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::{PoisonError, RwLock};
 
+use crate::key_text;
+
+mod credentials;
+
+pub use credentials::{IdentitySource, Secret, StoreVariables};
+
 /// The placeholder that replaces a secret.
 const REDACTED: &str = "…";
 
-/// The secrets that were registered with [`remember`], including their escaped forms.
+/// The secrets that were registered with [`remember`], including their escaped form.
 static REGISTERED_SECRETS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// The minimum length of a registered secret. A shorter one would also match inside other words.
 const MIN_REGISTERED_SECRET_LEN: usize = 8;
 /// The minimum length at which a random-looking string is treated as a credential.
 const MIN_CREDENTIAL_LEN: usize = 20;
+/// The minimum length of the data of an age identity, which is short if it names a hardware key.
+const MIN_AGE_DATA_LEN: usize = 12;
 /// The minimum length of an AWS access key ID.
 const MIN_AWS_KEY_ID_LEN: usize = 16;
 /// The base64 prefixes of minisign secret keys, with and without a passphrase. They encode the
 /// signature, key derivation and checksum algorithms.
 const MINISIGN_KEY_PREFIXES: [&str; 2] = ["RWRTY0Iy", "RWQAAEIy"];
+/// The start of an age identity that belongs to a plugin.
+pub const PLUGIN_IDENTITY_PREFIX: &str = "AGE-PLUGIN-";
+/// The start of any other age identity.
+const AGE_IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
+/// The end of both boundary lines of a PEM private key.
+const PEM_MARKER: &str = "PRIVATE KEY-----";
 
-/// Registers each line of `secret` for redaction, both verbatim and in its escaped forms.
+/// Registers each line of `secret` for redaction, both verbatim and in its escaped form.
 ///
 /// A line that is short or could be an ordinary word is ignored, because redacting it would remove
 /// that word from every message.
@@ -38,30 +57,26 @@ pub fn remember(secret: &str) {
             continue;
         }
 
-        // Also register the escaped forms that appear in logs, JSON and HTML.
-        let quoted = line.escape_debug().to_string();
-        let html = line.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        let html = html.replace('"', "&quot;").replace('\'', "&#39;");
-        registered.extend([line.to_owned(), quoted, html]);
+        // Logs and some errors quote a text in its escaped form.
+        registered.extend([line.to_owned(), line.escape_debug().to_string()]);
     }
 }
 
-/// Redacts secrets from human-readable text.
+/// Redacts secrets from a message. Never pass it data.
 #[must_use]
 pub fn hide(text: &str) -> Cow<'_, str> {
-    redact_recognizable_secrets(redact_registered_secrets(text, |_, _| true))
+    let text = map_cow(redact_registered_secrets(text), hide_in_setting);
+    map_cow(text, |text| replace_words(text, is_key_char, redact_access_key))
 }
 
-/// Redacts secrets from a JSON document.
-///
-/// A JSON string that exactly equals a registered secret is kept. Such a string is a name that
-/// happens to match the secret, and other programs need it to identify the document.
+/// Redacts only private keys and the credentials in URLs, so that every name stays whole.
 #[must_use]
-pub fn hide_in_json(json: &str) -> Cow<'_, str> {
-    redact_recognizable_secrets(redact_registered_secrets(json, |before, after| {
-        let starts_string = before.ends_with('"') && !before.ends_with("\\\"");
-        !(starts_string && after.starts_with('"'))
-    }))
+pub fn hide_in_setting(text: &str) -> Cow<'_, str> {
+    let is_url_char = |c: char| !c.is_whitespace() && !"\"'`<>#".contains(c);
+
+    let text = redact_pem_keys(text);
+    let text = map_cow(text, |text| replace_words(text, is_key_char, redact_private_key));
+    map_cow(text, |text| replace_words(text, is_url_char, redact_url_credentials))
 }
 
 /// Redacts secrets from a message written by a storage backend or its client library.
@@ -73,6 +88,24 @@ pub fn hide_in_answer(text: &str) -> Cow<'_, str> {
     map_cow(hide(text), redact_random_strings_and_queries)
 }
 
+/// Returns `true` if `text` contains one or more identities, rather than the path of a file.
+#[must_use]
+pub fn is_inline_key(text: &str) -> bool {
+    let is_key_line = |line: &str| {
+        [AGE_IDENTITY_PREFIX, PLUGIN_IDENTITY_PREFIX].iter().any(|prefix| line.starts_with(prefix))
+    };
+    let text = key_text::key(text.as_bytes());
+    text.starts_with("-----BEGIN") || text.lines().any(is_key_line)
+}
+
+/// Returns `true` if `text` has a PEM private key, or a word that is an age or minisign private
+/// key. A path or a name that merely contains such a word does not count.
+#[must_use]
+pub fn has_private_key(text: &str) -> bool {
+    let mut words = text.split(|c: char| c.is_whitespace() || c == '=');
+    text.contains(PEM_MARKER) || words.any(|word| matches!(find_private_key(word), Some((0, _))))
+}
+
 /// Applies `transform` to `text`. Borrowed text stays borrowed if `transform` does not change it.
 fn map_cow<'a>(text: Cow<'a, str>, transform: impl Fn(&str) -> Cow<'_, str>) -> Cow<'a, str> {
     match text {
@@ -81,44 +114,22 @@ fn map_cow<'a>(text: Cow<'a, str>, transform: impl Fn(&str) -> Cow<'_, str>) -> 
     }
 }
 
-/// Redacts each occurrence of a registered secret for which `should_redact` returns `true`, given
-/// the text before and after the occurrence.
-fn redact_registered_secrets(
-    text: &str,
-    should_redact: impl Fn(&str, &str) -> bool,
-) -> Cow<'_, str> {
+fn redact_registered_secrets(text: &str) -> Cow<'_, str> {
     let registered = REGISTERED_SECRETS.read().unwrap_or_else(PoisonError::into_inner);
     let mut secrets: Vec<&String> =
         registered.iter().filter(|secret| text.contains(secret.as_str())).collect();
     // Redact the longest secrets first, because one secret may contain another.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
 
-    secrets.into_iter().fold(Cow::Borrowed(text), |text, secret| {
-        let mut output = String::with_capacity(text.len());
-        let mut rest = &*text;
-        while let Some((before, after)) = rest.split_once(secret.as_str()) {
-            output.push_str(before);
-            output.push_str(if should_redact(&output, after) { REDACTED } else { secret });
-            rest = after;
-        }
-        output.push_str(rest);
-        Cow::Owned(output)
-    })
-}
-
-/// Redacts the secrets that have a recognizable format: keys, and credentials in URLs.
-fn redact_recognizable_secrets(text: Cow<'_, str>) -> Cow<'_, str> {
-    let is_key_char = |c: char| c.is_ascii_alphanumeric() || "+/=-_".contains(c);
-    let is_url_char = |c: char| !c.is_whitespace() && !"\"'`<>#".contains(c);
-
-    let text = map_cow(text, redact_pem_keys);
-    let text = map_cow(text, |text| replace_words(text, is_key_char, redact_secret_key));
-    map_cow(text, |text| replace_words(text, is_url_char, redact_url_credentials))
+    let mut text = Cow::Borrowed(text);
+    for secret in secrets {
+        text = Cow::Owned(text.replace(secret.as_str(), REDACTED));
+    }
+    text
 }
 
 /// Redacts the body of each PEM private key, whether its line breaks are real or escaped as `\n`.
 fn redact_pem_keys(text: &str) -> Cow<'_, str> {
-    const PEM_MARKER: &str = "PRIVATE KEY-----";
     if !text.contains(PEM_MARKER) {
         return Cow::Borrowed(text);
     }
@@ -170,31 +181,40 @@ fn replace_words(
     if output == text { Cow::Borrowed(text) } else { Cow::Owned(output) }
 }
 
-/// Returns the redacted form of a word that is or ends with an age, minisign or AWS key. Returns
-/// `None` for any other word.
-fn redact_secret_key(word: &str) -> Option<String> {
-    let redact_from = |index: usize| Some(format!("{}{REDACTED}", word.get(..index)?));
+fn is_key_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "+/=-_".contains(c)
+}
 
+/// Returns the redacted form of a word that ends with an age or minisign private key.
+fn redact_private_key(word: &str) -> Option<String> {
+    let (_, secret_start) = find_private_key(word)?;
+    Some(format!("{}{REDACTED}", word.get(..secret_start)?))
+}
+
+/// Returns the offsets in `word` of an age or minisign private key, and of its secret part.
+fn find_private_key(word: &str) -> Option<(usize, usize)> {
     let uppercase = word.to_ascii_uppercase();
-    for prefix in ["AGE-SECRET-KEY-", "AGE-PLUGIN-"] {
-        // A prefix that is followed by only a few characters is a mention of the format, not a key.
-        let prefix_end = uppercase.find(prefix).map(|start| start + prefix.len());
-        if let Some(prefix_end) = prefix_end.filter(|end| word.len() >= end + MIN_CREDENTIAL_LEN) {
-            return redact_from(prefix_end);
+    for prefix in [AGE_IDENTITY_PREFIX, PLUGIN_IDENTITY_PREFIX] {
+        let Some((before, rest)) = uppercase.split_once(prefix) else { continue };
+        // Bech32 puts a `1` before the data. A name such as `backstage-plugin-catalog` has none.
+        let has_data = |part: &str| part.starts_with('1') && part.len() >= MIN_AGE_DATA_LEN;
+        if rest.split('-').any(has_data) {
+            return Some((before.len(), before.len() + prefix.len()));
         }
     }
 
-    if let Some(start) = MINISIGN_KEY_PREFIXES.iter().find_map(|prefix| word.find(prefix)) {
-        return redact_from(start);
-    }
+    let start = MINISIGN_KEY_PREFIXES.iter().find_map(|prefix| word.find(prefix))?;
+    Some((start, start))
+}
 
+/// Returns the redacted form of a word that ends with an AWS access key ID.
+fn redact_access_key(word: &str) -> Option<String> {
     for prefix in ["AKIA", "ASIA"] {
-        let is_id_char = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit();
+        let is_id_char = |c: &char| c.is_ascii_uppercase() || c.is_ascii_digit();
         if let Some(start) = word.find(prefix)
-            && word.get(start..)?.chars().take_while(|c| is_id_char(*c)).count()
-                >= MIN_AWS_KEY_ID_LEN
+            && word.get(start..)?.chars().take_while(is_id_char).count() >= MIN_AWS_KEY_ID_LEN
         {
-            return redact_from(start);
+            return Some(format!("{}{REDACTED}", word.get(..start)?));
         }
     }
     None
@@ -306,9 +326,23 @@ mod tests {
             "age1qqpzry9x8gf2tvdw0s3jn54khce6mua7lqqpzry9x8gf2tvdw0s3jn54khce6mua7l",
             "RWQf6LRCGA9i53mlYecO4IzT51TGPpvWucNSCh1CBM0QTaLn73Y7GFO3",
             "unix:///run/etcd@main/c.sock:0",
+            "configmap/backstage-plugin-catalog-backend-config",
+            "secret/storage-secret-key-of-the-production-cluster",
             "default/images/20261122T070000Z-r00000000000000012345-1a2b3c4d.db.zst",
         ] {
             assert!(matches!(hide(text), Cow::Borrowed(_)), "{text}");
+        }
+    }
+
+    #[test]
+    fn private_keys_are_told_from_names_that_contain_one() {
+        let minisign = format!("untrusted comment: x\nRWQAAEIy{}", "aB3/".repeat(51));
+        let pem = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEE";
+        for text in [AGE_IDENTITY, &format!("--flag={AGE_IDENTITY}"), &minisign, pem] {
+            assert!(has_private_key(text), "{text}");
+        }
+        for text in [&format!("/app/{AGE_IDENTITY}"), "age-plugin-yubikey-for-the-operators", ""] {
+            assert!(!has_private_key(text), "{text}");
         }
     }
 
@@ -326,9 +360,6 @@ mod tests {
         ] {
             assert_eq!(hide(text), expected);
         }
-
-        let json = r#"{"cluster":"pass-word-1234","error":"\"pass-word-1234\" is bad"}"#;
-        assert_eq!(hide_in_json(json), r#"{"cluster":"pass-word-1234","error":"\"…\" is bad"}"#);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::report::{Level, Report, StatusReport};
@@ -273,7 +274,7 @@ impl Client {
 }
 
 fn agent_unreachable_error(address: &str, error: &dyn std::error::Error) -> Error {
-    Error::Unreachable { address: address.to_owned(), reason: error::format_error_chain(error) }
+    Error::Unreachable { address: address.to_owned(), reason: describe_error(error) }
 }
 
 async fn connect_unix(address: &str, path: &Path) -> Result<Channel, Error> {
@@ -307,7 +308,7 @@ async fn connect_unix(address: &str, path: &Path) -> Result<Channel, Error> {
 async fn connect_tls(address: &str, credentials: &Credentials) -> Result<Channel, Error> {
     let address_error = |error: &dyn std::error::Error| Error::Address {
         address: address.to_owned(),
-        reason: error::format_error_chain(error),
+        reason: describe_error(error),
     };
     let (Some(cacert), Some(cert), Some(key)) =
         (&credentials.cacert, &credentials.cert, &credentials.key)

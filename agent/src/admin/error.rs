@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::pb::admin as pb;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
 use prost::Message as _;
@@ -161,7 +162,7 @@ pub(super) fn to_grpc_status(error: &dyn Diagnose) -> Status {
     };
 
     let code = if permanent { Code::FailedPrecondition } else { Code::Unavailable };
-    Status::with_details(code, format_error_chain(error), failure.encode_to_vec().into())
+    Status::with_details(code, describe_error(error), failure.encode_to_vec().into())
 }
 
 /// Converts a gRPC status from the agent at `address` to an error.
@@ -193,21 +194,7 @@ pub(super) fn from_grpc_status(address: &str, status: &Status) -> Error {
 /// Returns the underlying cause of `status`, or `message` if it has none.
 fn failure_reason(status: &Status, message: String) -> String {
     match std::error::Error::source(status) {
-        Some(cause) => format_error_chain(cause),
+        Some(cause) => describe_error(cause),
         None => message,
     }
-}
-
-/// Formats an error and its causes on one line, omitting any cause that the text already contains.
-pub(super) fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next.filter(|_| text.len() < 1000) {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        next = cause.source();
-    }
-    text
 }

@@ -17,6 +17,7 @@ use crate::format::{grouped, moment, relative, seconds, span};
 /// Renders a drill report as a complete HTML document. `now` is the page's generation time.
 #[must_use]
 pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> String {
+    let report = &report.without_command_output();
     let verdict = verdict_label(report.verdict);
     let mut html = Html::start_report(format!("{verdict} · {} · recovery drill", report.cluster));
 

@@ -9,12 +9,13 @@ use etcdr_operations::reports::upkeep::{self, UpkeepReader};
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::config::{Config, Problem, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
+use etcdr_schemas::secrets::hide_in_setting;
 use etcdr_schemas::{ExitCode, NoticeKind};
 
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::options::Global;
 use crate::overrides::ConfigOverrides;
-use crate::{config, context, output, text_wrap};
+use crate::{config, context, given_secrets, output, text_wrap};
 
 /// The subcommands of `etcdr config`.
 #[derive(Debug, clap::Subcommand)]
@@ -67,9 +68,7 @@ impl Command {
                 let config =
                     config.map_err(|problems| config::invalid_config_error(&path, &problems))?;
                 report_overridden_settings(global);
-                output::print_stdout_raw(
-                    &serde_saphyr::to_string(&config).map_err(Failure::from_undiagnosed_error)?,
-                )?;
+                output::print_stdout_raw(&given_secrets::render_config(config)?)?;
             }
         }
         Ok(ExitCode::Done)
@@ -81,7 +80,9 @@ impl Command {
 fn report_overridden_settings(global: &Global) {
     let mut overrides = ConfigOverrides::default();
     global.add_overrides(&mut overrides);
+    given_secrets::replace_in_overrides(&mut overrides);
     for SettingOverride { flag, key, value } in overrides.values {
+        let value = hide_in_setting(&value.to_string()).into_owned();
         output::print_notice(&NoticeKind::ConfigOverridden.with(format!(
             "{flag} or its environment variable sets `{key}` to {value} when you run a command, \
              but the agent uses the value in the file"
@@ -96,7 +97,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
     report_overridden_settings(global);
 
     let mut report = ConfigCheckReport {
-        path: path.display().to_string(),
+        path: hide_in_setting(&path.to_string_lossy()).into_owned(),
         problems: Vec::new(),
         checks: Vec::new(),
         ok: false,

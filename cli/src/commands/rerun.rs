@@ -6,6 +6,7 @@ use etcdr_schemas::{Subcommand, SuggestedCommand, message};
 
 use super::Cli;
 use crate::exit::CliError;
+use crate::given_secrets;
 
 /// The arguments of an etcdr command, without the program's name.
 #[derive(Debug, Clone)]
@@ -24,8 +25,7 @@ struct Positionals {
 impl CommandLine {
     /// Returns the command line of this process.
     pub(super) fn current() -> Self {
-        let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-        Self { words: words.collect() }
+        Self { words: given_secrets::repeatable_arguments() }
     }
 
     /// Adds a flag without a value, unless it is present.

@@ -3,6 +3,7 @@
 //! A failure of the environment makes the drill inconclusive, and gives no verdict on the backup.
 
 use etcdr_node::Error as NodeError;
+use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::report::{DrillCheck, DrillOutcome, DrillVerdict};
 use etcdr_schemas::{Diagnose, ExitCode, Message, Subcommand, message};
 
@@ -75,7 +76,7 @@ impl ScenarioAbort {
         expected: impl Into<String>,
         error: &(impl Diagnose + ?Sized),
     ) -> Self {
-        let found = format_with_causes(error);
+        let found = describe_error(error);
         let diagnosis = error.diagnosis();
         match diagnosis.code {
             ExitCode::Damaged => Self::bad_backup(check, expected, found),
@@ -110,20 +111,6 @@ impl ScenarioAbort {
             AbortCause::Environment => DrillVerdict::NotCarriedOut,
         }
     }
-}
-
-/// Formats an error with its chain of causes, omitting causes that the text already contains.
-fn format_with_causes(error: &(impl Diagnose + ?Sized)) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let cause_text = error.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        cause = error.source();
-    }
-    text
 }
 
 /// Summarizes a member's failure in one line, using its last log line as the reason.

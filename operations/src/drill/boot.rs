@@ -213,7 +213,7 @@ impl ScenarioRunner<'_> {
         let mut connect = ConnectOptions::new(String::new());
         if restored.leases_and_auth.auth_enabled {
             connect.user = Some(ROOT_USER.to_owned());
-            connect.password = Some(SANDBOX_ROOT_PASSWORD.to_owned());
+            connect.password = Some(SANDBOX_ROOT_PASSWORD.into());
         }
 
         let mut extra_args = vec![backend_quota_flag(db_size)];

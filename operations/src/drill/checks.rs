@@ -95,6 +95,6 @@ fn failed_request_abort(check: &'static str, expected: &str, error: &NodeError) 
 /// Returns the `ETCDCTL_USER` variable for the cluster, or `None` if authentication is disabled.
 pub(super) fn etcdctl_user_env_var(cluster: &LocalCluster) -> Option<(OsString, OsString)> {
     let options = cluster.connect_options(0).ok()?;
-    let credentials = format!("{}:{}", options.user?, options.password?);
+    let credentials = format!("{}:{}", options.user?, options.password?.expose());
     Some(("ETCDCTL_USER".into(), credentials.into()))
 }

@@ -1,8 +1,6 @@
 //! Runs the scenarios that combine a lost cluster with a second problem: a different etcd version,
 //! a corrupt snapshot, or a lost key, configuration or repository.
 
-use std::collections::BTreeMap;
-
 use etcdr_node::{EtcdBinary, LocalCluster};
 use etcdr_repository::{Identities, keys};
 use etcdr_schemas::config::Config;
@@ -179,7 +177,7 @@ impl ScenarioRunner<'_> {
         let mut config = Config::default();
         config.repository.url.clone_from(&original.repository.url);
         config.restore.identities.clone_from(&original.restore.identities);
-        let variables: BTreeMap<_, _> = self.settings.variables.clone();
+        let variables = self.settings.variables.clone();
         let mut settings = Settings { config, variables, ..Settings::default() };
         // The URL alone is not enough to access the storage backend.
         let repository = &original.repository;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use etcdr_restore_engine::durable::create_dirs;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
+use etcdr_schemas::secrets::hide_in_setting;
 use serde_json::Value;
 
 use super::error::refusal;
@@ -203,6 +204,7 @@ fn describe_difference(file: &PlannedFile, existing: &[u8]) -> String {
         return text;
     }
     let [existing, planned] = [existing, &file.content].map(String::from_utf8_lossy);
+    let [existing, planned] = [&existing, &planned].map(|text| hide_in_setting(text));
     for (label, own, other) in [("has", &existing, &planned), ("lacks", &planned, &existing)] {
         let lines = own
             .lines()

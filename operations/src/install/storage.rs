@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::read_secret_file;
+use etcdr_schemas::secrets::StoreVariables;
 use etcdr_schemas::{ExitCode, key_text};
 
 use super::changes::{FileKind, PlannedFile, read_existing, replace_path};
@@ -136,7 +137,7 @@ impl Credentials {
     }
 }
 
-fn read_variables(file: &Path) -> Result<BTreeMap<String, String>, Error> {
+fn read_variables(file: &Path) -> Result<StoreVariables, Error> {
     let mut settings = Settings::default();
     settings.config.repository.credentials_file = Some(file.display().to_string());
     settings.storage_variables()

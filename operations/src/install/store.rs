@@ -129,7 +129,7 @@ async fn check_same_repository(
 ) -> Result<(), Error> {
     let mut old = Settings { config: current.config.clone(), ..Settings::default() };
     let address =
-        |it: &Settings| Some(it.location().ok()?.canonical_name(&it.storage_variables().ok()?));
+        |it: &Settings| Some(it.location().ok()?.canonical_name(&*it.storage_variables().ok()?));
     let has_same_url = old.config.repository.url == planned.config.repository.url;
     if address(&old).map_or(has_same_url, |old| Some(old) == address(planned)) {
         return Ok(());

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcdr_schemas::EtcdVersion;
+use etcdr_schemas::secrets::hide;
 use serde_json::Value;
 
 use super::layout::list_paths_with_prefix;
@@ -149,7 +150,7 @@ fn fatal_error_in_json(entry: &Value) -> Option<String> {
 
 /// Returns the first line of an error, up to a limit.
 pub(super) fn abbreviate(error: &str) -> String {
-    error.lines().next().unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect()
+    hide(error).lines().next().unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect()
 }
 
 /// Returns the flag or the variable that an error rejects, and its value if only that is invalid.

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use etcdr_schemas::secrets::hide;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -18,7 +19,7 @@ pub(crate) async fn run_program(program: &str, arguments: &[&str]) -> Result<Str
         Ok(Ok(output)) if output.status.success() => {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Ok(Ok(output)) => hide(String::from_utf8_lossy(&output.stderr).trim()).into_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "it timed out".to_owned(),
     };

@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, Work, newest};
-use etcdr_schemas::report::{DoubtfulReport, DrillCheck, DrillHistory, DrillReport, DrillVerdict};
+use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId, Notice, NoticeKind};
 use futures_util::StreamExt as _;
 
@@ -86,8 +86,7 @@ pub async fn conclude(
     let store_report = async {
         let key = settings.drill_signing_key()?;
         Ok::<_, Error>(
-            reports::write(repository, without_command_output(report.clone()), key.as_ref())
-                .await?,
+            reports::write(repository, report.without_command_output(), key.as_ref()).await?,
         )
     };
     if let Err(error) = store_report.await {
@@ -98,16 +97,6 @@ pub async fn conclude(
     }
 
     Concluded { report, notices: warnings }
-}
-
-/// Removes the output of custom commands, because reports are not encrypted, and agents serve them.
-fn without_command_output(mut report: DrillReport) -> DrillReport {
-    for check in report.scenarios.iter_mut().flat_map(|run| &mut run.checks) {
-        if check.name == DrillCheck::EXEC {
-            check.note = None;
-        }
-    }
-    report
 }
 
 /// Returns the last verdict that was sent to the webhook, according to the newest valid report.
@@ -231,7 +220,7 @@ async fn read_report(
     let result = result.and_then(|report| {
         match report.as_ref().and_then(|report| reason_if_implausible(report, stored_at, now)) {
             Some(reason) => Err(ReportReadError::Damaged(reason.to_owned())),
-            None => Ok(report.map(without_command_output)),
+            None => Ok(report.as_ref().map(DrillReport::without_command_output)),
         }
     });
     (drill, result)

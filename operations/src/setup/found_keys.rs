@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use etcdr_repository::{FoundKeys, Identities, PublicKey};
+use etcdr_repository::{FoundKeys, PublicKey};
 use etcdr_schemas::config::Config;
+use etcdr_schemas::secrets::IdentitySource;
 use etcdr_schemas::{Notice, NoticeKind};
 
 /// Reads each `signing.pub` and `drill.pub` beside the key files in `config`, unless such a key is
@@ -15,9 +16,9 @@ pub fn find_public_keys(config: &Config) -> (FoundKeys, Vec<Notice>) {
     let mut found = FoundKeys::default();
     let mut notes = Vec::new();
 
-    let identities = restore.identities.iter().filter(|it| !Identities::is_inline_key(it));
+    let identities = restore.identities.iter().filter_map(IdentitySource::path);
     let others = [&repository.signing_key, &repository.public_key, &drills.signing_key];
-    let files = identities.chain(others.into_iter().flatten());
+    let files = identities.chain(others.into_iter().flatten().map(String::as_str));
     let directories: BTreeSet<_> = files.filter_map(|file| Path::new(file).parent()).collect();
     for directory in directories {
         let file = directory.join("signing.pub");

@@ -203,7 +203,8 @@ mod tests {
                 .map(|public_key| etcdr_schemas::config::TrustedKey { public_key, until: None })
                 .into_iter()
                 .collect();
-            settings.config.restore.identities = identities.split_whitespace().map(path).collect();
+            settings.config.restore.identities =
+                identities.split_whitespace().map(|name| path(name).into()).collect();
 
             let file = format!("{recipient}.recipient");
             let recipients = Some(path(&file)).filter(|file| Path::new(file).exists());

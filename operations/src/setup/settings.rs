@@ -18,6 +18,7 @@ use etcdr_repository::{
 use etcdr_schemas::checksums::ChecksumSecret;
 use etcdr_schemas::config::{Config, EXTERNAL_URL_PREFIX, PRIMARY, Problem, ScheduleConfig};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
+use etcdr_schemas::secrets::{IdentitySource, Secret, StoreVariables};
 use etcdr_schemas::{Sha256Digest, key_text};
 
 use crate::Error;
@@ -47,7 +48,7 @@ pub struct Settings {
     /// The resolved configuration.
     pub config: Config,
     /// The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables.
-    pub variables: BTreeMap<String, String>,
+    pub variables: StoreVariables,
     /// The command-line options that have no equivalent in the configuration file.
     pub typed: CommandLineOptions,
     /// The observer that is notified while requests wait for the storage backend.
@@ -84,9 +85,9 @@ pub struct CommandLineOptions {
     /// The endpoints to use instead of the configured endpoint.
     pub endpoints: Vec<String>,
     /// The password of the etcd user.
-    pub password: Option<String>,
+    pub password: Option<Secret>,
     /// An authentication token to use instead of a user and a password.
-    pub token: Option<String>,
+    pub token: Option<Secret>,
     /// The name that the members' certificates must contain, in place of their host names.
     pub server_name: Option<String>,
     /// The ID of a repository whose `etcdr.json` is lost.
@@ -133,6 +134,7 @@ impl Settings {
             }
         }
 
+        let variables = variables.into_iter().collect();
         let settings = Self { config, variables, ..Self::default() };
         if settings.config.has_etcd()
             && let Err(error) =
@@ -154,10 +156,10 @@ impl Settings {
             return Err(Error::NoEtcd);
         }
 
-        let file = self.config.etcd.password_file.as_deref();
-        let password = match &self.typed.password {
-            Some(password) => Some(password.clone()),
-            None => file.map(|file| read_secret(file, key_text::password)).transpose()?,
+        let password = match (&self.typed.password, &self.config.etcd.password_file) {
+            (Some(password), _) => Some(password.clone()),
+            (None, Some(file)) => Some(read_secret(file, key_text::password)?.into()),
+            (None, None) => None,
         };
         Ok(self.connect_options(&self.config.etcd.endpoint, password))
     }
@@ -195,7 +197,7 @@ impl Settings {
 
     /// Returns the options for connecting to `endpoint` with the configured credentials and
     /// timeouts.
-    fn connect_options(&self, endpoint: &str, password: Option<String>) -> ConnectOptions {
+    fn connect_options(&self, endpoint: &str, password: Option<Secret>) -> ConnectOptions {
         let etcd = &self.config.etcd;
         let mut options = ConnectOptions::new(endpoint);
         options.cacert = etcd.cacert.as_ref().map(PathBuf::from);
@@ -236,7 +238,7 @@ impl Settings {
     ///
     /// A secondary repository with its own credentials file does not inherit the environment, whose
     /// endpoint and session token belong to another storage backend.
-    pub(crate) fn storage_variables(&self) -> Result<BTreeMap<String, String>, Error> {
+    pub(crate) fn storage_variables(&self) -> Result<StoreVariables, Error> {
         let repository = &self.config.repository;
         let ignores_environment = repository.is_copy() && repository.credentials_file.is_some();
         let mut variables = self.variables.clone();
@@ -276,7 +278,7 @@ impl Settings {
         let remembered: Vec<_> =
             self.host_state().iter().flat_map(checksum_secrets::read).collect();
         ChecksumKeys::new(self.signing_key().ok().flatten().as_ref(), &remembered)
-            .with_identities(self.config.restore.identities.clone(), self.may_run_key_plugins)
+            .with_identities(self.identity_texts(), self.may_run_key_plugins)
     }
 
     /// Records a secret with which this host encrypts checksums.
@@ -505,18 +507,23 @@ impl Settings {
     /// # Errors
     /// Fails if a file cannot be read or does not contain a decryption key.
     pub fn identities(&self) -> Result<Identities, Error> {
-        Ok(Identities::read(&self.config.restore.identities)?)
+        Ok(Identities::read(&self.identity_texts())?)
+    }
+
+    fn identity_texts(&self) -> Vec<String> {
+        let sources = self.config.restore.identities.iter();
+        sources.map(IdentitySource::expose).map(str::to_owned).collect()
     }
 
     /// Returns the heartbeat URL (a dead man's switch), if one is configured.
     ///
     /// # Errors
     /// Returns [`Error::Local`] if the URL file cannot be read.
-    pub fn heartbeat(&self) -> Result<Option<String>, Error> {
+    pub fn heartbeat(&self) -> Result<Option<Secret>, Error> {
         let watch = &self.config.watch;
         match &watch.heartbeat_url_file {
             Some(file) => read_url(file).map(Some),
-            None => Ok(watch.heartbeat_url.clone()),
+            None => Ok(watch.heartbeat_url.as_deref().map(Secret::from)),
         }
     }
 
@@ -524,7 +531,7 @@ impl Settings {
     ///
     /// # Errors
     /// Returns [`Error::Local`] if the URL file cannot be read.
-    pub fn webhook(&self) -> Result<Option<String>, Error> {
+    pub fn webhook(&self) -> Result<Option<Secret>, Error> {
         let file = self.config.notify.url_file.as_deref();
         file.map(read_url).transpose()
     }
@@ -571,9 +578,9 @@ fn read_credentials(file: &str) -> Result<BTreeMap<String, String>, Error> {
 }
 
 /// Reads the first line of a file that is not blank.
-fn read_url(file: &str) -> Result<String, Error> {
+fn read_url(file: &str) -> Result<Secret, Error> {
     let text = read_secret(file, |bytes| Ok(key_text::key(bytes)))?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
+    Ok(text.lines().next().unwrap_or_default().into())
 }
 
 fn read_secret(file: &str, decode: fn(&[u8]) -> io::Result<String>) -> Result<String, Error> {

@@ -1,12 +1,12 @@
 //! Sends requests to configured webhook and heartbeat URLs. The URLs are secrets, so errors never
 //! contain them.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcdr_schemas::backoff::Backoff;
-use etcdr_schemas::{file_watch, secrets};
+use etcdr_schemas::file_watch;
+use etcdr_schemas::secrets::Secret;
 use reqwest::{Client, RequestBuilder, StatusCode, redirect};
 use tokio::time::{Instant, sleep};
 
@@ -55,8 +55,8 @@ impl From<reqwest::Error> for Error {
 ///
 /// # Errors
 /// Returns the error of the last attempt.
-pub async fn call(url: &str) -> Result<(), Error> {
-    secrets::remember(url);
+pub async fn call(url: &Secret) -> Result<(), Error> {
+    let url = url.expose();
     let client = build_client(url, redirect::Policy::default)?;
     for delay in CALL_RETRY_DELAYS {
         match send_request(client.get(url)).await {
@@ -73,18 +73,13 @@ pub async fn call(url: &str) -> Result<(), Error> {
 /// # Errors
 /// Returns the error of the last attempt.
 pub async fn post(
-    url: &str,
+    url: &Secret,
     json: Bytes,
     idempotency_key: &str,
     retry_for: Duration,
     random: &(dyn Fn() -> u32 + Send + Sync),
 ) -> Result<(), Error> {
-    secrets::remember(url);
-    let json = match secrets::hide_in_json(&String::from_utf8_lossy(&json)) {
-        Cow::Owned(redacted) => Bytes::from(redacted),
-        Cow::Borrowed(_) => json.clone(),
-    };
-
+    let url = url.expose();
     // Do not follow redirects. They would turn the POST into a GET, which succeeds without
     // delivering the message.
     let client = build_client(url, redirect::Policy::none)?;
@@ -167,7 +162,7 @@ mod tests {
                     lines.get_mut().write_all(response.as_bytes()).await.unwrap();
                 }
             });
-            let status = call(&url).await.err().map(|error| match error {
+            let status = call(&url.into()).await.err().map(|error| match error {
                 Error::Refused(status) => status.as_u16(),
                 Error::Silent(error) => panic!("{error}"),
             });

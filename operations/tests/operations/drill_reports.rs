@@ -166,6 +166,27 @@ async fn only_reports_signed_by_trusted_keys_are_accepted() {
     assert_eq!(fixture.read(&strict, &[], 1).await.history.earlier, 3);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn signed_report_that_an_earlier_version_redacted_is_read() {
+    let fixture = Fixture::new().await;
+    let pair = sign::generate().unwrap();
+    let key = SigningKey::parse(&pair.secret_file, "s").unwrap();
+    let time = fixture.hours_ago(1);
+    let whole = report(&fixture.repository, time, "\"http://h?key=1\" failed");
+    let spoiled = whole.to_string().replace("key=1\\", "key=…").replace("00000000", "…");
+    let spoiled = spoiled.replace("\"default\"", "\"de…\"");
+    assert!(serde_json::from_str::<Value>(&spoiled).is_err(), "{spoiled}");
+
+    let (cluster, drill) = (ClusterName::default(), DrillId::new(time, 7));
+    let written = fixture.repository.write_report(&cluster, drill, spoiled.into(), Some(&key));
+    written.await.unwrap();
+
+    let keys = [PublicKey::parse(&pair.public_file, "p").unwrap()];
+    let stored = fixture.read(&fixture.repository, &keys, 20).await;
+    let expected = serde_json::from_str(&whole.to_string().replace("key=1", "key=…")).unwrap();
+    assert_eq!(stored.newest, Some(expected), "{:?}", stored.history.doubtful);
+}
+
 /// Starts a webhook server that responds with `codes` in order, and then with 200. Returns its URL
 /// and the requests that it receives.
 async fn start_webhook(codes: &'static [u16]) -> (String, Arc<Mutex<Vec<String>>>) {
@@ -237,7 +258,7 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
     ];
     for (minute, (verdict, calls, notified, warning)) in (0..).zip(drills) {
         let time = now - TimeDelta::minutes(30 - minute);
-        let mut report = report(&repository, time, "in one sentence");
+        let mut report = report(&repository, time, "ASIAPACIFICPRODUCTION lacks pg://a:b@c");
         report["verdict"] = verdict.into();
 
         let before = requests.lock().unwrap().len();
@@ -269,8 +290,10 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
     assert_eq!(notice["event"], "backup_bad");
     assert_eq!(
         notice["text"],
-        "etcd cluster default: the backup failed its restore drill. Result: in one sentence"
+        "etcd cluster default: the backup failed its restore drill. Result: \
+         ASIAPACIFICPRODUCTION lacks pg://a:b@c"
     );
+    assert_eq!(stored.newest.unwrap().summary, "ASIAPACIFICPRODUCTION lacks pg://a:b@c");
 }
 
 #[tokio::test(flavor = "multi_thread")]

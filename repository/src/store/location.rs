@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use etcdr_schemas::secrets;
+use etcdr_schemas::secrets::{self, StoreVariables};
 use url::Url;
 
 use super::retry::{DEFAULT_RETRY_DURATION, StoreWatch};
@@ -270,7 +270,7 @@ fn invalid_location_error(text: &str, reason: impl Into<String>) -> Error {
 #[derive(Clone)]
 pub struct StoreOptions {
     /// The `AWS_*`, `AZURE_*` and `GOOGLE_*` variables. Other names are ignored.
-    pub variables: BTreeMap<String, String>,
+    pub variables: StoreVariables,
     /// A PEM file with private CA certificates, which are trusted in addition to the system's.
     pub ca_bundle: Option<PathBuf>,
     /// The timeout for establishing a connection.
@@ -299,7 +299,7 @@ pub struct StoreOptions {
 impl Default for StoreOptions {
     fn default() -> Self {
         Self {
-            variables: BTreeMap::new(),
+            variables: StoreVariables::default(),
             ca_bundle: None,
             connect_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(120),
@@ -321,7 +321,7 @@ impl StoreOptions {
         let is_storage_variable = |name: &str| {
             ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|prefix| name.starts_with(prefix))
         };
-        let variables: BTreeMap<_, _> = variables
+        let variables: StoreVariables = variables
             .into_iter()
             .filter(|(name, value)| is_storage_variable(name) && trim_value(value).is_some())
             .collect();
@@ -333,10 +333,9 @@ impl StoreOptions {
 }
 
 impl fmt::Debug for StoreOptions {
-    /// Prints only the names of the variables, because their values may be secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreOptions")
-            .field("variables", &self.variables.keys().collect::<Vec<_>>())
+            .field("variables", &self.variables)
             .field("ca_bundle", &self.ca_bundle)
             .finish_non_exhaustive()
     }
@@ -498,8 +497,8 @@ fn trim_value(value: &str) -> Option<&str> {
 /// Returns [`Error::BadVariable`] for the first invalid variable. The error omits the value.
 pub(crate) fn validate_store_variables(
     variables: &BTreeMap<String, String>,
-) -> Result<BTreeMap<String, String>> {
-    let mut validated = BTreeMap::new();
+) -> Result<StoreVariables> {
+    let mut validated = StoreVariables::default();
     for (name, value) in variables {
         let Some(value) = trim_value(value) else { continue };
         if let Some(reason) = invalid_value_reason(expected_variable_format(name), value) {

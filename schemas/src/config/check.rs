@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 
 use super::{Config, LogFormat, MONITOR_ONLY_ENDPOINT, PRIMARY};
+use crate::secrets::hide;
 use crate::units::Span;
 
 /// An error in the configuration file.
@@ -20,9 +21,10 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem with the setting at `path`.
+    /// Creates a problem with the setting at `path`. Both texts may quote the file, so secrets are
+    /// redacted.
     pub fn new(path: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { path: path.into(), what: message.into() }
+        Self { path: hide(&path.into()).into_owned(), what: hide(&message.into()).into_owned() }
     }
 }
 
@@ -667,7 +669,7 @@ mod tests {
                 config.schedules == Config::default().schedules
             }),
             (json!({"restore": {"identities": "/key"}}), "", |config| {
-                config.restore.identities == ["/key"]
+                config.restore.identities == ["/key".to_owned().into()]
             }),
             (json!({"drills": {"scenarios": "latest"}}), "", |config| {
                 config.drills.scenarios.len() == 1

@@ -38,6 +38,21 @@ pub struct DrillReport {
     pub scenarios: Vec<DrillRun>,
 }
 
+impl DrillReport {
+    /// Returns the report without the custom commands and their output, which may contain secrets.
+    /// Every form of the report that is stored or shared starts from this one.
+    #[must_use]
+    pub fn without_command_output(&self) -> Self {
+        let mut report = self.clone();
+        for check in report.scenarios.iter_mut().flat_map(|run| &mut run.checks) {
+            if check.name == DrillCheck::EXEC {
+                check.note = None;
+            }
+        }
+        report
+    }
+}
+
 /// The verdict of a drill. A drill that could not run does not indicate whether the backup is good.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,

@@ -1,6 +1,7 @@
 //! With default settings, no command exposes a secret or trusts a stranger.
 
 mod commands;
+mod lookalikes;
 mod signatures;
 
 use std::fs;

@@ -11,7 +11,6 @@ use etcdr_agent::pages;
 use etcdr_operations::exit_code;
 use etcdr_operations::reports::period::{self, Period};
 use etcdr_schemas::report::{DrillDay, DrillHistory, DrillPeriod, DrillSummary, DrillVerdict};
-use etcdr_schemas::secrets::hide_in_json;
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use super::reports::{load_drills, warn_about_untrusted_reports, write_file};
@@ -84,7 +83,7 @@ impl Args {
 
         warn_about_unusable_reports(&period);
         if let Some(file) = &self.html {
-            write_file(file, hide_in_json(&pages::render_period(&period)).as_bytes())?;
+            write_file(file, pages::render_period(&period).as_bytes())?;
         }
         let code = exit_code::of_period(period.result);
         output::print(global.output, period, render_period)?;

@@ -1,7 +1,8 @@
 //! The flags with which a recovery logs in to etcd.
 
-use std::path::{self, PathBuf};
+use std::path::PathBuf;
 
+use crate::given_secrets::repeatable_path;
 use crate::overrides::ConfigOverrides;
 
 #[derive(Debug, clap::Args)]
@@ -52,8 +53,7 @@ impl LoginFlags {
         ];
         for (flag, file) in files {
             let Some(file) = file else { continue };
-            let file = path::absolute(file).unwrap_or_else(|_| file.clone());
-            arguments.extend([flag.to_owned(), file.display().to_string()]);
+            arguments.extend([flag.to_owned(), repeatable_path(file)]);
         }
         arguments
     }

@@ -33,11 +33,9 @@ pub(super) fn restore_command_for_other_host(
 
     for identity in &config.restore.identities {
         // A decryption key from a pipe or the environment has no path that can be reused.
-        let file = Path::new(identity);
-        let file = if is_reusable_key_file(file) {
-            quote_absolute_path(file)?
-        } else {
-            "IDENTITY-FILE".to_owned()
+        let file = match identity.path().map(Path::new) {
+            Some(file) if is_reusable_key_file(file) => quote_absolute_path(file)?,
+            _ => "IDENTITY-FILE".to_owned(),
         };
         words.push(format!("--identity {file}"));
     }

@@ -2,9 +2,10 @@
 
 use etcdr_operations::Error;
 use etcdr_operations::restore::{self, PlannedRestore, RestoreRefusal, old_cluster};
-use etcdr_schemas::{Message, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
+use etcdr_schemas::{Message, Notice, NoticeKind, message};
 
 use super::Args;
+use crate::commands::rerun::CommandLine;
 use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::{context, scratch};
@@ -57,8 +58,7 @@ pub(super) fn is_refusal(failure: &Failure) -> bool {
 }
 
 fn with_override_commands(refusal: RestoreRefusal, args: &Args) -> Failure {
-    let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    let rerun = words.fold(Subcommand::Rerun.command(), SuggestedCommand::value);
+    let rerun = CommandLine::current().into_command();
 
     let mut advice = Message::default();
     if let RestoreRefusal::NestedData { nested, .. } = &refusal

@@ -37,7 +37,7 @@ impl AuthStateSource<'_> {
         // etcd takes the user from the client certificate, unless the request has a token.
         let needs_token =
             self.options.cert.is_some() && Behavior::IgnoresTokenWithoutAuth.is_in(self.version);
-        let token = needs_token.then(|| PLACEHOLDER_TOKEN.to_owned());
+        let token = needs_token.then(|| PLACEHOLDER_TOKEN.into());
         let anonymous =
             ConnectOptions { user: None, password: None, token, ..self.options.clone() };
 

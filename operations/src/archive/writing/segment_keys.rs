@@ -1,9 +1,9 @@
 //! Keeps the keys of an archive writer up to date.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etcdr_repository::{Recipients, Repository, SigningKey};
+use etcdr_schemas::secrets::StoreVariables;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::Archiver;
@@ -22,7 +22,7 @@ pub(super) const REPOSITORY_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A save records a new recipient list in the local state before it starts. The segments after a
 /// snapshot therefore have its keys, so that the new keys alone restore them.
 struct LocalInputs {
-    storage_variables: Option<BTreeMap<String, String>>,
+    storage_variables: Option<StoreVariables>,
     recipients: Option<Recipients>,
     public_key: Option<String>,
 }

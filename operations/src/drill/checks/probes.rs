@@ -6,6 +6,7 @@ use std::time::Duration;
 use etcdr_node::{Error as NodeError, SpawnOptions, shell};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
+use etcdr_schemas::secrets::hide;
 
 use super::super::abort::ScenarioAbort;
 use super::super::defects::Defect;
@@ -86,7 +87,7 @@ impl ScenarioRunner<'_> {
         };
 
         self.checks.record(names::EXEC, passed, expected, found);
-        let note = format!("$ {}\n{output}", command.to_string_lossy());
+        let note = format!("$ {}\n{output}", hide(&command.to_string_lossy()));
         self.checks.annotate_last_check(note.trim_end());
     }
 }

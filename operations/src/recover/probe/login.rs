@@ -82,7 +82,7 @@ mod tests {
             let mut connect = ConnectOptions::new("https://127.0.0.1:2379");
             add_login(&mut connect, &settings, &files).unwrap();
             assert_eq!(connect.user.as_deref(), user, "{saved}");
-            assert_eq!(connect.password.as_deref(), user.map(|_| "secret"), "{saved}");
+            assert_eq!(connect.password, user.map(|_| "secret".into()), "{saved}");
             assert_eq!(connect.cert.is_some(), has_cert, "{saved}");
         }
     }

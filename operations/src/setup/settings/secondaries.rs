@@ -158,7 +158,10 @@ mod tests {
         let config = json!({"repositories": [{"name": "second", "url": "s3://bucket/prefix"}]});
         let settings = Settings {
             config: serde_json::from_value(config).unwrap(),
-            variables: variables.map(|(name, value)| (name.into(), value.into())).into(),
+            variables: variables
+                .map(|(name, value)| (name.into(), value.into()))
+                .into_iter()
+                .collect(),
             ..Settings::default()
         };
 

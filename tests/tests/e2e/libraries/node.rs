@@ -452,7 +452,7 @@ async fn only_root_can_take_snapshots_with_authentication(version: &EtcdVersion)
     let as_user = |user: &str, password: &str| {
         let mut options = no_credentials.clone();
         options.user = Some(user.to_owned());
-        options.password = Some(password.to_owned());
+        options.password = Some(password.into());
         options
     };
 

@@ -2,6 +2,7 @@
 
 use etcdr_node::SrvDiscovery;
 use etcdr_operations::OperationKind;
+use etcdr_schemas::secrets::Secret;
 
 use crate::commands::etcdctl_compat::parse_go_bool;
 use crate::context;
@@ -36,7 +37,7 @@ pub(super) struct AccessFlags {
     /// which keeps it out of the process list
     #[arg(long, value_name = "TOKEN", env = "ETCDCTL_AUTH_JWT_TOKEN")]
     #[arg(hide_env_values = true)]
-    auth_jwt_token: Option<String>,
+    auth_jwt_token: Option<Secret>,
 }
 
 impl AccessFlags {
