@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::support::at_rest::EncryptionConfig;
 
 mod content;
@@ -83,8 +83,8 @@ pub struct KindCounts(BTreeMap<(Option<String>, String), KindChanges>);
 /// # Errors
 /// Fails if either source is corrupt or cannot be read.
 pub async fn compare(
-    before: &KeySource,
-    after: &KeySource,
+    before: &Keyspace,
+    after: &Keyspace,
     rules: &DiffRules,
     restored: &Selection,
 ) -> Result<Differences, Error> {

@@ -17,7 +17,7 @@ use crate::archive::{FoundPoint, MakeFile};
 use crate::backup_cache::is_unreadable_object;
 use crate::lookup::depth::{Locate, Verify};
 use crate::lookup::files::FetchedFile;
-use crate::lookup::key_reader::{self, KeyMatches, KeySource, Values};
+use crate::lookup::keyspace::{self, KeyMatches, Keyspace, Values};
 use crate::lookup::local::{PlainDatabaseFile, database_path, wal_notices};
 use crate::lookup::query::describe_point_in_time;
 use crate::lookup::{Reference, Resolution, Resolver, Source};
@@ -27,7 +27,7 @@ use crate::{Error, verify};
 /// The etcd keys of a recovery point, ready to be read.
 pub struct Keys {
     /// The reader for the keys.
-    pub source: KeySource,
+    pub source: Keyspace,
     /// A name that keeps referring to the same data, unlike `latest` or `now`.
     pub label: String,
     /// Whether the keys come from a corrupt snapshot, so that some may be missing.
@@ -51,11 +51,11 @@ pub struct KeysPosition {
 }
 
 impl Keys {
-    const fn new(source: KeySource, label: String) -> Self {
+    const fn new(source: Keyspace, label: String) -> Self {
         Self { source, label, is_corrupt: false, listed: None, cluster_id: None, position: None }
     }
 
-    fn from_point_in_time(source: KeySource, point: &FoundPoint) -> Self {
+    fn from_point_in_time(source: Keyspace, point: &FoundPoint) -> Self {
         let keys = Self::new(source, point.pinned_name());
         let at = point.at.unwrap_or(point.base.time());
         let position = Some(KeysPosition { revision: point.revision, at });
@@ -87,7 +87,7 @@ impl Resolver<'_> {
             let Keys { source, is_corrupt, listed, .. } = keys?;
             let progress = Arc::clone(&self.progress);
             let matches =
-                key_reader::read_with_progress(source, selector.clone(), values, progress).await?;
+                keyspace::read_with_progress(source, selector.clone(), values, progress).await?;
             Ok(FoundKeys { matches, is_corrupt, listed })
         };
 
@@ -210,7 +210,7 @@ impl Resolver<'_> {
                 let plain = self.open_plain_database(&database, new_file).await?;
                 let stamp = FileStamp::of(&database);
                 stamp.check(verify_checksum(&plain.path(), &label, notices).await, |()| false)?;
-                Ok(Keys::new(KeySource::file(&plain.path())?, label))
+                Ok(Keys::new(Keyspace::file(&plain.path())?, label))
             }
         }
     }
@@ -230,7 +230,7 @@ impl Resolver<'_> {
                 let (finder, cached) =
                     (opened.finder(&identities), opened.cached_in(&self.scratch));
                 let finder = finder.with_repository(&cached);
-                let keys = KeySource::snapshot(&finder, &snapshot.id).await?;
+                let keys = Keyspace::snapshot(&finder, &snapshot.id).await?;
                 let (revision, at) = (snapshot.id.revision(), snapshot.id.time());
                 Ok(Keys {
                     position: Some(KeysPosition { revision, at }),
@@ -243,14 +243,14 @@ impl Resolver<'_> {
                 let identities = opened.settings.identities()?;
                 let (finder, cached) =
                     (opened.finder(&identities), opened.cached_in(&self.scratch));
-                let keys = KeySource::point(&finder.with_repository(&cached), &point).await?;
+                let keys = Keyspace::point(&finder.with_repository(&cached), &point).await?;
                 Ok(Keys::from_point_in_time(keys, &point))
             }
             Source::External(fetched) => open_external_keyspace(&fetched),
             Source::File(path) | Source::DataDirectory(path) => {
                 let label = path.display().to_string();
                 let plain = self.open_plain_database(&database_path(path)?, new_file).await?;
-                Ok(Keys::new(KeySource::file(&plain.path())?, label))
+                Ok(Keys::new(Keyspace::file(&plain.path())?, label))
             }
         }
     }
@@ -279,7 +279,7 @@ fn needs_fallback(result: &Result<FoundKeys, Error>, is_point_in_time: bool) -> 
 
 fn open_external_keyspace(fetched: &FetchedFile) -> Result<Keys, Error> {
     let label = format!("{:08x}", fetched.file.facts.id.nonce());
-    Ok(Keys::new(KeySource::file(&fetched.path())?, label))
+    Ok(Keys::new(Keyspace::file(&fetched.path())?, label))
 }
 
 /// Returns `true` if pages of the base snapshot are unreadable. A HashKV mismatch does not qualify,

@@ -30,7 +30,7 @@ mod checked;
 pub mod data_loss;
 pub(crate) mod depth;
 pub mod files;
-pub mod key_reader;
+pub mod keyspace;
 pub(crate) mod local;
 pub(crate) mod query;
 pub(crate) mod records;

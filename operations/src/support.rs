@@ -9,6 +9,7 @@ pub(crate) mod go_yaml;
 pub(crate) mod key_prefix;
 pub(crate) mod managed;
 pub(crate) mod memory;
+pub(crate) mod object_keys;
 pub(crate) mod peer_addresses;
 pub(crate) mod response_timeout;
 pub mod schedule;

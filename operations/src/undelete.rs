@@ -29,7 +29,6 @@ mod confirm;
 mod cron_job;
 mod file;
 mod identity;
-mod keys;
 mod live;
 mod loss;
 mod options;
@@ -78,7 +77,7 @@ pub struct Objects {
     /// The name of the recovery point.
     pub from: String,
     /// The requested objects and their dependencies.
-    pub all: Vec<Object>,
+    pub all: Vec<SavedObject>,
     /// The revisions that are unreadable because of corruption.
     pub unread: Vec<UnreadRevisions>,
     /// The requested names that match no key in the recovery point.
@@ -90,7 +89,7 @@ pub struct Objects {
 impl Objects {
     /// Adds the objects of another recovery point. A requested object replaces a dependency.
     pub fn merge(&mut self, other: Self) {
-        let is_requested = |object: &Object| object.inclusion_reason != InclusionReason::Dependency;
+        let is_requested = |object: &SavedObject| object.inclusion_reason != InclusionReason::Dependency;
         let requested: HashSet<_> =
             other.all.iter().filter(|it| is_requested(it)).map(|it| it.key.clone()).collect();
         self.all.retain(|object| is_requested(object) || !requested.contains(&object.key));
@@ -112,7 +111,7 @@ impl Objects {
 
 /// An etcd key and its value at the recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Object {
+pub struct SavedObject {
     /// The etcd key.
     pub key: Bytes,
     /// The value as etcd stored it, which may be encrypted at rest.
@@ -124,7 +123,7 @@ pub struct Object {
     cause: Option<caused::Cause>,
 }
 
-impl Object {
+impl SavedObject {
     /// Returns `true` if the object's value was not read, because the object is always skipped.
     #[must_use]
     pub fn is_omitted(&self) -> bool {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use etcdr_operations::diff::{self, ArchivedWrites, Detail, DiffRules, Differences, RevertGroup};
 use etcdr_operations::exit_code;
 use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::key_reader::{self, find_saved_encryption_configs};
+use etcdr_operations::lookup::keyspace::{self, find_saved_encryption_configs};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
@@ -90,7 +90,7 @@ impl Args {
 
         let [from, to] = self.open(global, [&self.from, to_name]).await?;
         let writes = ArchivedWrites::between(&to.global.settings, &from.value, &to.value);
-        let selector = key_reader::resolve_kinds([&from.value.source, &to.value.source], selector);
+        let selector = keyspace::resolve_kinds([&from.value.source, &to.value.source], selector);
         let mut rules = DiffRules {
             selector: selector.await.map_err(|error| flags.explain_ambiguous_name(error.into()))?,
             all_kinds: self.all_kinds,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::key_reader::{KeyMatches, Values};
+use etcdr_operations::lookup::keyspace::{KeyMatches, Values};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::support::at_rest::EncryptionConfig;

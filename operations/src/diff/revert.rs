@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 
 /// The maximum length of the names in one command. Linux limits the argument of `sh -c` to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
@@ -59,7 +59,7 @@ impl Differences {
     /// Fails if `newest` is corrupt or cannot be read.
     pub async fn exclude_changed_again(
         &mut self,
-        newest: &KeySource,
+        newest: &Keyspace,
         rules: &DiffRules,
     ) -> Result<(), Error> {
         let (newest, rules) = (newest.clone(), rules.clone());
@@ -132,7 +132,7 @@ fn split_by_length(names: Vec<String>) -> Vec<Vec<String>> {
 }
 
 fn read_digests(
-    source: &KeySource,
+    source: &Keyspace,
     rules: &DiffRules,
     keys: &HashSet<Vec<u8>>,
 ) -> Result<HashMap<Vec<u8>, Digest>, EngineError> {

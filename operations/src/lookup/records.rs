@@ -15,7 +15,7 @@ use etcdr_schemas::lineage::{RecordRange, RelationVerdict, State, relate};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 
 mod samples;
 #[cfg(test)]
@@ -153,7 +153,7 @@ pub(crate) struct RecordSummary {
 
 impl RecordSummary {
     /// Reads every record of a backup or a database file.
-    pub(crate) async fn read(source: KeySource) -> Result<Self, Error> {
+    pub(crate) async fn read(source: Keyspace) -> Result<Self, Error> {
         spawn_blocking(move || {
             let mut summary = Self::default();
             let choose = |row, record: &KeyValue<'_>| {

@@ -7,7 +7,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::{Diagnose as _, NoProgress, Notice};
 use futures_util::future::LocalBoxFuture;
 
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::{Locate, Reference, Resolver, Scope};
 use crate::setup::settings::Settings;
 use crate::setup::settings::secondaries::open_optional;
@@ -97,7 +97,7 @@ impl Context<'_> {
     }
 
     /// Opens the keys of a backup in place. Returns `None` if they cannot be read.
-    pub(crate) async fn open_backup(&self, name: &str) -> Option<KeySource> {
+    pub(crate) async fn open_backup(&self, name: &str) -> Option<Keyspace> {
         let resolver = self.resolver(self.settings);
         let new_file = self.new_file;
         let new_file = move || new_file(None);

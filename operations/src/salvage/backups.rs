@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 use crate::Error;
 use crate::archive::{Finder, FoundPoint, PointName};
 use crate::lookup::Resolver;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::records::{Record, RecordSummary};
 use crate::setup::settings::secondaries::open_optional;
 use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
@@ -103,8 +103,8 @@ impl NewestBackups {
         let finder = Finder::new(&self.repository, &self.cluster, &self.identities, self.now);
         let read = async {
             let source = match self.point_after_snapshot() {
-                Some(point) => KeySource::point(&finder, point).await?,
-                None => KeySource::snapshot(&finder, &self.snapshot.id).await?,
+                Some(point) => Keyspace::point(&finder, point).await?,
+                None => Keyspace::snapshot(&finder, &self.snapshot.id).await?,
             };
             RecordSummary::read(source).await
         };

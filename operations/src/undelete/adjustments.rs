@@ -10,9 +10,9 @@ use etcdr_repository::lineages::ArchivedChange;
 use etcdr_schemas::Revision;
 
 use super::backups::Backups;
-use super::keys::namespace_and_crd_keys;
+use crate::support::object_keys::namespace_and_crd_keys;
 use super::loss::{LastValue, Loss};
-use super::{InclusionReason, Object};
+use super::{InclusionReason, SavedObject};
 use crate::Error;
 use crate::archive::reading::changes::{ChangeQuery, scan_changes};
 use crate::archive::reading::incidents::RemovalHistory;
@@ -121,7 +121,7 @@ impl Adjustments {
     }
 
     /// Returns `true` if another incident, or the routine of the cluster, has deleted the object.
-    pub(super) fn excludes(&self, object: &Object) -> bool {
+    pub(super) fn excludes(&self, object: &SavedObject) -> bool {
         let Some(other) = self.others.get(&object.key[..]) else { return false };
         if object.is_omitted() || object.inclusion_reason == InclusionReason::Dependency {
             return false;

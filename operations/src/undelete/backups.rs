@@ -19,7 +19,7 @@ use super::states::{KeyStates, read_facts, read_states};
 use crate::Error;
 use crate::archive::reading::incidents::removals::Removals;
 use crate::archive::{Finder, PointName, Position, SearchScope};
-use crate::lookup::key_reader::{KeySource, KnownDeletions};
+use crate::lookup::keyspace::{Keyspace, KnownDeletions};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::skipped::SkippedData;
 
@@ -225,15 +225,15 @@ impl<'a> Backups<'a> {
         Ok(self.finder.repository.manifest(self.finder.cluster, &id).await?.manifest)
     }
 
-    async fn open_if_it_may_match(&self, id: SnapshotId) -> Result<Option<KeySource>, Error> {
+    async fn open_if_it_may_match(&self, id: SnapshotId) -> Result<Option<Keyspace>, Error> {
         let manifest = self.manifest(id).await?;
         let known = deletions_in(&self.deletions, id.revision(), self.is_discontinued(&manifest));
-        KeySource::snapshot_if_it_may_match(self.finder, &manifest, &self.selector, known).await
+        Keyspace::snapshot_if_it_may_match(self.finder, &manifest, &self.selector, known).await
     }
 
-    async fn open(&self, timeline: TimelineId, revision: Revision) -> Result<KeySource, Error> {
+    async fn open(&self, timeline: TimelineId, revision: Revision) -> Result<Keyspace, Error> {
         let found = self.finder.find_in_timeline(timeline, PointName::Revision(revision));
-        KeySource::point(self.finder, &found.await?).await
+        Keyspace::point(self.finder, &found.await?).await
     }
 
     /// Records a backup that is corrupt or cannot be rebuilt, and returns `None` for it.

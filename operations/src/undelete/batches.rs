@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use etcdr_restore_engine::kubernetes::ObjectKey;
 
-use super::Object;
+use super::SavedObject;
 
 /// etcd's default `--max-txn-ops`.
 pub(super) const MAX_TXN_OPERATIONS: usize = 128;
@@ -17,12 +17,12 @@ pub(super) const MAX_REQUEST_BYTES: usize = 1536 << 10;
 const MAX_BATCH_BYTES: usize = 512 << 10;
 
 /// Returns an upper bound on the size of the comparison and the put for an object.
-pub(super) const fn operation_bytes(object: &Object) -> usize {
+pub(super) const fn operation_bytes(object: &SavedObject) -> usize {
     2 * object.key.len() + object.value.len() + 64
 }
 
 /// Returns batches of `groups`, each of which `object_of` resolves to its objects.
-pub(super) fn pack<T>(groups: Vec<&[T]>, object_of: fn(&T) -> &Object) -> Vec<Vec<&[T]>> {
+pub(super) fn pack<T>(groups: Vec<&[T]>, object_of: fn(&T) -> &SavedObject) -> Vec<Vec<&[T]>> {
     let mut batches: Vec<Vec<&[T]>> = Vec::new();
     // The number of operations and bytes in each batch.
     let mut sizes: Vec<(usize, usize)> = Vec::new();
@@ -66,7 +66,7 @@ mod tests {
     fn batch_sizes(keys: &[(&str, usize, usize)]) -> Vec<usize> {
         let mut objects = Vec::new();
         for (prefix, count, bytes) in keys {
-            objects.extend((0..*count).map(|number| Object {
+            objects.extend((0..*count).map(|number| SavedObject {
                 key: format!("{prefix}{number}").into(),
                 value: vec![0; *bytes].into(),
                 inclusion_reason: InclusionReason::BulkSelection,

@@ -7,8 +7,8 @@ use etcdr_restore_engine::kubernetes::{
 };
 use etcdr_schemas::Sha256Digest;
 
-use super::Object;
-use super::keys::RegistryRoot;
+use super::SavedObject;
+use crate::support::object_keys::RegistryRoot;
 use crate::archive::reading::incidents::removals::recorded_release;
 use crate::support::at_rest::{EncryptionConfig, is_key_in_doubt};
 
@@ -25,14 +25,14 @@ const WORKLOAD_RESOURCES: [&str; 7] = [
 
 /// An object from the recovery point that the preflight considers for writing.
 pub(super) struct UndeleteCandidate<'a> {
-    pub(super) object: &'a Object,
+    pub(super) object: &'a SavedObject,
     /// The parsed Kubernetes key, or `None` for a plain etcd key.
     pub(super) parsed_key: Option<(RegistryRoot, ObjectKey<'a>)>,
     pub(super) content: ObjectContent,
 }
 
 impl<'a> UndeleteCandidate<'a> {
-    pub(super) fn new(object: &'a Object, encryption: &EncryptionConfig) -> Self {
+    pub(super) fn new(object: &'a SavedObject, encryption: &EncryptionConfig) -> Self {
         Self {
             object,
             parsed_key: RegistryRoot::from_key(&object.key).zip(ObjectKey::parse(&object.key)),

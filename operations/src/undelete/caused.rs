@@ -11,15 +11,15 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::Revision;
 
-use super::Object;
-use super::keys::namespace_and_crd_keys;
+use super::SavedObject;
+use crate::support::object_keys::namespace_and_crd_keys;
 use super::reads::get_each_key;
 use crate::Error;
 use crate::archive::reading::incidents::causes::{Parent, parents_of, roles_of};
 use crate::archive::reading::incidents::removals::{
     KeyFacts, is_routinely_deleted, recorded_release,
 };
-use crate::lookup::key_reader::DatabaseReader;
+use crate::lookup::keyspace::DatabaseReader;
 use crate::support::at_rest::EncryptionConfig;
 
 /// The selected object whose deletion would have deleted another one.
@@ -122,9 +122,9 @@ pub(super) fn find_caused(
 /// A cause that is back has a later create revision, so a second run completes an interrupted one.
 pub(super) async fn without_uncaused<'o>(
     client: &Client,
-    objects: &'o [Object],
+    objects: &'o [SavedObject],
     encryption: &EncryptionConfig,
-) -> Result<Vec<&'o Object>, etcdr_node::Error> {
+) -> Result<Vec<&'o SavedObject>, etcdr_node::Error> {
     let causes = objects.iter().filter_map(|object| object.cause.as_ref());
     let causes: HashMap<_, _> = causes.map(|cause| (&cause.key, cause.revision)).collect();
     let mut uids = HashMap::new();

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::caused::Cause;
 use super::identity::SourceIdentity;
-use super::{InclusionReason, MIN_OBJECT_BYTES_LIMIT, Object, Objects, max_object_bytes};
+use super::{InclusionReason, MIN_OBJECT_BYTES_LIMIT, SavedObject, Objects, max_object_bytes};
 
 const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
 const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
@@ -114,7 +114,7 @@ impl Objects {
     }
 }
 
-fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
+fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<SavedObject>> {
     let mut objects = Vec::new();
     let mut remaining_bytes = max_object_bytes();
     for _ in 0..count {
@@ -131,9 +131,9 @@ fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<Object>> {
         }
 
         let cause_bytes = cause.as_ref().map_or(0, |cause| cause.key.len());
-        let object_bytes = Object::estimated_memory_bytes(key.len() + value.len() + cause_bytes);
+        let object_bytes = SavedObject::estimated_memory_bytes(key.len() + value.len() + cause_bytes);
         remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
-        objects.push(Object {
+        objects.push(SavedObject {
             key: key.into(),
             value: value.into(),
             inclusion_reason: origin,
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn any_truncation_or_changed_byte_is_detected() {
-        let object = |origin| Object {
+        let object = |origin| SavedObject {
             key: vec![0xff].into(),
             value: "v".into(),
             inclusion_reason: origin,
@@ -267,7 +267,7 @@ mod tests {
         let file =
             b"etcdr undelete 1\n\0\0\0\0\0\0\0\x26{\"from\":\"@r5\",\"objects\":1,\"unread\":[]}\
             \x01\0\0\0\0\0\0\0\x01k\0\0\0\0\0\0\0\x01v";
-        let object = Object {
+        let object = SavedObject {
             key: "k".into(),
             value: "v".into(),
             inclusion_reason: InclusionReason::RequestedKind,

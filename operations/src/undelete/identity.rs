@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::reads::get_key_value;
 use crate::Error;
-use crate::lookup::key_reader::{DatabaseReader, KeyMatches};
+use crate::lookup::keyspace::{DatabaseReader, KeyMatches};
 use crate::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 use crate::support::at_rest::EncryptionConfig;
 

@@ -12,7 +12,7 @@ use etcdr_schemas::report::undelete::PreviousVersion;
 
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::cron_job::DueRun;
-use super::keys::{
+use crate::support::object_keys::{
     ALLOCATION_RANGES, IP_ADDRESSES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
     RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind,
     namespace_and_crd_keys,

@@ -11,7 +11,7 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectName, Selector};
 use etcdr_schemas::Revision;
 use etcdr_schemas::plural::counted;
 
-use super::keys::describe_key;
+use crate::support::object_keys::describe_key;
 use crate::archive::reading::incidents::grouping::{
     Incident, Member, find_incidents, may_be_several_commands,
 };

@@ -13,12 +13,12 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Un
 
 use super::candidate::UndeleteCandidate;
 use super::caused::without_uncaused;
-use super::keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
+use crate::support::object_keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
 use super::options::Options;
 use super::preflight::{self, CandidateDecision};
 use super::reads::get_each_key;
-use super::{Object, Objects, schedule};
+use super::{SavedObject, Objects, schedule};
 use crate::diff::differing_paths;
 use crate::support::at_rest::EncryptionConfig;
 
@@ -26,7 +26,7 @@ use crate::support::at_rest::EncryptionConfig;
 #[derive(Debug, Clone)]
 pub struct PendingWrite {
     /// The key and the value to write.
-    pub object: Object,
+    pub object: SavedObject,
     /// The mod revision of the live value to replace, or `None` if the key does not exist.
     pub replaces: Option<Revision>,
     /// The version of the live value to replace.
@@ -179,7 +179,7 @@ impl Plan {
     #[must_use]
     pub fn unreadable(&self, encryption: &EncryptionConfig) -> Vec<String> {
         let mut counts = BTreeMap::<String, u64>::new();
-        for Object { key, value, .. } in self.lost.iter().map(|write| &write.object) {
+        for SavedObject { key, value, .. } in self.lost.iter().map(|write| &write.object) {
             if encryption.open(key, value).is_none() {
                 let cause = match encoding(value) {
                     Encoding::Encrypted { provider, key } => format!("{provider} {key}"),

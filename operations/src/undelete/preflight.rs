@@ -14,7 +14,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::InclusionReason;
 use super::candidate::{ObjectContent, UndeleteCandidate};
-use super::keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
+use crate::support::object_keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 use super::live::{LiveClusterState, LiveObject};
 use super::options::Options;
 use crate::support::managed;

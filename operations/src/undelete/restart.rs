@@ -18,7 +18,7 @@ use etcdr_schemas::pb::etcd as pb;
 use tokio::time::timeout;
 
 use super::candidate::ObjectContent;
-use super::keys::RegistryRoot;
+use crate::support::object_keys::RegistryRoot;
 use super::reads::{get_at_revision, get_key_value};
 use crate::save::watch_gate::WatchGate;
 use crate::support::at_rest::EncryptionConfig;

@@ -13,11 +13,11 @@ use super::adjustments::Adjustments;
 use super::candidate::UndeleteCandidate;
 use super::caused::find_caused;
 use super::identity::SourceIdentity;
-use super::keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
-use super::{InclusionReason, Object, Objects, max_object_bytes};
+use crate::support::object_keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
+use super::{InclusionReason, SavedObject, Objects, max_object_bytes};
 use crate::Error;
 use crate::archive::spans_all_kinds;
-use crate::lookup::key_reader::{DatabaseReader, KeyMatches, KeySearch, KeySource, Values};
+use crate::lookup::keyspace::{DatabaseReader, KeyMatches, KeySearch, Keyspace, Values};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::key_prefix::resource_kind_prefix;
 use crate::support::managed;
@@ -42,9 +42,9 @@ pub struct ReadObjects {
 /// `all_kinds` is set, a namespace or a prefix also selects the objects that controllers manage.
 ///
 /// # Errors
-/// Returns the same errors as [`crate::lookup::key_reader::read`].
+/// Returns the same errors as [`crate::lookup::keyspace::read`].
 pub async fn read_objects(
-    source: KeySource,
+    source: Keyspace,
     selector: Selector,
     adjustments: Adjustments,
     all_kinds: bool,
@@ -178,11 +178,11 @@ impl ObjectReader {
                 (row.value.to_vec(), bulk)
             };
             let object =
-                Object { cause: Some(cause), ..new_object(row.key, value, row.lease, origin) };
+                SavedObject { cause: Some(cause), ..new_object(row.key, value, row.lease, origin) };
             Some((object, row.value.len()))
         };
         let mut result = Ok(());
-        mvcc_records.select(&choose, &mut |object: Object| {
+        mvcc_records.select(&choose, &mut |object: SavedObject| {
             if result.is_ok() && !objects.objects.contains_key(&object.key) {
                 result = objects.insert(object);
             }
@@ -294,14 +294,14 @@ fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
     ObjectKey::parse(key).is_none() || prefix.len() + 1 >= resource_kind_prefix(key).len()
 }
 
-fn new_object(key: &[u8], value: Vec<u8>, lease: i64, inclusion_reason: InclusionReason) -> Object {
+fn new_object(key: &[u8], value: Vec<u8>, lease: i64, inclusion_reason: InclusionReason) -> SavedObject {
     let key = Bytes::copy_from_slice(key);
-    Object { key, value: value.into(), inclusion_reason, had_lease: lease != 0, cause: None }
+    SavedObject { key, value: value.into(), inclusion_reason, had_lease: lease != 0, cause: None }
 }
 
 /// Objects by key, whose estimated memory use is limited.
 struct MemoryLimitedObjects {
-    objects: BTreeMap<Bytes, Object>,
+    objects: BTreeMap<Bytes, SavedObject>,
     memory_bytes: usize,
     max_bytes: usize,
 }
@@ -321,8 +321,8 @@ impl MemoryLimitedObjects {
         self.insert(new_object(key, value, lease, inclusion_reason))
     }
 
-    fn insert(&mut self, object: Object) -> Result<(), Error> {
-        self.memory_bytes += Object::estimated_memory_bytes(object.key.len() + object.value.len());
+    fn insert(&mut self, object: SavedObject) -> Result<(), Error> {
+        self.memory_bytes += SavedObject::estimated_memory_bytes(object.key.len() + object.value.len());
         if self.memory_bytes > self.max_bytes {
             return Err(Error::TooMuch { most: self.max_bytes });
         }

@@ -6,10 +6,10 @@ use etcdr_restore_engine::kubernetes::{LabelSelector, ObjectKey, ObjectKind, Sel
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
 
-use super::keys::namespace_and_crd_keys;
+use crate::support::object_keys::namespace_and_crd_keys;
 use crate::Error;
 use crate::archive::reading::incidents::removals::{KeyFacts, is_routinely_deleted};
-use crate::lookup::key_reader::{DatabaseReader, KeySource, KnownDeletions};
+use crate::lookup::keyspace::{DatabaseReader, Keyspace, KnownDeletions};
 use crate::support::at_rest::EncryptionConfig;
 
 /// The selected keys at a recovery point.
@@ -28,7 +28,7 @@ pub(super) struct KeyState {
 /// Returns the selected keys, and the deletions that the key index led to. Resolves the custom
 /// kinds in `selector` with the CRDs of `source`.
 pub(super) fn read_states(
-    source: &KeySource,
+    source: &Keyspace,
     selector: &mut Selector,
     encryption: &EncryptionConfig,
 ) -> Result<(KeyStates, KnownDeletions), Error> {
@@ -97,7 +97,7 @@ pub(super) fn read_states(
 
 /// Looks up named keys, their namespaces and their CRDs in the key index, if that is possible.
 fn look_up_with_containers(
-    source: &KeySource,
+    source: &Keyspace,
     rows: &Rows<DatabaseReader>,
     selector: &Selector,
 ) -> Option<Vec<(RowKey, Vec<u8>)>> {

@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
 use etcdr_operations::exit_code;
-use etcdr_operations::lookup::key_reader::{
+use etcdr_operations::lookup::keyspace::{
     KeyMatches, Values, Version, find_saved_encryption_configs,
 };
 use etcdr_operations::platform::LocalControlPlane;

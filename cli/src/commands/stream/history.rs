@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_operations::archive::{
     Deletion, Finder, HistoryQuestion, key_history, last_deletion, spans_all_kinds,
 };
-use etcdr_operations::lookup::key_reader::{self, KeyMatches, KeySource, Values};
+use etcdr_operations::lookup::keyspace::{self, KeyMatches, Keyspace, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
@@ -167,7 +167,7 @@ impl Args {
 }
 
 async fn read_history(finder: &Finder<'_>, query: HistoryQuestion) -> Result<KeyHistoryReport> {
-    let labeled = key_reader::read_labeled_keys(finder, &query).await?;
+    let labeled = keyspace::read_labeled_keys(finder, &query).await?;
     Ok(key_history(finder, query, labeled).await?)
 }
 
@@ -180,7 +180,7 @@ async fn search_latest_snapshot(
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
-        key_reader::read(KeySource::snapshot(finder, &id).await?, selector.clone(), Values::Single)
+        keyspace::read(Keyspace::snapshot(finder, &id).await?, selector.clone(), Values::Single)
             .await
     };
     match read.await {

@@ -20,7 +20,7 @@ use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, Snapsh
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::lookup::key_reader::{self, KeySource, Values};
+use crate::lookup::keyspace::{self, Keyspace, Values};
 use crate::lookup::records::RecordSummary;
 use crate::platform::layout::DATABASE;
 use crate::platform::layout::{HostLayout, list_paths_with_prefix};
@@ -229,7 +229,7 @@ impl LocalDatabase {
                 Some(Err(error)) => return self.record_error(&error),
             };
 
-        if let Ok(keys) = KeySource::file(&self.path) {
+        if let Ok(keys) = Keyspace::file(&self.path) {
             self.cluster_uid = cluster_uid(keys).await;
         }
     }
@@ -367,17 +367,17 @@ fn first_corruption(database: &Path) -> Result<Option<(String, bool)>, EngineErr
 }
 
 /// Returns the UID of the `kube-system` namespace in a database or a backup.
-pub(crate) async fn cluster_uid(keys: KeySource) -> Option<String> {
+pub(crate) async fn cluster_uid(keys: Keyspace) -> Option<String> {
     let selector = Selector { keys: vec![KUBE_SYSTEM_KEY.into()], ..Selector::default() };
-    let selection = key_reader::read(keys, selector, Values::All).await.ok()?;
+    let selection = keyspace::read(keys, selector, Values::All).await.ok()?;
     object_uid(&selection.keys.get(KUBE_SYSTEM_KEY.as_bytes())?.value)
 }
 
 /// Returns the advice to install the version of the distribution that the Nodes in `keys` ran.
-pub(crate) async fn version_advice(keys: KeySource) -> Option<String> {
+pub(crate) async fn version_advice(keys: Keyspace) -> Option<String> {
     let selector =
         Selector { keys: vec![b"/registry/minions/".into()], prefix: true, ..Selector::default() };
-    let nodes = key_reader::read(keys, selector, Values::All).await.ok()?;
+    let nodes = keyspace::read(keys, selector, Values::All).await.ok()?;
     describe_version(nodes.keys.values().map(|node| &node.value[..]))
 }
 

@@ -11,7 +11,7 @@ use etcdr_schemas::message::quote;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::recover::plan::RestoreSource;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::{LeaseChoice, Request};
@@ -89,7 +89,7 @@ impl ClientImpact {
     pub(crate) async fn read(
         facts: &RecoveryFacts,
         source: &RestoreSource,
-        keys: impl Future<Output = Result<KeySource, Error>>,
+        keys: impl Future<Output = Result<Keyspace, Error>>,
     ) -> Result<Self, Error> {
         let has_api_server = facts.has_api_server();
         let member_label = member_label(facts);
@@ -265,7 +265,7 @@ impl ScannedRecord {
 }
 
 fn scan_records(
-    keys: &KeySource,
+    keys: &Keyspace,
     has_api_server: bool,
     member_label: Option<&str>,
 ) -> Result<ClientImpact, Error> {

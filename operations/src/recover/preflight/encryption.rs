@@ -9,7 +9,7 @@ use etcdr_schemas::{Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::platform::layout::host_file_error;
 use crate::platform::snapshot_files::SavedFileSearch;
 use crate::recover::probe::facts::RecoveryFacts;
@@ -42,7 +42,7 @@ pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<Encryption
 /// Returns a note if the backups lack a key that API servers on other hosts need for `keys`.
 pub(crate) async fn unsaved_keys_note(
     settings: &Settings,
-    keys: KeySource,
+    keys: Keyspace,
     revision: Revision,
 ) -> Result<Option<Notice>, Error> {
     let scan = move |configs: &[_]| needs::of_database(&keys.open_mvcc_records()?, configs);
@@ -75,7 +75,7 @@ pub(crate) async fn unsaved_keys_note(
 /// Returns [`Error::UnknownKeys`] with the encryption keys that the unreadable values need.
 pub(crate) async fn check_decryptable(
     config: EncryptionConfig,
-    keys: KeySource,
+    keys: Keyspace,
 ) -> Result<Option<Notice>, Error> {
     let unconfirmed = spawn_blocking(move || find_unconfirmed(&config, &keys)).await??;
     let mut counts = BTreeMap::<String, usize>::new();
@@ -108,7 +108,7 @@ struct UnconfirmedValues {
 
 fn find_unconfirmed(
     config: &EncryptionConfig,
-    keys: &KeySource,
+    keys: &Keyspace,
 ) -> Result<UnconfirmedValues, Error> {
     let check_record = |row_key: RowKey, record: &KeyValue<'_>| {
         // Secrets are the only unencrypted values that are checked, because the API server itself

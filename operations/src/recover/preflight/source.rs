@@ -19,7 +19,7 @@ use crate::archive::writing::accounts::stale_accounts_warning;
 use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::{self, BuildOptions, Locate, Purpose, Reference, Resolver};
 use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recover::context::Context;
@@ -334,7 +334,7 @@ async fn verify_source_or_copy(
 async fn check_keys(
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    data: impl Future<Output = Result<KeySource, Error>>,
+    data: impl Future<Output = Result<Keyspace, Error>>,
 ) -> Result<(Vec<&'static str>, Option<Token>), Error> {
     // With its token, such a server takes the keys of the Secrets from the data itself.
     if let Some(tokens) = facts.tokens() {
@@ -449,9 +449,9 @@ async fn open_keys(
     built: &lookup::Source<BuiltPoint>,
     reference: &Reference,
     new_file: &MakeFile<'_>,
-) -> Result<KeySource, Error> {
+) -> Result<Keyspace, Error> {
     if let lookup::Source::PointInTime(_, built) = built {
-        return Ok(KeySource::from_file(built.written.reader()?));
+        return Ok(Keyspace::from_file(built.written.reader()?));
     }
 
     let resolved = resolver.look_up(reference, Locate).await.into_resolution().result?;

@@ -24,7 +24,7 @@ use crate::archive::{
 };
 use crate::list::timeline::{self, Backups};
 use crate::lookup::data_loss::{self, potential_data_loss};
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::{Locate, Reference, Source, Unverified};
 use crate::platform::detect::is_set_up;
 use crate::platform::member::LocalMember;
@@ -232,7 +232,7 @@ impl AvailableBackups {
         }];
         self.highest_revision = Some(source.facts.revision);
         self.members = members_of(source);
-        self.cluster_uid = cluster_uid(KeySource::file(&file.path())?).await;
+        self.cluster_uid = cluster_uid(Keyspace::file(&file.path())?).await;
         Ok(())
     }
 
@@ -358,7 +358,7 @@ impl AvailableBackups {
         }
 
         if self.saved_hosts.iter().any(|saved| saved.member.profile.tokens.is_some())
-            && let Ok(keys) = KeySource::snapshot(finder, id).await
+            && let Ok(keys) = Keyspace::snapshot(finder, id).await
             && let Some(advice) = version_advice(keys).await
         {
             self.notes.push(advice);
@@ -676,7 +676,7 @@ impl AvailableBackups {
 }
 
 async fn read_cluster_uid(finder: &Finder<'_>, id: &SnapshotId) -> Result<Option<String>, Error> {
-    Ok(cluster_uid(KeySource::snapshot(finder, id).await?).await)
+    Ok(cluster_uid(Keyspace::snapshot(finder, id).await?).await)
 }
 
 async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Result<Option<Deletion>, Error> {

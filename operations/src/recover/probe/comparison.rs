@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 use super::facts::RecoveryFacts;
 use super::split::{Holder, ObservedSide, Split};
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::records::RecordSummary;
 use crate::recover::context::Context;
 use crate::restore::members::{MemberState, Peer};
@@ -172,7 +172,7 @@ impl<'a> RecordReader<'a> {
             return database.replayed_records.clone();
         }
 
-        let keys = KeySource::file(&database.path).ok()?;
+        let keys = Keyspace::file(&database.path).ok()?;
         RecordSummary::read(keys).await.ok().map(Arc::new)
     }
 
@@ -196,7 +196,7 @@ impl<'a> RecordReader<'a> {
         }
 
         file.end_write_behind()?;
-        RecordSummary::read(KeySource::file(&file.current_path())?).await
+        RecordSummary::read(Keyspace::file(&file.current_path())?).await
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use super::facts::RecoveryFacts;
 use crate::archive::MassDeletion;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::recover::context::Context;
 
 /// The maximum number of keys in one response.
@@ -46,7 +46,7 @@ async fn missing_from_stored_data(
     let source = if let Some(data) = &facts.database
         && facts.local_revision() > facts.backup_revision()
     {
-        KeySource::file(&data.path).ok()?
+        Keyspace::file(&data.path).ok()?
     } else {
         let points = facts.backups.pinned_recovery_points();
         context.open_backup(&points.first()?.name).await?
@@ -55,7 +55,7 @@ async fn missing_from_stored_data(
 }
 
 /// Returns those of the sorted `keys` that `source` lacks, or `None` if it cannot be read.
-fn scan_for_missing(source: &KeySource, keys: Vec<String>) -> Option<Vec<String>> {
+fn scan_for_missing(source: &Keyspace, keys: Vec<String>) -> Option<Vec<String>> {
     let locate = |row_key: RowKey, record: &KeyValue<'_>| {
         let index = keys.binary_search_by(|key| key.as_bytes().cmp(record.key)).ok()?;
         Some(((index, !row_key.tombstone), 0))

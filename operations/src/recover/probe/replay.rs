@@ -10,7 +10,7 @@ use etcdr_schemas::report::{History, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, SnapshotId};
 
 use crate::Error;
-use crate::lookup::key_reader::KeySource;
+use crate::lookup::keyspace::Keyspace;
 use crate::lookup::records::RecordSummary;
 use crate::lookup::{BuildOptions, Locate, Purpose, Reference, Source};
 use crate::recover::context::Context;
@@ -160,8 +160,8 @@ pub(crate) async fn try_wal_replay(
 
     database.load_members_and_alarms(opened.source());
     if let Some(path) = opened.written_database_path()
-        && let Ok(keys) = KeySource::file(path)
-        && let Ok(records) = KeySource::file(path)
+        && let Ok(keys) = Keyspace::file(path)
+        && let Ok(records) = Keyspace::file(path)
     {
         database.cluster_uid = cluster_uid(keys).await;
         database.replayed_records = RecordSummary::read(records).await.ok().map(Arc::new);

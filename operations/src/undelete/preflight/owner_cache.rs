@@ -47,7 +47,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::UndeletePreflight;
 use crate::undelete::candidate::ObjectContent;
-use crate::undelete::keys::RegistryRoot;
+use crate::support::object_keys::RegistryRoot;
 use crate::undelete::restart::ControllerManager;
 
 /// A reference from a recreated object to an owner that the collector may have cached as absent.

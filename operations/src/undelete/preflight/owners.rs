@@ -9,7 +9,7 @@ use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::candidate::ObjectContent;
-use crate::undelete::keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
+use crate::support::object_keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
 
 /// The state of an object's owner after all remaining writes.
 enum OwnerState {

@@ -6,7 +6,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::InclusionReason;
 use crate::undelete::candidate::{ObjectContent, UndeleteCandidate};
-use crate::undelete::keys::{
+use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
     is_created_with_namespace,
 };

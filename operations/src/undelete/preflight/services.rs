@@ -13,7 +13,7 @@ use etcdr_schemas::report::undelete::ReasonCode;
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::candidate::ObjectContent;
-use crate::undelete::keys::{
+use crate::support::object_keys::{
     ALLOCATION_RANGES, IP_ADDRESSES, SERVICE_CIDRS, SERVICES, describe_key,
 };
 use crate::undelete::live::LiveClusterState;

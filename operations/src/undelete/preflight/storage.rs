@@ -9,7 +9,7 @@ use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
 use crate::undelete::candidate::ObjectContent;
-use crate::undelete::keys::{
+use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, describe_key, is_pvc_key_with_prefix,
     pvc_key_prefixes,
 };

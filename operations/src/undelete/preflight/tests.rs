@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::support::at_rest::EncryptionConfig;
 use crate::undelete::live::dependency_uids;
-use crate::undelete::{Object, schedule};
+use crate::undelete::{SavedObject, schedule};
 
 const NO_FLAGS: Options = Options {
     replace: false,
@@ -81,10 +81,10 @@ impl TestObject {
         Self { version: 1, ..self }
     }
 
-    fn to_object(&self) -> Object {
+    fn to_object(&self) -> SavedObject {
         let value = self.json.as_str().map_or_else(|| self.json.to_string(), str::to_owned);
         let key = format!("/registry/{}", self.path);
-        Object {
+        SavedObject {
             key: key.into(),
             value: (self.encode)(value.into()).into(),
             inclusion_reason: self.origin,
@@ -104,7 +104,7 @@ fn run_preflight(
     let mut live =
         LiveClusterState { kinds: ObjectKind::built_in().collect(), ..LiveClusterState::default() };
     for stored in cluster {
-        let Object { key, value, .. } = stored.to_object();
+        let SavedObject { key, value, .. } = stored.to_object();
         live.kinds.extend(ObjectKind::defined_by(&value));
         let row = pb::KeyValue { key, value, version: stored.version, ..Default::default() };
         let object = LiveObject::new(&row, &encryption);

@@ -7,7 +7,7 @@ use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 use super::RuleFindings;
 use crate::undelete::batches::{MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS, operation_bytes};
 use crate::undelete::candidate::UndeleteCandidate;
-use crate::undelete::keys::{
+use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace,
 };
 

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etcdr_operations::lookup::key_reader::KeyMatches;
+use etcdr_operations::lookup::keyspace::KeyMatches;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_restore_engine::kubernetes::{
     DecodedObject, Encoding, LOCAL_PROVIDERS, ManifestMetadata, ObjectKey, encoding, to_manifest,

@@ -8,7 +8,7 @@ use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::manifest::Manifest;
 use tokio::task::spawn_blocking;
 
-use super::{KeySource, suits_index};
+use super::{Keyspace, suits_index};
 use crate::Error;
 use crate::archive::Finder;
 
@@ -16,8 +16,8 @@ use crate::archive::Finder;
 /// because it has only hashes of names.
 pub(crate) type KnownDeletions = BTreeMap<Vec<u8>, RowKey>;
 
-impl KeySource {
-    /// Like [`KeySource::snapshot`], but returns `None` if the snapshot's index shows that it has
+impl Keyspace {
+    /// Like [`Keyspace::snapshot`], but returns `None` if the snapshot's index shows that it has
     /// no selected key. `deletions` must be part of the snapshot's own history.
     pub(crate) async fn snapshot_if_it_may_match(
         finder: &Finder<'_>,

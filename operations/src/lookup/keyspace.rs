@@ -158,7 +158,7 @@ impl KeyMatches {
 /// Fails if the source cannot be read, the selector is ambiguous, or the result is too large.
 /// Corrupt pages are not an error, and are listed in [`KeyMatches::unread`].
 pub async fn read(
-    source: KeySource,
+    source: Keyspace,
     selector: Selector,
     values: Values,
 ) -> Result<KeyMatches, Error> {
@@ -166,7 +166,7 @@ pub async fn read(
 }
 
 pub(crate) async fn read_with_progress(
-    source: KeySource,
+    source: Keyspace,
     selector: Selector,
     values: Values,
     progress: Arc<dyn Progress>,
@@ -198,7 +198,7 @@ pub(crate) async fn read_with_progress(
 /// # Errors
 /// Returns the same errors as [`read`].
 pub async fn resolve_kinds(
-    sources: [&KeySource; 2],
+    sources: [&Keyspace; 2],
     mut selector: Selector,
 ) -> Result<Selector, Error> {
     for source in sources {
@@ -231,7 +231,7 @@ pub async fn read_labeled_keys(
         return Ok(LabeledKeys::default());
     };
 
-    let source = KeySource::snapshot(finder, id).await?;
+    let source = Keyspace::snapshot(finder, id).await?;
     let mut labeled = LabeledKeys { at: Some(id.time()), ..LabeledKeys::default() };
     spawn_blocking(move || {
         let choose = |at: RowKey, record: &KeyValue<'_>| {
@@ -297,7 +297,7 @@ impl KeySearch<'_> {
     /// scan, which reports the cause.
     fn search_index(
         &self,
-        source: &KeySource,
+        source: &Keyspace,
         rows: &Rows<DatabaseReader>,
         selector: &Selector,
     ) -> Option<KeyMatches> {
@@ -441,7 +441,7 @@ const MAX_READER_THREADS: usize = 4;
 
 /// A snapshot, file or point in time whose keys can be read without a restore.
 #[derive(Clone)]
-pub struct KeySource {
+pub struct Keyspace {
     /// Opens a new reader, whose caches are freed when it is dropped.
     open_reader: Arc<dyn Fn() -> DatabaseReader + Send + Sync>,
     /// The archived changes to apply on top of the snapshot, for a point in time.
@@ -478,7 +478,7 @@ impl ReadAt for DatabaseReader {
     }
 }
 
-impl KeySource {
+impl Keyspace {
     /// Opens a plain snapshot file or database.
     ///
     /// # Errors
@@ -527,12 +527,12 @@ impl KeySource {
     /// verified.
     ///
     /// # Errors
-    /// Fails in the same cases as [`KeySource::snapshot`].
+    /// Fails in the same cases as [`Keyspace::snapshot`].
     pub async fn point(finder: &Finder<'_>, point: &FoundPoint) -> Result<Self, Error> {
         Ok(Self::snapshot(finder, &point.base).await?.with_changes(finder, point))
     }
 
-    /// Like [`KeySource::point`], but reuses the snapshot of this source, and what its repository
+    /// Like [`Keyspace::point`], but reuses the snapshot of this source, and what its repository
     /// has measured of the link. Returns `None` if the point has another base or repository.
     pub(crate) fn point_on_same_base(
         &self,

@@ -6,22 +6,22 @@ use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind, PR
 use etcdr_schemas::escape::{key_text, shortened};
 
 // The directories in which the API server stores each resource, relative to the registry root.
-pub(super) const SERVICE_ACCOUNTS: &str = "serviceaccounts";
-pub(super) const PERSISTENT_VOLUME_CLAIMS: &str = "persistentvolumeclaims";
-pub(super) const PERSISTENT_VOLUMES: &str = "persistentvolumes";
-pub(super) const NODES: &str = "minions";
-pub(super) const SERVICES: &str = "services/specs";
-pub(super) const SERVICE_CIDRS: &str = "servicecidrs";
-pub(super) const IP_ADDRESSES: &str = "ipaddresses";
-pub(super) const ALLOCATION_RANGES: &str = "ranges";
+pub(crate) const SERVICE_ACCOUNTS: &str = "serviceaccounts";
+pub(crate) const PERSISTENT_VOLUME_CLAIMS: &str = "persistentvolumeclaims";
+pub(crate) const PERSISTENT_VOLUMES: &str = "persistentvolumes";
+pub(crate) const NODES: &str = "minions";
+pub(crate) const SERVICES: &str = "services/specs";
+pub(crate) const SERVICE_CIDRS: &str = "servicecidrs";
+pub(crate) const IP_ADDRESSES: &str = "ipaddresses";
+pub(crate) const ALLOCATION_RANGES: &str = "ranges";
 
 /// The key prefix under which an API server stores the built-in kinds, such as `/registry/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RegistryRoot(&'static str);
+pub(crate) struct RegistryRoot(&'static str);
 
 impl RegistryRoot {
     /// Returns the registry root for an etcd key, or `None` if the key has no Kubernetes prefix.
-    pub(super) fn from_key(key: &[u8]) -> Option<Self> {
+    pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         let prefix = PREFIXES.into_iter().find(|prefix| key.starts_with(prefix.as_bytes()))?;
         // OpenShift stores its own kinds under a different prefix from their namespaces and owners.
         Some(Self(match prefix {
@@ -31,17 +31,17 @@ impl RegistryRoot {
         }))
     }
 
-    pub(super) const fn prefix(self) -> &'static str {
+    pub(crate) const fn prefix(self) -> &'static str {
         self.0
     }
 
     /// Returns the prefix of all keys in a resource directory.
-    pub(super) fn directory_prefix(self, directory: &str) -> Bytes {
+    pub(crate) fn directory_prefix(self, directory: &str) -> Bytes {
         self.key(directory, None, "")
     }
 
     /// Returns the etcd key of an object. `namespace` is `None` for a cluster-scoped object.
-    pub(super) fn key(self, directory: &str, namespace: Option<&str>, name: &str) -> Bytes {
+    pub(crate) fn key(self, directory: &str, namespace: Option<&str>, name: &str) -> Bytes {
         let directory = directory.trim_end_matches('/');
         match namespace {
             Some(namespace) => format!("{}{directory}/{namespace}/{name}", self.0).into(),
@@ -50,23 +50,23 @@ impl RegistryRoot {
     }
 
     /// Returns the etcd key of the namespaced object that `reference` points to.
-    pub(super) fn reference_key(self, directory: &str, reference: &Reference) -> Bytes {
+    pub(crate) fn reference_key(self, directory: &str, reference: &Reference) -> Bytes {
         self.key(directory, Some(&reference.namespace), &reference.name)
     }
 
-    pub(super) fn namespace_key(self, name: &str) -> Bytes {
+    pub(crate) fn namespace_key(self, name: &str) -> Bytes {
         self.key("namespaces", None, name)
     }
 
     /// Returns the key of the CRD that would define an object's kind, or `None` if the object's key
     /// has no API group.
-    pub(super) fn crd_key(self, object: &ObjectKey<'_>) -> Option<Bytes> {
+    pub(crate) fn crd_key(self, object: &ObjectKey<'_>) -> Option<Bytes> {
         object.group.map(|_| self.key(CRD_KEY_PREFIX, None, &object.full_resource()))
     }
 
     /// Returns the possible keys of an owner. There may be two, because an owner reference does not
     /// specify whether the owner is namespaced or cluster-scoped.
-    pub(super) fn owner_keys(
+    pub(crate) fn owner_keys(
         self,
         namespace: Option<&str>,
         owner: &Owner,
@@ -80,13 +80,13 @@ impl RegistryRoot {
     }
 
     /// Returns the key of the APIService that serves an owner's kind.
-    pub(super) fn api_service_key(self, owner: &Owner) -> Bytes {
+    pub(crate) fn api_service_key(self, owner: &Owner) -> Bytes {
         let name = format!("{}.{}", owner.version, owner.group);
         self.key("apiregistration.k8s.io/apiservices", None, &name)
     }
 }
 
-pub(super) fn find_owner_kind<'k>(
+pub(crate) fn find_owner_kind<'k>(
     owner: &Owner,
     kinds: &'k [ObjectKind],
 ) -> Option<&'k ObjectKind> {
@@ -94,7 +94,7 @@ pub(super) fn find_owner_kind<'k>(
 }
 
 /// Returns the keys of an object's containers: the namespace and the CRD that it needs to exist.
-pub(super) fn namespace_and_crd_keys(key: &[u8]) -> Vec<Bytes> {
+pub(crate) fn namespace_and_crd_keys(key: &[u8]) -> Vec<Bytes> {
     let Some((root, object)) = RegistryRoot::from_key(key).zip(ObjectKey::parse(key)) else {
         return Vec::new();
     };
@@ -104,7 +104,7 @@ pub(super) fn namespace_and_crd_keys(key: &[u8]) -> Vec<Bytes> {
 
 /// Returns the key prefixes of a StatefulSet's PersistentVolumeClaims. The key of each claim is one
 /// of these prefixes followed by an ordinal.
-pub(super) fn pvc_key_prefixes(
+pub(crate) fn pvc_key_prefixes(
     root: RegistryRoot,
     stateful_set: &ObjectKey<'_>,
     templates: &[String],
@@ -120,13 +120,13 @@ pub(super) fn pvc_key_prefixes(
 }
 
 /// Returns `true` if `key` consists of `prefix` and an ordinal. See [`pvc_key_prefixes`].
-pub(super) fn is_pvc_key_with_prefix(key: &[u8], prefix: &[u8]) -> bool {
+pub(crate) fn is_pvc_key_with_prefix(key: &[u8], prefix: &[u8]) -> bool {
     let is_ordinal = |rest: &[u8]| !rest.is_empty() && rest.iter().all(u8::is_ascii_digit);
     key.strip_prefix(prefix).is_some_and(is_ordinal)
 }
 
 /// Returns `true` if controllers create this object in every new namespace.
-pub(super) fn is_created_with_namespace(object: &ObjectKey<'_>) -> bool {
+pub(crate) fn is_created_with_namespace(object: &ObjectKey<'_>) -> bool {
     matches!(
         (object.group, object.resource, object.name),
         (None, SERVICE_ACCOUNTS, "default") | (None, "configmaps", "kube-root-ca.crt")
@@ -134,7 +134,7 @@ pub(super) fn is_created_with_namespace(object: &ObjectKey<'_>) -> bool {
 }
 
 /// Formats a key for a message, for example as `secrets/db -n shop`.
-pub(super) fn describe_key(key: &[u8]) -> String {
+pub(crate) fn describe_key(key: &[u8]) -> String {
     let text = ObjectKey::parse(key).map_or_else(|| key_text(key), |object| object.to_string());
     shortened(&text).into_owned()
 }
